@@ -10,7 +10,7 @@ const INPUT_BYTES_MAX: usize = 4_096;
 /// Bytes for mutating fuzz inputs, each of which has a special meaning in at least one parser.
 const SHARP: &[u8] = b"\0\t\n\r \"#%*+,-./0159:;=?AZ[]_az{}\x7f\x80\xc3\xff";
 
-/// SplitMix64, whose output is the same on every platform and in every version.
+/// A SplitMix64 pseudo-random number generator, whose output is the same on every platform and in every version.
 struct Random(u64);
 
 impl Random {
@@ -22,7 +22,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Returns a number below `limit`, which must not be 0.
+    /// Returns a pseudo-random number below `limit`, which must not be 0.
     fn below(&mut self, limit: usize) -> usize {
         usize::try_from(self.next() % limit as u64).expect("the remainder fits in usize")
     }

@@ -35,7 +35,7 @@ pub async fn get_with_host(
     timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}")))
 }
 
-/// Requests the name of a [`crate::origin::Echo`], directly or through a proxy.
+/// Requests the name of a test echo server ([`crate::origin::Echo`]), directly or through a proxy.
 pub async fn whoami(address: SocketAddr) -> io::Result<String> {
     let exchange = async {
         let mut stream = BufReader::new(TcpStream::connect(address).await?);

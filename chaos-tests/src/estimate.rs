@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The probability that the true median lies beyond a given bound.
+/// The probability that the true median lies beyond one bound of its confidence interval.
 const TAIL_PROBABILITY: f64 = 0.025;
 
 /// The median of some measurements, and its 95 % confidence interval.
@@ -24,7 +24,8 @@ impl Estimate {
         Self { median: samples[count / 2], low: samples[outside], high: samples[count - 1 - outside] }
     }
 
-    /// Whether the lower bound of this estimate exceeds `factor` times the upper bound of `other`.
+    /// Whether the lower confidence bound of this estimated median exceeds `factor` times the upper confidence bound of
+    /// the estimate `other`.
     pub fn exceeds(self, other: Self, factor: f64) -> bool {
         self.low > other.high * factor
     }

@@ -13,7 +13,7 @@ use std::{
 
 use crate::peers;
 
-/// The target triple for which filters are built.
+/// The target triple for which the WebAssembly test filters are built.
 pub const TARGET: &str = "wasm32-unknown-unknown";
 
 /// Builds `chaos-tests/filters` and returns the directory with a `NAME.wasm` for each example. Without a WebAssembly

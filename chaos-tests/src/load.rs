@@ -69,25 +69,25 @@ impl Load {
         self
     }
 
-    /// Sets the number of clients. Each runs one operation at a time.
+    /// Sets the number of load generator clients. Each client runs one operation at a time.
     pub fn clients(mut self, clients: u64) -> Self {
         self.0.connections = clients.try_into().expect("the number fits in u32");
         self
     }
 
-    /// Sets the timeout for connecting, and for each exchange.
+    /// Sets the load generator's timeout for connecting, and for each request-response exchange.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.0.timeout = timeout;
         self
     }
 
-    /// Ends the load after this many operations.
+    /// Makes the load generator stop after this many operations.
     pub fn operations(mut self, operations: u64) -> Self {
         self.0.exchanges = Some(operations);
         self
     }
 
-    /// Stops starting operations after this time.
+    /// Makes the load generator stop starting new operations after this duration.
     pub fn duration(mut self, duration: Duration) -> Self {
         self.0.duration = Some(duration);
         self
@@ -129,7 +129,8 @@ impl RunningLoad {
         self.finished.load(Ordering::Relaxed)
     }
 
-    /// Stops starting operations, waits for those in flight, and returns the report.
+    /// Stops the load generator, waits for the operations in flight, and returns the report of their outcomes and
+    /// latencies.
     pub async fn stop(self) -> Report {
         self.thread.stop().await
     }

@@ -21,7 +21,7 @@ pub use echo::Echo;
 pub use files::Files;
 pub use http::Http;
 
-/// A listener, and the thread that serves its connections.
+/// A test origin server: its listener, and the thread that serves its connections.
 #[derive(Debug)]
 struct Server {
     address: SocketAddr,

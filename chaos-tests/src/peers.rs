@@ -17,7 +17,8 @@ pub fn program(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// Like [`program`], for a Python interpreter that has the module `name`.
+/// Returns the path of a Python interpreter that has the module `name`. If there is none, the test is skipped as with
+/// [`program`].
 pub fn python_with(name: &str) -> Option<PathBuf> {
     let python = program("python3")?;
     let imported = Command::new(&python).args(["-c", &format!("import {name}")]).output();

@@ -1,6 +1,7 @@
 //! Minimal filter modules, for tests of module distribution rather than filter behaviour.
 
-/// Returns a filter module that does nothing. `padding` goes into a custom section, to vary its hash and size.
+/// Returns a WebAssembly filter module that does nothing. `padding` goes into a custom section, to vary the module's
+/// hash and size.
 pub fn noop_filter(padding: &[u8]) -> Vec<u8> {
     let mut module = b"\0asm\x01\0\0\0".to_vec();
     // The types `() -> ()` and `(i32) -> i32`, and a function of each.

@@ -29,11 +29,11 @@ use std::{
 
 use flotilla_chaos_tests::simulation::{self, RunSummary};
 
-/// The seeds that CI runs.
+/// The random seeds with which CI runs the cluster simulation.
 const SEEDS: Range<u64> = 2..4;
-/// The seeds that CI runs for [`Scenario::Disaster`].
+/// The random seeds with which CI runs the simulation scenario [`Scenario::Disaster`].
 const DISASTER_SEEDS: Range<u64> = 0..24;
-/// Seeds that have found a bug, with its description.
+/// Simulation seeds that have found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[(4, "a rejected change of voters was retried without backoff")];
 const GETRANDOM_SOURCE: &str = "#include <stdlib.h>
 #include <string.h>
@@ -49,7 +49,7 @@ enum Scenario {
     Disaster,
 }
 
-/// Compiles `GETRANDOM_SOURCE` into a library for `LD_PRELOAD` that makes `getrandom` deterministic.
+/// Compiles the C code in `GETRANDOM_SOURCE` into a library for `LD_PRELOAD` that makes `getrandom` deterministic.
 fn build_getrandom_library(directory: &Path) -> PathBuf {
     let (source, library) = (directory.join("random.c"), directory.join("random.so"));
     std::fs::write(&source, GETRANDOM_SOURCE).unwrap();
@@ -58,7 +58,7 @@ fn build_getrandom_library(directory: &Path) -> PathBuf {
     library
 }
 
-/// Returns the command that runs one seed in a child process.
+/// Returns the command that runs the simulation with one seed in a child process.
 fn run_command(scenario: Scenario, seed: u64, library: &Path) -> Command {
     let mut process = Command::new(std::env::current_exe().unwrap());
     process
@@ -69,7 +69,7 @@ fn run_command(scenario: Scenario, seed: u64, library: &Path) -> Command {
     process
 }
 
-/// Parses the outcome that a run has printed; `None` if the run failed.
+/// Parses the summary that a simulation's child process has printed; `None` if the simulation failed.
 fn parse_outcome(run: &Output) -> Option<RunSummary> {
     let output = String::from_utf8_lossy(&run.stdout);
     let (_, outcome) = output.lines().find_map(|line| line.split_once("outcome: "))?;
@@ -78,7 +78,7 @@ fn parse_outcome(run: &Output) -> Option<RunSummary> {
     run.status.success().then(|| RunSummary { steps, writes, trace: trace.try_into().unwrap() })
 }
 
-/// The entry point of the child process that runs one seed.
+/// The entry point of the child process that runs the simulation with one seed.
 #[test]
 #[ignore = "run as a child process by the other tests"]
 fn one_run() {
@@ -95,7 +95,8 @@ fn one_run() {
     runtime.shutdown_background();
 }
 
-/// Runs the seeds with one process per core at a time. Each error names the seed that reproduces it.
+/// Runs the simulation once for each seed, with one child process per CPU core at a time. Each error names the seed
+/// that reproduces it.
 fn run_all(scenario: Scenario, seeds: &[u64], library: &Path) -> Vec<Result<RunSummary, String>> {
     let next = AtomicUsize::new(0);
     let work = || {
@@ -113,14 +114,15 @@ fn run_all(scenario: Scenario, seeds: &[u64], library: &Path) -> Vec<Result<RunS
     })
 }
 
-/// Returns the first error line of a failed run.
+/// Returns the first error line in the output of a failed simulation run.
 fn failure_reason(run: &Output) -> String {
     let output = String::from_utf8_lossy(&run.stderr);
     let reason = output.lines().find(|line| !line.is_empty() && !line.starts_with("thread"));
     reason.unwrap_or("exited without an error message").to_owned()
 }
 
-/// Returns the seeds in `SEEDS=FROM..TO`, or by default those that CI runs.
+/// Returns the simulation seeds in the range given by the environment variable `SEEDS=FROM..TO`, or by default those
+/// that CI runs.
 fn seeds(scenario: Scenario) -> Vec<u64> {
     let Ok(range) = std::env::var("SEEDS") else {
         return match scenario {

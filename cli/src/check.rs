@@ -18,7 +18,7 @@ use crate::{
 
 mod rules;
 
-/// Interval between two rounds of checks with `--wait`.
+/// Interval at which `flotilla check --wait` repeats its diagnostic checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Check the cluster, its data plane and the machines of its nodes
@@ -48,7 +48,7 @@ pub(crate) struct Args {
     wait: Option<Duration>,
 }
 
-/// The observed state of a cluster that the checks evaluate.
+/// The observed state of a cluster, which the diagnostic checks of `flotilla check` evaluate.
 #[derive(Debug, Default)]
 struct FleetSnapshot {
     surveys: Vec<NodeSurvey>,
@@ -144,7 +144,7 @@ async fn fetch_snapshot(client: &Client, is_local: bool) -> Result<FleetSnapshot
     Ok(snapshot)
 }
 
-/// Prints the results, and returns a failing exit code if there is any problem.
+/// Prints the results of the diagnostic checks, and returns a failing exit code if any check found a problem.
 pub(crate) fn print_report(sections: &[Section], globals: &GlobalArgs) -> Result<Exit, Failure> {
     let is_short = globals.output_arg == OutputArg::Short;
     globals.output.emit("Check", || document(sections), |style| render(sections, style, is_short))?;
@@ -174,7 +174,8 @@ fn document(sections: &[Section]) -> Value {
     })
 }
 
-/// Renders the results. With `is_short`, prints only warnings, problems and the final status line.
+/// Renders the results of the diagnostic checks. With `is_short`, includes only warnings, problems and the final status
+/// line.
 fn render(sections: &[Section], style: Style, is_short: bool) -> String {
     let mut text = String::new();
     for Section { name, checks } in sections {

@@ -53,7 +53,8 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Maximum response size in bytes. With 10,000 apps, the response to `app list` is a few MiB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Error code of a node that belongs to no cluster yet. Other nodes may belong to one.
+/// The error code returned by a node that belongs to no cluster yet. Other nodes in the client's address list may still
+/// belong to one.
 const NO_CLUSTER: &str = "E0502";
 /// Error code of a node that is still starting. It has not processed the request, so a retry is safe.
 const STARTING: &str = "E0507";
@@ -77,7 +78,7 @@ pub(crate) struct Client {
     /// Random id of this client, used in request ids.
     client_id: String,
     sequence: AtomicU64,
-    /// How long a read waits for a slow TLS handshake.
+    /// How long a read-only API request waits for a slow TLS handshake with a node.
     timeout: Duration,
 }
 
@@ -138,7 +139,8 @@ impl Client {
         }
     }
 
-    /// Sets how long a read waits for a slow TLS handshake. Writes have their own timeout.
+    /// Sets how long a read-only API request waits for a slow TLS handshake with a node. Write requests have their own
+    /// timeout.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -240,7 +242,8 @@ impl Client {
         })
     }
 
-    /// Opens a stream on the preferred node. After a failure, the next call tries the next node.
+    /// Opens a gRPC response stream from the client's currently preferred node. After a failure, the next call tries
+    /// the next node.
     pub(crate) async fn open_stream<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
@@ -264,7 +267,8 @@ impl Client {
         Ok(OpenedStream { node, stream: opened? })
     }
 
-    /// Makes the node after `node` the preferred one. Call this when a stream from `node` has failed.
+    /// Makes the client send its next request to the node that follows `node` in its address list. Call this when a
+    /// stream from `node` has failed.
     pub(crate) fn fail_over_from(&self, node: usize) {
         self.preferred.store((node + 1) % self.nodes.len(), Ordering::Relaxed);
     }
@@ -454,7 +458,8 @@ pub(crate) fn certificates(channel: Channel) -> Certificates {
     CertificatesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Passes a type-erased version of `call` to `send`, and returns the typed response.
+/// Wraps the RPC `call` so that its response type is erased, runs it through the callback `send`, and returns the typed
+/// response.
 async fn with_erased_call<T, E>(
     call: &impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     send: impl AsyncFnOnce(&ErasedCall<'_>) -> Result<(), E>,

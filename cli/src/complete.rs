@@ -28,7 +28,7 @@ pub(crate) struct Args {
     words: Vec<String>,
 }
 
-/// The kind of name to complete at the cursor.
+/// The kind of name, such as an app or a node, that shell completion offers at the cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum NameKind {
     App,
@@ -108,7 +108,8 @@ fn name_kind_at_cursor(root: &Command, words: &[String]) -> Option<NameKind> {
     }
 }
 
-/// Returns the id of the option `word` if the next word is its value; `None` if it takes no value or already has one.
+/// Returns the clap id of the command-line option `word` if the next word is its value; `None` if the option takes no
+/// value or already has one.
 fn option_expecting_value<'a>(root: &'a Command, command: &'a Command, word: &str) -> Option<&'a str> {
     let is_match = |arg: &&clap::Arg| match word.strip_prefix("--") {
         Some(long) => arg.get_long() == Some(long),

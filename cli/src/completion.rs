@@ -84,7 +84,8 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Renames the completion function in clap's zsh script, and replaces the trailer that calls it with `ZSH`.
+/// Renames the completion function in clap's zsh script, and replaces the final lines that call it with Flotilla's own
+/// completion code (`ZSH`).
 fn patch_zsh_script(script: &str) -> String {
     let functions = script.split("\nif [ \"$funcstack[1]\"").next().unwrap_or(script);
     let renamed = functions.replacen("\n_flotilla() {", "\n_flotilla_verbs() {", 1);

@@ -167,7 +167,8 @@ fn unsupported_key_note(key: &str, location: &str) -> String {
     format!("`{key}`{location} has no equivalent and was dropped")
 }
 
-/// Returns the name of a converted app: the DNS label closest to `name` that is not taken yet.
+/// Returns the name for an app converted from another proxy's configuration: the DNS label closest to `name` that is
+/// not taken yet.
 fn app_name(name: &str, taken: &BTreeSet<AppName>) -> AppName {
     let mut label = String::new();
     for c in name.chars().map(|c| c.to_ascii_lowercase()) {

@@ -35,7 +35,7 @@ use crate::{
 
 /// Timeout for each startup step: forming the cluster, and getting the demo app to serve.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval for polling startup conditions, which are usually met within milliseconds.
+/// Interval at which `flotilla dev` polls its startup conditions, which are usually met within milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Error code for a cluster that failed to start. The node logs are kept in that case, because they contain the cause.
 const STARTUP_FAILED: &str = "E0508";
@@ -121,7 +121,8 @@ async fn start(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     outcome.map(|()| Exit::Done)
 }
 
-/// Forms the cluster, prints the banner, and restarts nodes that exit. Returns only on failure.
+/// Forms the local development cluster, prints the startup banner, and restarts nodes that exit. Returns only on
+/// failure.
 async fn serve(
     args: &Args,
     user_specs: Option<Specs>,
@@ -211,7 +212,8 @@ impl DataDir {
         }
     }
 
-    /// Returns the directory if it is kept for the next run, or `None` if it is temporary.
+    /// Returns the data directory of the development cluster if it is kept for the next run, or `None` if it is
+    /// temporary.
     fn persistent_path(&self) -> Option<&Path> {
         match self {
             Self::Temporary(_) => None,

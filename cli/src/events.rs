@@ -141,7 +141,8 @@ struct EventTable {
     output: Output,
     /// Whether the table's header row has yet to be printed, which happens with the first batch of events.
     needs_headers: bool,
-    /// Lengths of the longest app name and the longest node name so far, in bytes.
+    /// Lengths of the longest app name and the longest node name printed so far, in bytes, used as column widths of the
+    /// event table.
     widths: (usize, usize),
 }
 

@@ -25,7 +25,7 @@ pub(crate) enum Exit {
     Conflict = 5,
     /// The named app, version, node or other object does not exist.
     NotFound = 6,
-    /// `app plan --exit-code`: changes are pending.
+    /// The exit code of `app plan --exit-code` when applying the specs would change something.
     Pending = 10,
     /// The user pressed Ctrl-C. The value is 128 + SIGINT, following the shell convention.
     Interrupted = 130,
@@ -41,7 +41,8 @@ impl From<Exit> for ExitCode {
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    /// Error code for `flotilla explain CODE`, such as `E0201`; `None` for a failure that has none.
+    /// Error code that the user can look up with `flotilla explain CODE`, such as `E0201`; `None` for a failure that
+    /// has no code.
     pub(crate) code: Option<String>,
     pub(crate) message: String,
     pub(crate) help: Vec<String>,
@@ -140,7 +141,7 @@ pub(crate) fn server_code(status: &Status) -> Option<&str> {
     status.metadata().get(CODE_KEY).and_then(|value| value.to_str().ok())
 }
 
-/// Whether the call may succeed on another node, or on the same node later.
+/// Whether a gRPC call that failed with this status may succeed on another node, or on the same node later.
 pub(crate) fn is_transient(status: &Status) -> bool {
     matches!(exit_for_status(status), Exit::Unreachable | Exit::NoLeader)
 }

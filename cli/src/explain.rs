@@ -44,7 +44,8 @@ pub(crate) struct CodePage {
     pub(crate) text: &'static str,
 }
 
-/// Returns the pages of all error codes, in order. The spec errors (E01xx) follow E0100, the first entry of `CODES`.
+/// Returns the explanations of all error codes, in ascending order. The spec validation errors (E01xx) are inserted
+/// after E0100, the first entry of the table of other codes (`CODES`).
 pub(crate) fn pages() -> impl Iterator<Item = CodePage> {
     let to_page = |entry: &CodeExplanation| CodePage {
         code: entry.code.to_owned(),

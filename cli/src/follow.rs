@@ -39,7 +39,7 @@ const NOT_FOUND_GRACE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct RolloutRef {
     pub(crate) app: String,
-    /// The generation that is rolled out; 0 = the newest.
+    /// The app's config generation that is being rolled out; 0 = the newest.
     pub(crate) generation: u64,
 }
 
@@ -60,7 +60,7 @@ impl WaitUntil {
 
 /// The final state of the watched rollouts, and the resulting exit code.
 pub(crate) struct WatchResult {
-    /// The rollouts, in the order in which they finished.
+    /// The watched rollouts, in the order in which they finished.
     pub(crate) rollouts: Vec<Rollout>,
     pub(crate) exit: Exit,
 }
@@ -160,7 +160,8 @@ fn print_result(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result
     Ok(())
 }
 
-/// Watches a rollout until `until` is met, switching to another node if the stream breaks. Fails at `deadline`.
+/// Watches a rollout until it reaches the requested stage, switching to another node if the gRPC stream breaks. Fails
+/// at `deadline`.
 async fn watch(
     client: &Client,
     on_update: impl Fn(&Rollout),

@@ -53,15 +53,17 @@ const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
 pub(crate) struct GlobalArgs {
     pub(crate) output: Output,
     addresses: Vec<String>,
-    /// Context name and node addresses of each cluster, if `--context` names several.
+    /// The CLI context name and node addresses of each cluster that the command runs against, if `--context` names
+    /// several clusters.
     regions: Vec<(String, Vec<String>)>,
     /// Output file, if `-o` was given a path instead of a format.
     pub(crate) output_file: Option<PathBuf>,
-    /// Name of a requested context that does not exist.
+    /// The name of a CLI context (saved cluster connection) that the user requested but that does not exist.
     pub(crate) unknown_context: Option<String>,
     timeout: Option<Duration>,
     pub(crate) verbose: u8,
-    /// The value of `-o` as given. [`GlobalArgs::output`] holds it resolved to a table or JSON.
+    /// The value of the output flag `-o` as the user gave it. [`GlobalArgs::output`] holds the resolved format, table
+    /// or JSON.
     pub(crate) output_arg: OutputArg,
 }
 

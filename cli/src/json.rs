@@ -333,12 +333,13 @@ pub(crate) fn outcome(outcome: Outcome) -> &'static str {
     }
 }
 
-/// Returns an id or version, or `None` for 0, which means "none" in the protocol. Both start at 1.
+/// Returns an id or version number as an option, with `None` for 0. Ids and versions start at 1, and the gRPC API uses
+/// 0 for "none".
 fn nonzero_id(id: u64) -> Option<u64> {
     (id != 0).then_some(id)
 }
 
-/// Parses the canonical JSON of a spec, to embed it in a document.
+/// Parses the canonical JSON of an app spec, so that it can be embedded in a command's JSON output.
 fn spec(bytes: &[u8]) -> Value {
     serde_json::from_slice(bytes).unwrap_or_default()
 }

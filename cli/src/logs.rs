@@ -88,7 +88,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     show(args.request(), globals).await
 }
 
-/// Prints the records that match the request. When following, reconnects if the stream breaks.
+/// Prints the log records that match a `flotilla logs` query. In follow mode, reconnects if the log stream breaks.
 pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut client = globals.client();
     if request.follow {
@@ -157,7 +157,7 @@ fn print_batch(reply: &LogsReply, log_table: &mut LogTable, globals: &GlobalArgs
     globals.output.print(&rendered)
 }
 
-/// Converts a record to JSON, with the same field names as the access log.
+/// Converts a log record received from a node to JSON, with the same field names as the access log.
 pub(crate) fn json(record: &LogRecord) -> Value {
     let time = rfc3339(record.time_us / 1000);
     if record.kind() == Kind::Event {
@@ -208,7 +208,8 @@ struct LogTable {
     output: Output,
     /// Whether the table's header row has yet to be printed, which happens with the first batch of log records.
     needs_headers: bool,
-    /// Lengths of the longest node name, app name and client address so far, in bytes.
+    /// Lengths of the longest node name, app name and client address printed so far, in bytes, used as column widths of
+    /// the log table.
     widths: [usize; 3],
 }
 
@@ -250,8 +251,8 @@ impl LogTable {
     }
 }
 
-/// Describes a record for the `WHAT` column. Control characters, which a client may have sent, are replaced so that
-/// they do not reach the terminal.
+/// Summarizes a log record for the `WHAT` column of the `flotilla logs` table. Control characters, which a client may
+/// have sent, are replaced so that they do not reach the terminal.
 fn describe_record(record: &LogRecord) -> String {
     let LogRecord { method, host, path, target, end, message, port, .. } = record;
     let subject = match record.kind() {

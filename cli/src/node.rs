@@ -141,7 +141,7 @@ pub(crate) fn run(command: NodeCommand, globals: &GlobalArgs) -> Result<Exit, Fa
     }
 }
 
-/// Runs the preflight checks of `flotilla check --pre` on this machine.
+/// Runs the preflight checks of `flotilla check --pre` on the local host.
 pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut sections = Vec::new();
     let mut file = ConfigFile::default();

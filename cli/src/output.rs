@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::exit::Failure;
 
-/// The `apiVersion` of every JSON document. Within one version, fields are only ever added.
+/// The `apiVersion` of every JSON document that the CLI prints. Within one version, fields are only ever added.
 const API_VERSION: &str = "flotilla/v1";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) enum ColorChoice {
     Never,
 }
 
-/// The value of `-o`: a format, or for `debug dump` the file to write.
+/// The value of the output flag `-o`: an output format or, for `debug dump`, the file to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum OutputTarget {
     Format(OutputArg),
@@ -83,7 +83,7 @@ impl TypedValueParser for OutputTargetParser {
     }
 }
 
-/// The styling that is enabled for one output stream.
+/// The terminal styling, such as colour and animation, that is enabled for stdout or stderr.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Style {
     pub(crate) color: bool,
@@ -129,7 +129,8 @@ impl Output {
         }
     }
 
-    /// Prints a result to stdout: a JSON document of `kind` with `-o json`, otherwise human-readable text.
+    /// Prints a command's result to stdout: with `-o json` as a JSON document of the given `kind`, otherwise as
+    /// human-readable text.
     pub(crate) fn emit(
         &self,
         kind: &str,

@@ -92,7 +92,7 @@ enum Scheme {
     /// Cleartext HTTP/2 with prior knowledge. Equivalent to `Http`, which accepts such clients too.
     H2c,
     Https,
-    /// TCP with TLS termination.
+    /// The listener accepts TCP connections and terminates TLS.
     Tls,
 }
 

@@ -16,7 +16,8 @@ mod errors;
 mod fields;
 mod logs;
 
-/// The line that separates the static text of a page (above) from the generated text (below).
+/// The marker line in a reference documentation page that separates the static text above it from the generated text
+/// below it.
 const MARKER: &str =
     "<!-- Generated below this line: UPDATE=1 cargo test --workspace --lib -- the_page_of -->\n";
 
@@ -159,8 +160,8 @@ fn cell(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|")
 }
 
-/// Writes a command's `write_after_help` text as code blocks. Descriptions of examples become shell comments, so that the
-/// examples can be copied; other sections are unchanged.
+/// Writes the text that follows a command's options in `--help` as Markdown code blocks. Descriptions of examples
+/// become shell comments, so that the examples can be copied; other sections are unchanged.
 fn write_after_help(after: &str, text: &mut String) {
     for part in after.split("\n\n") {
         let (title, lines) = part.split_once('\n').unwrap_or(("", part));

@@ -17,7 +17,8 @@ use crate::{
 /// One of the clusters that a command runs against.
 #[derive(Debug)]
 pub(crate) struct Region {
-    /// Name of the region's context; empty if the command runs against a single cluster.
+    /// Name of the CLI context (saved cluster connection) for this region; empty if the command runs against a single
+    /// cluster.
     pub(crate) name: String,
     pub(crate) globals: GlobalArgs,
 }
@@ -91,7 +92,8 @@ fn render_failures(results: &[RegionResult<'_>], output: &Output) -> String {
     failed.map(line).collect()
 }
 
-/// Returns a JSON document that has each region's name with its usual output or its error.
+/// Returns the JSON output of a multi-region command: each region's name with the command's output or error for that
+/// region.
 fn document(results: &[RegionResult<'_>]) -> Value {
     let region_json = |(region, part): &RegionResult<'_>| {
         let mut object = match part {

@@ -27,7 +27,7 @@ mod includes;
 
 /// Maximum size of a spec file, in bytes. A region has at most 10,000 apps, so a larger file cannot be a spec file.
 const MAX_FILE_BYTES: u64 = 64 << 20;
-/// Maximum number of errors that are printed. Further errors are only counted.
+/// Maximum number of spec file errors that are printed. Further errors are only counted.
 const MAX_SHOWN: usize = 100;
 /// Maximum length, in bytes, of a line that is shown in a source snippet. A longer line would fill the screen.
 const MAX_SNIPPET_LINE_BYTES: usize = 500;
@@ -48,12 +48,12 @@ struct SpecError<'a> {
     diagnostic: Diagnostic,
 }
 
-/// The files, directories and `-` (stdin) given with `-f`. Stdin is cached, because it can be read only once.
+/// The spec files, spec directories and `-` (stdin) given with `-f`. Stdin is cached, because it can be read only once.
 #[derive(Debug)]
 pub(crate) struct SpecFiles {
     inputs: Vec<String>,
     stdin: Option<Vec<u8>>,
-    /// The files that the specs referred to when they were last read.
+    /// The additional files, such as error pages, that the app specs referred to when they were last read.
     included: Vec<PathBuf>,
 }
 
@@ -167,8 +167,8 @@ impl SpecFiles {
     }
 }
 
-/// Returns the file itself, or the spec files of a directory sorted by name. Skips hidden files and editor backups such
-/// as `web.toml~`, `#web.toml#` and `web.toml.bak`.
+/// Expands an input path to spec files: a file stands for itself, and a directory for its spec files sorted by name.
+/// Skips hidden files and editor backups such as `web.toml~`, `#web.toml#` and `web.toml.bak`.
 fn expand_input(input: &str) -> Result<Vec<PathBuf>, Failure> {
     let path = Path::new(input);
     if !path.is_dir() {
@@ -269,7 +269,7 @@ fn parse<'a>(
     Err(errors)
 }
 
-/// Renders errors: with source snippets on a terminal, and as one line each otherwise.
+/// Renders spec file errors: with source snippets on a terminal, and as one line each otherwise.
 fn render(errors: &[SpecError<'_>], style: Style) -> String {
     let theme = if style.color { GraphicalTheme::unicode() } else { GraphicalTheme::unicode_nocolor() };
     let graphical = GraphicalReportHandler::new_themed(theme).with_links(false).with_width(110);

@@ -38,9 +38,10 @@ const OWNER_LABEL: &str = "synced-from";
 /// Maximum length, in bytes, of the name of a `flotilla sync` instance. The name appears as the source of the events
 /// that the instance records.
 const NAME_BYTES_MAX: usize = 63;
-/// Retry delay when the cluster is unreachable or has no leader.
+/// Delay before `flotilla sync` retries when the cluster is unreachable or has no leader.
 const RETRY_DELAY_UNAVAILABLE: Duration = Duration::from_secs(5);
-/// Retry delay after any other error. A rejected change may succeed later, for example once another app releases a port.
+/// Delay before `flotilla sync` retries after an error other than an unavailable cluster. A rejected change may succeed
+/// later, for example once another app releases a port.
 const RETRY_DELAY_REJECTED: Duration = Duration::from_secs(60);
 
 /// Sync apps from a directory
@@ -103,7 +104,7 @@ struct Syncer<'a> {
 }
 
 impl Syncer<'_> {
-    /// Watches the directories and syncs them after every change. Never returns.
+    /// Watches the spec directories and applies them to the cluster after every change. Never returns.
     async fn run_forever(&self) -> Result<Exit, Failure> {
         let folders = &self.args.folders;
         let watch = DirWatcher::new(folders);

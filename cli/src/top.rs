@@ -22,9 +22,11 @@ use crate::{
 mod rates;
 mod rows;
 
-/// Maximum time between the first two samples in continuous mode, so that the first table appears quickly.
+/// Maximum time between the first two traffic samples when `flotilla top` refreshes continuously, so that the first
+/// table appears quickly.
 const FIRST_WINDOW: Duration = Duration::from_secs(1);
-/// Terminal lines that are not available for rows: the header, the count of hidden rows, and the cursor line.
+/// Number of terminal lines that `flotilla top` cannot use for table rows: the header, the count of hidden rows, and
+/// the cursor line.
 const RESERVED_LINES: usize = 3;
 
 /// Show live traffic of apps, nodes or targets: rates, errors, latency, connections
@@ -55,7 +57,7 @@ pub(crate) enum TopView {
     Targets,
 }
 
-/// The counters and state of one region at one point in time.
+/// A sample of one region's traffic counters and state at one point in time, for `flotilla top`.
 #[derive(Debug, Default)]
 struct Sample {
     surveys: Vec<NodeSurvey>,
@@ -64,7 +66,7 @@ struct Sample {
     targets: Vec<Target>,
 }
 
-/// One table row, as cells and as JSON, with the request rate to sort by.
+/// One row of the `flotilla top` table, as cells and as JSON, with the request rate to sort by.
 struct Row {
     rate: f64,
     cells: Vec<TableCell>,

@@ -35,7 +35,7 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-/// Returns `path` and all subcommands under it, recursively, as listed by `--help`.
+/// Returns the given CLI command and all its subcommands, recursively, as listed by `--help`.
 fn subcommands(path: &[String]) -> Vec<Vec<String>> {
     let mut args: Vec<&str> = path.iter().map(String::as_str).collect();
     args.push("--help");

@@ -28,7 +28,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tonic::{Code, Status};
 
-/// Writes `web.toml` into a new temporary directory.
+/// Writes a test app spec to `web.toml` in a new temporary directory.
 fn spec() -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("web.toml");

@@ -69,7 +69,8 @@ const RECONCILE_BATCH_SIZE: usize = 64;
 const STALL_MAX: Duration = Duration::from_secs(5);
 /// Timeout for compiling one config generation. Compiling takes milliseconds; a slow generation would block all others.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for compiling an app with filters, which takes a second per megabyte of module plus filter start-up.
+/// Timeout for compiling an app with WebAssembly filters, which takes a second per megabyte of module plus filter
+/// start-up.
 const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Grace period after a node joins a cluster, during which apps that it was already running are kept even though they
 /// are not assigned to it. Its assignments arrive one by one, and may include those apps.
@@ -82,11 +83,13 @@ const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 
 pub(crate) type GenerationKey = (AppName, GenerationId);
 
-/// The state that this node reports, and the log index up to which it has reconciled. With too high an index, the
-/// coordinator would mistake a generation that has not started yet for one that has been removed.
+/// The running state that this node reports to the leader, and the Raft log index up to which it has reconciled. If
+/// that index were too high, the rollout coordinator would mistake a config generation that has not started yet for a
+/// removed one.
 #[derive(Clone, Default)]
 pub(crate) struct RunningState {
-    /// Log index that the agent has fully reconciled; 0 until it has processed its initial assignments.
+    /// Raft log index up to which the node's agent has fully reconciled the proxy; 0 until it has processed the apps
+    /// initially assigned to the node.
     pub(crate) applied: u64,
     /// Reports for all config generations that are running on or assigned to this node.
     generations: Generations,
@@ -121,7 +124,7 @@ pub(crate) struct Agent {
     deferred_ports: SharedPorts,
     /// Apps that run here although some of their hosts have no certificate yet.
     missing_certificates: BTreeSet<AppName>,
-    /// Apps that the current drift check has not covered yet.
+    /// Apps that the current drift check, which compares the running state with the desired state, has not covered yet.
     drift_check_queue: BTreeSet<AppName>,
     proxy: Proxy,
     node_settings: NodeSettings,
@@ -133,8 +136,8 @@ pub(crate) struct Agent {
     next_bake_end: Option<Instant>,
     started: Instant,
     probes: Probes,
-    /// Apps that were already running when the node received its current cluster identity, and that are not assigned to
-    /// it yet.
+    /// Apps that were already running when this node joined the cluster under its current id, and that the cluster has
+    /// not assigned to it yet.
     inherited: BTreeSet<AppName>,
     inherited_at: Instant,
     /// ACME challenge responses and their ports.
@@ -291,8 +294,8 @@ impl Agent {
         self.pending.extend(self.all_apps());
     }
 
-    /// Recomputes the spec and configuration digests of generations that a previous agent instance left running on the
-    /// proxy; they were lost with that agent.
+    /// Recomputes the spec and configuration digests of the config generations that a previous instance of the node's
+    /// agent left running on the proxy. The digests were lost with that instance.
     async fn recover_digests(&mut self) {
         let fleet = self.desired_state.borrow().fleet.clone();
         for key in self.proxy.status().iter().filter_map(plan::key) {
@@ -310,7 +313,8 @@ impl Agent {
         }
     }
 
-    /// Clears non-permanent rejections, so that those config generations are retried.
+    /// Clears the temporary errors for which config generations were rejected on this node, so that those generations
+    /// are retried.
     fn clear_transient_rejections(&mut self) {
         for ((app, _), record) in self.records.iter_mut() {
             if record.rejection.take_if(|rejection| !rejection.is_permanent).is_some() {
@@ -319,7 +323,7 @@ impl Agent {
         }
     }
 
-    /// Returns the apps that have changed, or may have changed, since the last pass.
+    /// Returns the apps that have changed, or may have changed, since the last reconciliation pass.
     fn changed_apps(&mut self, fleet: &Fleet, changed_in_proxy: BTreeSet<Arc<str>>) -> BTreeSet<AppName> {
         let mut apps = std::mem::take(&mut self.dirty);
         apps.extend(fleet.apps_changed_since(&self.applied_fleet));
@@ -361,7 +365,8 @@ impl Agent {
         assigned.chain(reported.keys()).map(|(app, _)| app.clone()).chain(on_proxy).collect()
     }
 
-    /// Reconciles one batch of a drift check and returns its apps. Unchanged apps should need no action.
+    /// Reconciles one batch of apps during the periodic check for drift from the desired state, and returns the apps
+    /// that it checked. Unchanged apps should need no action.
     async fn check_drift_batch(
         &mut self,
         fleet: &Fleet,
@@ -376,8 +381,8 @@ impl Agent {
         apps
     }
 
-    /// Plans and executes actions for these apps until the plan is empty, since one action can lead to another. Returns
-    /// the number of actions.
+    /// Reconciles the proxy with the desired state of the given apps. Plans and executes actions until none is left,
+    /// since one action can lead to another, and returns the number of actions.
     async fn reconcile(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> usize {
         let mut acted = 0;
         self.apply_target_weights(fleet, apps);
@@ -471,8 +476,8 @@ impl Agent {
         }
     }
 
-    /// Takes over apps that were running before the node joined the cluster and are now assigned to it. Preparing a
-    /// running generation again only verifies that it matches the assignment.
+    /// Adopts apps that were running before the node joined the cluster and are now assigned to it. Their running
+    /// config generations are prepared again, which only verifies that they match the assignment.
     async fn adopt_inherited(&mut self, fleet: &Fleet, desired: &Assignments, apps: &BTreeSet<AppName>) {
         if self.inherited_at.elapsed() > INHERITED_GRACE_PERIOD {
             self.inherited.clear();
@@ -499,7 +504,8 @@ impl Agent {
         }
     }
 
-    /// Returns this node's assignments for the generations of these apps.
+    /// Returns the config generations of the given apps that the cluster has assigned to this node, with their desired
+    /// states.
     fn desired(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> Assignments {
         let assignments = |app| {
             let assignments = fleet.assignments_of(self.me, app);
@@ -541,8 +547,8 @@ impl Agent {
         }
     }
 
-    /// Closes the ports of a deleted app immediately. A port that moves elsewhere stays open for clients that are still
-    /// connecting, but a deleted app must not accept new requests during that time.
+    /// Closes the ports of a deleted app immediately. When an app only moves, its old port stays open for clients that
+    /// are still connecting, but a deleted app must not accept new requests.
     fn close_ports_if_deleted(&self, fleet: &Fleet, app: &AppName) {
         if fleet.apps.get(app).is_some_and(|app| app.deleted) {
             self.proxy.evict(app.as_str());
@@ -569,8 +575,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Compiles an app on a blocking thread, so that a hang or a panic only rejects the generation. The outer error is
-    /// a timeout or a panic; the inner error is an invalid configuration.
+    /// Compiles an app's configuration on a blocking thread, so that a hang or a panic only causes that config
+    /// generation to be rejected. The outer error is a timeout or a panic; the inner error is an invalid configuration.
     async fn compile(
         &self,
         config: AppConfig,
@@ -591,7 +597,8 @@ impl Agent {
         }
     }
 
-    /// Rejects generations that crashed the node, until their rollout has completed and the backoff has elapsed.
+    /// Rejects config generations that crashed this node, until their rollout has completed on the other nodes and the
+    /// retry backoff has elapsed.
     fn reject_crashed_generations(&mut self, fleet: &Fleet) {
         let uptime = self.started.elapsed();
         let mut retryable = Vec::new();

@@ -47,7 +47,7 @@ use sync::SyncError;
 
 /// How often node liveness is checked, since a node that stops reporting raises no event.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a balancer is polled when the desired state has not changed.
+/// How often an external load balancer's state is polled while its desired state is unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Initial backoff after a failed sync with an external load balancer; doubles with each further failure up to
 /// `BACKOFF_MAX`.
@@ -58,7 +58,8 @@ const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for confirming this node's leadership with a quorum.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Keeps the balancers up to date. Runs on every node, but acts only while the node is the leader.
+/// Keeps the external load balancers in sync with the cluster. Runs on every node, but acts only while the node is the
+/// leader.
 pub(crate) async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
     let mut fleet = state.replica.fleet.clone();
     let mut reports = state.reports.changes();
@@ -118,10 +119,10 @@ fn publish(state: &Balancers, fleet: &flotilla_raft_store::Fleet, is_leader: boo
 struct SyncController {
     term: u64,
     since: Instant,
-    /// The live nodes, and whether nodes without a report counted as down, when the load balancers' desired services
-    /// were last computed.
+    /// The node liveness from which the load balancers' desired state was last computed: the live nodes, and whether
+    /// nodes that had not reported counted as down.
     last_liveness: Option<(Vec<NodeId>, bool)>,
-    /// The task of each balancer, with the settings that it was started with.
+    /// The sync task of each external load balancer, with the settings that it was started with.
     syncs: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,
     tasks: JoinSet<()>,
 }
@@ -137,8 +138,8 @@ impl SyncController {
         }
     }
 
-    /// Records node liveness and returns whether it has changed since the last call. This avoids recomputing the
-    /// services on every tick, which matters with 10,000 apps.
+    /// Records node liveness and returns whether it has changed since the last call. This avoids recomputing the load
+    /// balancers' desired state on every tick, which matters with 10,000 apps.
     fn refresh_liveness(&mut self, state: &Balancers, fleet: &flotilla_raft_store::Fleet) -> bool {
         let live =
             fleet.members.keys().copied().filter(|node| state.replica.liveness.is_live(*node)).collect();
@@ -148,7 +149,8 @@ impl SyncController {
         has_changed
     }
 
-    /// Recomputes the desired services, and starts or stops sync tasks to match the cluster's balancer settings.
+    /// Recomputes the services that the external load balancers should have, and starts or stops sync tasks to match
+    /// the cluster's load balancer settings.
     fn update(&mut self, state: &Arc<Balancers>, fleet: &flotilla_raft_store::Fleet, is_dirty: bool) {
         let wanted = !fleet.balancers.is_empty() || state.services.receiver_count() > 0;
         if !wanted {

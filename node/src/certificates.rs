@@ -31,7 +31,7 @@ use usage::Catalog;
 
 /// Maximum number of hosts listed in a warning about missing certificates.
 const HOSTS_LISTED_MAX: usize = 5;
-/// Maximum size of an imported chain or key, in bytes. A typical chain with its key is a few KiB.
+/// Maximum size of an imported certificate chain or private key, in bytes. A typical chain with its key is a few KiB.
 const PEM_BYTES_MAX: usize = 256 << 10;
 /// Maximum length of a certificate name, in bytes. Its file name adds one character and an extension, and file systems
 /// allow 255 bytes.
@@ -194,7 +194,8 @@ pub(crate) fn set_issuer(
     Ok(Change::Certificate(CertificateChange::Order(change)))
 }
 
-/// Validates `content` for every use that the ACME settings make of the secret `name`. The error says which use failed.
+/// Validates new `content` for the secret `name` if the ACME settings use it, as the CA bundle or the external account
+/// key. The error says which use failed.
 pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Result<(), String> {
     let is_named = |file: &str| file.strip_prefix(security::PREFIX) == Some(name);
     if is_named(&settings.ca) {

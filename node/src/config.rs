@@ -36,7 +36,7 @@ pub struct ConfigFile {
     pub region: Option<String>,
     pub zone: Option<String>,
     pub labels: BTreeMap<String, String>,
-    /// The node's share of apps and ports, in percent of a normal node. Default: 100.
+    /// The node's weight, which sets its share of apps and ports, in percent of a default node's share. Default: 100.
     pub weight: Option<u32>,
     /// Directory for the node's Raft log and state. Default: `/var/lib/flotilla`.
     pub data_dir: Option<PathBuf>,
@@ -60,9 +60,10 @@ pub struct ConfigFile {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterSection {
-    /// `host:port` to listen on, or `:port` for every address of the node. Default: `:7400`.
+    /// `host:port` on which the cluster port listens, or `:port` for every address of the node. Default: `:7400`.
     pub listen: Option<String>,
-    /// `host:port` that other nodes dial. Default: `listen`; needed when that is a wildcard.
+    /// `host:port` at which other nodes connect to this node. Default: the `listen` address; required when that is a
+    /// wildcard address.
     pub advertise: Option<String>,
     /// How long a node may be unreachable before it is considered lost. Its apps and its vote then move to other nodes
     /// until it returns. The leader's setting applies. Default: 1 minute.
@@ -74,13 +75,14 @@ pub struct ClusterSection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AdminSection {
-    /// `host:port` to listen on, or `:port` for every address of the node. Default: `127.0.0.1:7401`.
+    /// `host:port` on which the admin HTTP server listens, or `:port` for every address of the node. Default:
+    /// `127.0.0.1:7401`.
     pub listen: Option<String>,
     /// Whether unauthenticated clients get the viewer role, including access to the dashboard. By default, only clients
     /// with a token and the node's own OS user on the local machine have access.
     pub public: bool,
-    /// Name of a certificate stored in the cluster, as shown by `flotilla cert list`. If set, the port serves HTTPS in
-    /// addition to HTTP.
+    /// Name of a certificate stored in the cluster, as shown by `flotilla cert list`. If set, the admin port uses it to
+    /// serve HTTPS in addition to HTTP.
     pub certificate: Option<String>,
 }
 
@@ -94,7 +96,7 @@ pub struct JoinSection {
     pub token_file: Option<PathBuf>,
 }
 
-/// `[traffic]`: where the node serves apps.
+/// The `[traffic]` section of the node config: the addresses on which the node serves apps, and its drain timeout.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TrafficSection {
@@ -124,9 +126,9 @@ pub struct CertificatesSection {
 #[serde(default, deny_unknown_fields)]
 pub struct NginxSection {
     pub program: Option<PathBuf>,
-    /// The main configuration file, which includes `upstreams` in its `stream` block.
+    /// Path of nginx's main configuration file, whose `stream` block includes the upstreams file that the node writes.
     pub config: Option<PathBuf>,
-    /// The configuration file that this node writes.
+    /// Path of the nginx include file to which this node writes the upstreams.
     pub upstreams: Option<PathBuf>,
     pub pid: Option<PathBuf>,
 }
@@ -241,7 +243,7 @@ pub struct Config {
     pub weight: u32,
     pub data_dir: PathBuf,
     pub cluster_listen: SocketAddr,
-    /// `host:port` that other members dial.
+    /// `host:port` at which other cluster members connect to this node.
     pub cluster_advertise: String,
     pub lost_after: Duration,
     pub admin_listen: SocketAddr,
@@ -263,7 +265,8 @@ pub struct Config {
     pub reserved_ports: Vec<u16>,
     pub max_connections: usize,
     pub max_connections_per_source: usize,
-    /// Number of open connections on the node at which `max_connections_per_source` starts to apply.
+    /// Number of open connections on the node at which the connection limit per client address
+    /// (`max_connections_per_source`) starts to apply.
     pub source_bound_from: usize,
     pub memory_budget: Option<u64>,
     pub proxy_header_timeout: Duration,
@@ -585,7 +588,7 @@ fn resolve_host(host_port: &str) -> String {
     }
 }
 
-/// Reads `host:port`, or `:port` for every address of the node.
+/// Parses a listen address: `host:port`, or `:port` for every address of the node.
 fn listen_address(text: &str) -> anyhow::Result<SocketAddr> {
     let text = if text.starts_with(':') { format!("[::]{text}") } else { text.to_owned() };
     text.to_socket_addrs()
@@ -604,7 +607,7 @@ fn port_pool(text: &str) -> anyhow::Result<(u16, u16)> {
     Ok((from, to))
 }
 
-/// Reads durations as in specs: `"500ms"`, `"1m30s"`.
+/// Deserializes durations in the node config with the same syntax as in app specs: `"500ms"`, `"1m30s"`.
 mod duration {
     use std::{fmt, time::Duration};
 
@@ -634,7 +637,8 @@ mod duration {
     }
 }
 
-/// Reads a number of bytes, or a size as in specs: `"64MiB"`.
+/// Deserializes a size in the node config: a number of bytes, or a string with a unit as in app specs, such as
+/// `"64MiB"`.
 mod bytes {
     use std::{fmt, marker::PhantomData};
 
@@ -674,9 +678,9 @@ mod bytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NginxConfig {
     pub program: PathBuf,
-    /// The main configuration file, which includes `upstreams` in its `stream` block.
+    /// Path of nginx's main configuration file, whose `stream` block includes the upstreams file that the node writes.
     pub config: PathBuf,
-    /// The configuration file that the node writes.
+    /// Path of the nginx include file to which the node writes the upstreams.
     pub upstreams: PathBuf,
     /// Where nginx writes its process id.
     pub pid: PathBuf,

@@ -40,27 +40,32 @@ use traffic_window::BakeWindows;
 /// How often the coordinator plans when nothing changes, because rollout observation periods, deadlines and heartbeat
 /// timeouts expire without a notification.
 const TICK: Duration = Duration::from_millis(100);
-/// Delay after a proposal with an unknown outcome. The cluster state is read again before the next proposal.
+/// How long the rollout coordinator waits after a Raft proposal with an unknown outcome. The cluster state is read
+/// again before the next proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Maximum number of planned commands per round, because the proposal queue is bounded. The rest follow in the next round.
+/// Maximum number of commands that the rollout coordinator proposes per planning round, because the Raft proposal queue
+/// is bounded. The rest follow in the next round.
 const COMMANDS_MAX: usize = 512;
-/// How long cleanup commands are delayed so that they can be batched. Otherwise their log entries would hold up those
-/// that a user is waiting for.
+/// How long the rollout coordinator delays cleanup commands so that they can be batched. Otherwise their Raft log
+/// entries would hold up those that a user is waiting for.
 const CLEANUP_DELAY: Duration = Duration::from_millis(100);
-/// Number of ticks over which a full resync of all apps is spread: planning 10,000 apps at once would delay changed
-/// apps and traffic. The resync is a safety net and should find nothing to do.
+/// Number of rollout coordinator ticks over which the periodic replanning of all apps is spread: planning 10,000 apps
+/// at once would delay changed apps and traffic. This full resync is a fallback and should find nothing to do.
 const RESYNC_TICKS: usize = 100;
 /// Interval between load samples of autoscaled apps.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between rebalance checks. Moving an app takes a second or two.
+/// Interval between checks for whether apps should be moved between nodes to balance the load. Moving an app takes a
+/// second or two.
 const REBALANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of apps for which the rebalance check runs inline, where that is faster than starting a thread.
+/// Maximum number of apps for which the check for load rebalancing runs in the coordinator's own task. With so few
+/// apps, that is faster than starting a thread.
 const INLINE_REBALANCE_APPS_MAX: usize = 32;
-/// Minimum interval between corrections of the wall-clock offset, so that an unstable clock cannot fill the Raft log.
+/// Minimum interval between corrections of the offset between the monotonic cluster clock and the wall clock, so that
+/// an unstable clock cannot fill the Raft log.
 const CLOCK_CORRECTION_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The inputs and the output of the coordinator.
+/// The rollout coordinator's inputs, such as the Raft replica and the node reports, and the status that it publishes.
 pub(crate) struct CoordinatorContext {
     pub(crate) replica: Arc<Replica>,
     pub(crate) reports: Arc<Reports>,
@@ -72,12 +77,13 @@ pub(crate) struct CoordinatorContext {
     pub(crate) bootstrap_trust: Option<Trust>,
 }
 
-/// What the coordinator is waiting for; empty unless this node is the leader.
+/// What blocked rollouts and node drains are waiting for, as published by the rollout coordinator; empty unless this
+/// node is the leader.
 #[derive(Default)]
 pub(crate) struct CoordinatorStatus {
     /// What each blocked rollout is waiting for.
     pub(crate) waiting: watch::Sender<Arc<Vec<WaitStatus>>>,
-    /// Why each draining node is not empty yet.
+    /// For each draining node, the reasons why it still has apps.
     pub(crate) drains: watch::Sender<Arc<BTreeMap<NodeId, Vec<String>>>>,
 }
 
@@ -139,26 +145,27 @@ struct Coordinator {
     /// When this leader last proposed a correction of the offset between the monotonic cluster clock and the wall
     /// clock.
     clock_corrected_at: Instant,
-    /// When the last rebalance check started.
+    /// When the leader last started checking whether apps should be moved between nodes to balance the load.
     rebalanced_at: Instant,
-    /// The rebalance check that is running on the blocking pool. With 10,000 apps it is slow, and rounds do not wait
-    /// for it.
+    /// The check for moving apps between nodes to balance the load, while it runs on the blocking pool. With 10,000
+    /// apps it is slow, so planning rounds do not wait for it.
     rebalance_task: Option<JoinHandle<(RebalanceInputs, Vec<Transition>)>>,
-    /// Inputs for which the last rebalance check found nothing to move. The check is skipped until they change.
+    /// The inputs for which the last rebalance check found no app to move between nodes. The check is skipped until
+    /// they change.
     last_balanced: Option<RebalanceInputs>,
     sampled_at: Instant,
     demands: autoscale::DemandHistory,
     windows: BakeWindows,
     dirty_set: DirtySet,
-    /// When cleanup commands were first deferred; `None` if none are deferred.
+    /// When the rollout coordinator began deferring cleanup commands to batch them; `None` if none are deferred.
     cleanup_deferred_since: Option<Instant>,
-    /// When the last batch of the periodic resync was planned.
+    /// When the rollout coordinator last planned a batch of its periodic resync of all apps.
     resynced_at: Instant,
     /// Log index at which this leader took control of the rollouts; `None` if it has not yet.
     in_control_since: Option<u64>,
 }
 
-/// The state that a rebalance check depends on.
+/// The state that determines whether apps should be moved between nodes to balance the load.
 #[derive(PartialEq)]
 struct RebalanceInputs {
     /// The Raft log index of the cluster state that the rebalance check used.
@@ -190,7 +197,8 @@ impl Coordinator {
 }
 
 impl Coordinator {
-    /// Runs one round of planning and proposing. Returns false if the outcome of a proposal is unknown.
+    /// Runs one round of the rollout coordinator: plans the next commands and proposes them to Raft. Returns false if
+    /// the outcome of a proposal is unknown.
     async fn run_round(&mut self, context: &CoordinatorContext) -> bool {
         let replica = &*context.replica;
         let fleet = replica.fleet();
@@ -284,8 +292,8 @@ impl Coordinator {
         plan
     }
 
-    /// Returns the moves found by a finished rebalance check, and starts the next check when it is due. If the cluster
-    /// state has changed in the meantime, the state machine rejects the moves.
+    /// Returns the moves of apps between nodes found by a finished rebalance check, and starts the next check when it
+    /// is due. If the cluster state has changed in the meantime, the Raft state machine rejects the moves.
     async fn rebalance(&mut self, fleet: &Arc<Fleet>, observed: &ObservedState) -> Vec<Transition> {
         if let Some(finished) = self.rebalance_task.take_if(|task| task.is_finished()) {
             let Ok((inputs, moves)) = finished.await else { return Vec::new() };
@@ -315,7 +323,8 @@ impl Coordinator {
         Vec::new()
     }
 
-    /// Drops cleanup commands until `CLEANUP_DELAY` has passed. The next plan contains them again.
+    /// Removes cleanup commands from the planned commands until `CLEANUP_DELAY` has passed, so that they are batched.
+    /// The next planning round produces them again.
     fn defer_cleanup(&mut self, commands: &mut Vec<Transition>) {
         if commands.iter().all(is_urgent) {
             self.cleanup_deferred_since = None;
@@ -359,7 +368,7 @@ impl Coordinator {
     }
 }
 
-/// Whether the transition must be proposed immediately. Only cleanup can be deferred.
+/// Whether a planned state transition must be proposed to Raft immediately. Only cleanup transitions can be deferred.
 fn is_urgent(transition: &Transition) -> bool {
     match transition {
         Transition::Advance { .. }

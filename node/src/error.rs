@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 #[error("malformed message: {0}")]
 pub(crate) struct MalformedMessage(pub(crate) String);
 
-/// An API error other than a `Rejection` from `Fleet::apply`.
+/// An API error other than the rejection of a command by the Raft state machine.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
     #[error("this node belongs to no cluster yet")]
@@ -210,7 +210,7 @@ impl From<ApiError> for Status {
     }
 }
 
-/// Converts a rejection from `Fleet::apply` to a gRPC status with an error code and a hint.
+/// Converts the Raft state machine's rejection of a command to a gRPC status with an error code and a hint.
 pub(crate) fn rejected(rejection: &Rejection) -> Status {
     let (code, name, help) = match rejection {
         Rejection::NoSuchApp { .. } => (Code::NotFound, "E0301", "`flotilla app list` lists the apps"),
@@ -313,7 +313,8 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
     status(code, &rejection.to_string(), name, help)
 }
 
-/// Converts the error of a failed proposal. `NotLeader` is normally avoided by forwarding the request to the leader.
+/// Converts the error of a failed Raft proposal to an API error. `NotLeader` is normally avoided by forwarding the
+/// request to the leader.
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         match error {
@@ -336,7 +337,7 @@ pub(crate) fn status(code: Code, message: &str, name: &'static str, help: &str) 
     status
 }
 
-/// Returns the hint in a status, or an empty string if it has none.
+/// Returns the hint on resolving the error that is attached to a gRPC status, or an empty string if it has none.
 pub(crate) fn help_of(status: &Status) -> String {
     let help = status.metadata().get("flotilla-help").and_then(|help| help.to_str().ok());
     percent_decode(help.unwrap_or_default())
@@ -353,7 +354,7 @@ fn percent_encode(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-/// Unwraps a field that the message must have.
+/// Unwraps a required field of a protobuf message, or returns an error that names the missing field.
 pub(crate) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, MalformedMessage> {
     field.ok_or_else(|| MalformedMessage(format!("{name} is missing")))
 }

@@ -12,8 +12,8 @@ use crate::{
     security::{PREFIX, secret_files::StagingDir},
 };
 
-/// Routes and rewrites a request as a node that serves `app` would. A secret's value appears as `secret:NAME`. Route
-/// indexes are those of `app.route`.
+/// Explains how a node that serves `app` would route and rewrite a request, without sending it. A secret's value
+/// appears as `secret:NAME`. Route indexes refer to the spec's route list, `app.route`.
 pub fn explain(app: &AppSpec, request: &Request) -> Result<Explanation, ExplainError> {
     let staging = StagingDir::new();
     for name in flotilla_spec::secrets(app) {

@@ -7,9 +7,10 @@ pub use crate::compat::failpoints::*;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failpoint {
-    /// A config generation is about to be compiled. The hook runs on the compiling thread.
+    /// Failpoint reached when a config generation is about to be compiled. The failpoint callback runs on the compiling
+    /// thread.
     Compile,
-    /// A config generation is about to take traffic.
+    /// Failpoint reached when a config generation is about to take traffic.
     Serve,
     /// Failpoint reached when this process has just received the old process's sockets in a hot restart. The failpoint
     /// callback gets no spec labels.

@@ -66,11 +66,11 @@ const CONTROL_THREADS: usize = 2;
 const RESERVED_FDS: u64 = 256;
 /// How long `cluster init` waits for the cluster to elect its only member.
 const INIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection that a balancer opened before its update may take to arrive: a lost SYN is retransmitted after
-/// one second (RFC 6298 §2).
+/// Grace period for in-flight connections that a load balancer opened just before it stopped routing to this node. It
+/// allows for a lost SYN, which is retransmitted after one second (RFC 6298 §2).
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(1_200);
-/// How long to wait for the cluster to record that this node is stopping, which takes a report and a log entry. Without
-/// a quorum it never does.
+/// How long to wait for the cluster to record that this node is stopping, which takes a report to the leader and a Raft
+/// log entry. Without a quorum it is never recorded.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long control plane tasks and their connections may take to stop before they are aborted.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -147,7 +147,8 @@ struct MemberTasks {
 
 struct Node {
     shared: NodeContext,
-    /// Publishes the node's Raft replica. `publish` sets it together with `balancers` and `control_plane`.
+    /// Watch channel that shares the node's Raft replica with other tasks. It is set together with the channels for the
+    /// load balancer state and the control plane.
     replica: watch::Sender<Option<Arc<Replica>>>,
     balancers: watch::Sender<Option<Arc<Balancers>>>,
     control_plane: watch::Sender<Option<Arc<ControlPlane>>>,
@@ -155,16 +156,18 @@ struct Node {
     /// Tasks that run as long as the node. If one fails, the node stops.
     tasks: JoinSet<anyhow::Result<()>>,
     stop: CancellationToken,
-    /// The tasks that use the replica and stop with it; `None` without a cluster.
+    /// The tasks that use the node's Raft replica and stop with it; `None` while the node belongs to no cluster.
     member_tasks: Option<MemberTasks>,
     serving: watch::Sender<Option<ServingState>>,
     /// The file for the last known good state, until the task that writes it takes ownership.
     last_known_good_file: Option<LastKnownGoodFile>,
-    /// The task that opens the store, while it is running.
+    /// The background task that opens the node's Raft store; empty when no such task is running.
     opening: JoinSet<StoreOpenResult>,
-    /// An interrupted rejoin, while it waits for the disk to allow creating a new store.
+    /// The task that holds an interrupted attempt to rejoin the cluster until the disk allows creating a new Raft
+    /// store.
     postponed_rejoin: JoinSet<Rejoin>,
-    /// Cancelled when the listeners are about to close, which stops the agent.
+    /// Cancelled when the node's listeners are about to close, which stops the agent that reconciles the proxy with the
+    /// cluster state.
     closing: CancellationToken,
     /// Cancelled when the cluster has removed this node.
     removed: CancellationToken,
@@ -318,7 +321,7 @@ impl Node {
     }
 
     /// Waits until the cluster has recorded this node's shutdown. Otherwise the node would be reported as down,
-    /// especially if it is the leader and so the only one that knows.
+    /// especially if it is the leader, because then no other node knows that the shutdown was planned.
     async fn announce_shutdown(&self) {
         let Some(replica) = self.replica.borrow().clone() else { return };
         let me = replica.me();
@@ -329,7 +332,8 @@ impl Node {
         }
     }
 
-    /// Handles a membership request. A returned error stops the node; a rejection is only sent to the client.
+    /// Handles a request to create, join, recover or rejoin a cluster. A returned error stops the node; a rejection is
+    /// only sent to the client.
     async fn handle_request(&mut self, request: MembershipRequest) -> anyhow::Result<()> {
         // The client may have disconnected; the request takes effect anyway.
         match request {
@@ -435,7 +439,7 @@ impl Node {
         self.start_member_tasks(replica, proposer).await
     }
 
-    /// Starts all tasks that use the replica, after stopping those of the previous replica.
+    /// Starts all tasks that use this node's Raft replica, after stopping those of the previous replica.
     async fn start_member_tasks(
         &mut self,
         replica: Arc<Replica>,
@@ -538,8 +542,8 @@ impl Node {
 }
 
 impl MemberTasks {
-    /// Spawns a task that runs as long as the replica. It may be dropped at any await point, because its progress is in
-    /// the Raft log.
+    /// Spawns a task that runs as long as this node's Raft replica. The task may be dropped at any await point, because
+    /// its progress is in the Raft log.
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
         self.tasks.spawn(run_until_cancelled(self.stop.clone(), name, task));
     }

@@ -111,7 +111,7 @@ impl Verdict {
     }
 }
 
-/// The parts of a member's store that the simulation provides.
+/// The parts of a simulated member's Raft store that the simulation provides.
 pub struct Store {
     pub fleet: watch::Receiver<Arc<Fleet>>,
     pub log_end: LogEnd,
@@ -221,7 +221,7 @@ impl Member {
         });
     }
 
-    /// The result of the periodic consistency checks, if they have ended the membership.
+    /// Why the periodic consistency checks ended this simulated node's cluster membership; `None` if they have not.
     pub fn verdict(&self) -> Option<Verdict> {
         self.verdict.borrow().clone()
     }
@@ -252,7 +252,7 @@ impl Member {
         self.replica.leader_term()
     }
 
-    /// Proposes a change. Returns `None` if the outcome is unknown.
+    /// Proposes a change to the cluster state through this simulated member. Returns `None` if the outcome is unknown.
     pub async fn propose(&self, request: RequestId, change: Change) -> Option<ApplyResult> {
         self.replica.propose(Some(request), change).await.ok()
     }
@@ -268,9 +268,9 @@ impl Member {
         Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] }
     }
 
-    /// Reconciles the fake proxy with the applied state, and returns the leader's id and the report to send to it.
-    /// `pins` sets how many sessions stay on a draining generation; `requests` is the number of client requests since
-    /// the last call.
+    /// Reconciles the simulated member's fake proxy with the applied cluster state, and returns the leader's id and the
+    /// status report to send to it. `pins` sets how many sessions stay on a draining config generation; `requests` is
+    /// the number of client requests since the last call.
     pub fn reconcile(&self, pins: u64, requests: u64) -> Option<(NodeId, NodeReport)> {
         let fleet = self.fleet();
         let mut proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
@@ -301,7 +301,7 @@ impl Member {
         (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
     }
 
-    /// Handles the leader's response to a report.
+    /// Handles the leader's response to this simulated member's status report.
     pub fn handle_report_ack(&self, progress: Vec<Reached>) {
         self.replica.record_report_ack();
         self.replica.progress.merge(progress);
@@ -342,7 +342,8 @@ impl Member {
         self.replica.raft.append_entries(request).await.ok()
     }
 
-    /// Whether this leader passes a follower's response to `request` on to Raft.
+    /// Whether this simulated leader passes a follower's AppendEntries response on to Raft, which it does unless the
+    /// response contradicts an earlier acknowledgement.
     pub fn accepts(
         &self,
         follower: NodeId,
@@ -380,7 +381,8 @@ impl Member {
     }
 }
 
-/// Describes what has not converged yet after all faults have ended, based on the applied state of the first member.
+/// Describes what has not converged in the simulated cluster after all injected faults have ended, based on the applied
+/// state of the first member.
 pub fn convergence_error(members: &[Arc<Member>]) -> Option<String> {
     let fleet = members.first()?.fleet();
     let proxies: Vec<_> = members

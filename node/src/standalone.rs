@@ -25,8 +25,8 @@ use crate::{
     host::{allocator, fd_limit},
 };
 
-/// How long a change waits for the first health check of its targets, so that an unresponsive target cannot delay the
-/// others for longer.
+/// How long a configuration change waits for the first health check of its targets. This bounds how long an
+/// unresponsive target can delay the other targets.
 const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the target status is polled while a change waits for the first health checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -228,7 +228,7 @@ impl Standalone {
     }
 }
 
-/// Fails if two apps need different settings on one port.
+/// Fails if two apps that share a port need different listener settings on it.
 fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
     let mut ports = BTreeMap::new();
     for app in apps {

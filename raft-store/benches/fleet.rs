@@ -14,7 +14,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec};
 
-/// Apps per log entry while the cluster is being populated.
+/// Number of apps per Raft log entry while the benchmark populates the cluster state.
 const BATCH: usize = 250;
 const CHANGES: u16 = 500;
 

@@ -59,7 +59,8 @@ fn main() {
     });
 }
 
-/// Prints one result row. The percentiles cover only the fsync.
+/// Prints one row of benchmark results: writes and fsyncs per second, and latency percentiles that cover only the
+/// fsync.
 fn print_row(label: &str, writes: u64, syncs: &Syncs) {
     let mut syncs = syncs.lock().unwrap().clone();
     syncs.sort();

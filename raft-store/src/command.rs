@@ -73,7 +73,7 @@ pub enum Change {
     /// Scopes a change of apps, secrets, certificates or users to a team. The team owns what the change creates.
     InTeam {
         team: String,
-        /// Log index of the state against which the change was authorized.
+        /// Raft log index of the cluster state against which the team's change was authorized.
         authorized_at: u64,
         change: Box<Change>,
     },
@@ -84,7 +84,7 @@ pub enum Change {
         module: ModuleDigest,
         change: ModuleChange,
     },
-    /// Applies a change on behalf of `who`, and records the caller and the result in the audit log.
+    /// Applies a change on behalf of the caller `who`, and records the caller and the result in the audit log.
     By {
         who: String,
         change: Box<Change>,
@@ -165,7 +165,8 @@ pub enum Change {
     PutBalancer {
         name: String,
         balancer: Balancer,
-        /// Whether to replace an existing balancer of the same name; if false, one with different settings is an error.
+        /// Whether to replace an existing load balancer of the same name; if false, an existing one with different
+        /// settings is an error.
         replace: bool,
     },
     RemoveBalancer {
@@ -191,7 +192,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// Wraps the change in [`Change::InTeam`] if there is a team. `authorized_at` is a log index.
+    /// Wraps the change in [`Change::InTeam`] if there is a team. `authorized_at` is the log index of the cluster state
+    /// against which the change was authorized.
     #[must_use]
     pub fn in_team(self, team: Option<&str>, authorized_at: u64) -> Self {
         match team {
@@ -200,7 +202,7 @@ impl Change {
         }
     }
 
-    /// Returns the change without its `By` and `InTeam` wrappers.
+    /// Returns the change without its `By` and `InTeam` wrappers, which name the caller and the team.
     pub fn inner(&self) -> &Self {
         let (Self::By { change, .. } | Self::InTeam { change, .. }) = self else { return self };
         change.inner()
@@ -244,13 +246,14 @@ pub struct RestoreApp {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Transition {
     /// Atomically advances the progress of individual nodes in the rollout to `generation`, and updates their desired
-    /// state to match. `why` is the reason, recorded in events, why nodes that finished their monitoring period were
+    /// state to match. `why` is recorded in events, and explains why nodes that finished their monitoring period were
     /// allowed to proceed.
     Advance { app: AppName, generation: GenerationId, steps: Vec<(NodeId, Step)>, why: String },
     /// Completes a rollout that has finished on every node, except those that are down. The new generation becomes the
     /// serving one and all others drain; a node that was down serves it when it returns.
     Complete { app: AppName, generation: GenerationId },
-    /// Starts a rollback: nodes return to the rollout's `from` generation. If there is none, the rollout fails.
+    /// Starts a rollback: nodes return to the config generation that the rollout started from (`from`). If there is
+    /// none, the rollout fails.
     RollBack { app: AppName, generation: GenerationId, reason: String },
     /// Finishes a rollback. Every node is back on the old config generation, except those named in `missing`, which
     /// timed out.
@@ -330,7 +333,7 @@ pub struct AppChanged {
 pub enum Outcome {
     Created,
     Changed,
-    /// The spec equals the latest applied one, so nothing changed.
+    /// The submitted app spec equals the latest applied one, so nothing changed.
     Unchanged,
     /// The app was marked as deleted. It is removed once it has drained from all its nodes.
     Deleted,

@@ -48,8 +48,8 @@ pub struct OpenedStore {
     pub identity: Identity,
     pub log: LogStore,
     pub state_machine: StateMachine,
-    /// The applied state. `openraft::Raft::new` replays the log up to the last committed entry before it looks for a
-    /// leader, and each step of that replay is published here.
+    /// The applied cluster state. `openraft::Raft::new` replays the log up to the last committed entry before it looks
+    /// for a leader, and the state is published on this channel after each step of that replay.
     pub fleet: watch::Receiver<Arc<Fleet>>,
     pub status: StoreStatus,
     /// The highest log index in the log or in the snapshot; 0 if the store is empty.

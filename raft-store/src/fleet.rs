@@ -74,7 +74,7 @@ pub use team::{Object, Owner, Quota, Team, TeamChange, Teams};
 
 /// Maximum number of versions kept per app for `history` and `rollback --to`.
 pub const HISTORY_MAX: usize = 10;
-/// Maximum number of events kept; the oldest are dropped.
+/// Maximum number of events kept in the cluster state; the oldest are dropped.
 pub const EVENTS_MAX: usize = 1_000;
 /// Maximum length of an event message, in bytes; longer messages are truncated.
 pub const EVENT_BYTES_MAX: usize = 1 << 10;
@@ -95,7 +95,7 @@ pub struct Fleet {
     pub time: Timestamp,
     pub cluster: Cluster,
     pub members: OrdMap<NodeId, Arc<Member>>,
-    /// Members that are down or stopped, each with the time at which it became so.
+    /// Cluster members that are down or stopped, each with the time at which it went down or stopped.
     pub absences: BTreeMap<NodeId, Absence>,
     /// Voter preferences set by operators. The cluster decides automatically whether other members vote.
     pub ballots: BTreeMap<NodeId, VoterPreference>,
@@ -116,7 +116,8 @@ pub struct Fleet {
     pub modules: OrdMap<ModuleDigest, Arc<Module>>,
     /// External load balancers, by name.
     pub balancers: BTreeMap<String, Arc<Balancer>>,
-    /// Restored balancers that wait for their node to join, by name.
+    /// Load balancers that were restored from a backup and are added once the node that they are bound to joins, by
+    /// name.
     pub deferred_balancers: BTreeMap<String, DeferredBalancer>,
     /// The ports that had been allocated for `port = 0` to apps restored from a backup.
     pub port_reservations: PortReservations,
@@ -184,7 +185,7 @@ pub struct CompletedRequest {
 
 pub type ApplyResult = Result<Reply, Rejection>;
 
-/// The log index and timestamps of the command being applied. This is the only source of time for `apply`.
+/// The log index and timestamps of the command being applied. This is the state machine's only source of time.
 #[derive(Clone, Copy)]
 struct LogPosition {
     index: u64,
@@ -229,7 +230,8 @@ impl Fleet {
         self.cluster.day_offset.to_wall_clock(time)
     }
 
-    /// The latest timestamp in the state from which a duration is measured. It is the same on all members.
+    /// The latest timestamp in the cluster state from which a duration is measured, such as the start of a rollout or
+    /// drain phase. It is the same on all members.
     pub(crate) fn latest_timestamp(&self) -> Timestamp {
         let drains = self.members.values().filter_map(|member| member.drain).map(|drain| drain.since);
         let absences = self.absences.values().map(|absence| absence.since);

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 pub use crate::disk::fuzz::stored_records;
 use crate::{Batch, Fleet, codec};
 
-/// One command of each kind, encoded as existing stores hold them.
+/// One state machine command of each kind, encoded as existing Raft stores hold them.
 pub(crate) static EVERY_COMMAND: LazyLock<Vec<u8>> =
     LazyLock::new(|| decode_hex(include_str!("../testdata/batch.hex")));
 /// The encoded cluster state that results from applying [`EVERY_COMMAND`].

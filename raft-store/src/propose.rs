@@ -17,9 +17,9 @@ use crate::{
     types::{ApplyResults, Raft},
 };
 
-/// Maximum number of commands in one entry.
+/// Maximum number of commands in one Raft log entry.
 const COMMANDS_MAX: usize = 256;
-/// Maximum size of an entry in bytes, except for a single larger command.
+/// Maximum size of a Raft log entry in bytes; only an entry with a single command may be larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a command in bytes. With its framing, a command must fit into a gRPC message of 4 MiB.
 const COMMAND_BYTES_MAX: usize = 3 << 20;
@@ -86,7 +86,8 @@ struct PendingCommand {
 }
 
 impl Proposer {
-    /// Returns the handle and its task. The caller runs the task; nothing is proposed without it.
+    /// Returns the handle for proposing Raft commands, and the task that proposes them. The caller runs the task;
+    /// nothing is proposed without it.
     pub fn new(raft: Raft, options: ProposeOptions) -> (Self, ProposerTask) {
         let (waiting, incoming) = mpsc::channel(WAITING_MAX);
         (Self { waiting }, ProposerTask { raft, options, incoming, waiting: VecDeque::new() })
@@ -222,7 +223,7 @@ enum ConflictKey {
     App(AppName),
 }
 
-/// Whether changes with the same conflict key may share a log entry.
+/// Whether two changes that affect the same app, or that both affect members, may share a Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EntrySharing {
     Yes,

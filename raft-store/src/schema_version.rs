@@ -109,7 +109,8 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("timeouts.response_header", Some("30s"), SchemaVersion::V0_2),
 ];
 
-/// The default of `balance.panic_threshold` before 0.3. Older versions omit it from the canonical form.
+/// The default of the spec field `balance.panic_threshold` before version 0.3. Older versions omit this value from a
+/// spec's canonical form.
 const OLD_PANIC_THRESHOLD: u32 = 30;
 
 /// The newest feature that a change uses, and the schema version that introduced it.
@@ -122,7 +123,7 @@ struct RequiredVersion {
 /// Why a change cannot be written to the log until a node is upgraded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooNew {
-    /// Some members, listed with their versions, do not support the feature `what`.
+    /// Some cluster members, listed with their versions, are too old to support the feature that `what` names.
     #[error("{}, which {} not support {what}: upgrade {} first", MemberVersions(.members), if .members.len() == 1 { "does" } else { "do" },
         if .members.len() == 1 { "it" } else { "them" })]
     ForMembers { members: Vec<(String, String)>, what: String },
@@ -191,8 +192,8 @@ impl Fleet {
         }
     }
 
-    /// Raises the fleet's schema version to the one that a change requires. From then on, only nodes that support the
-    /// change can load the fleet.
+    /// Raises the cluster state's schema version to the one that a change requires. From then on, only nodes that
+    /// support the change can load the state.
     pub(crate) fn raise_schema_version(&mut self, change: &Change) {
         if let Some(required) = required_by_change(change) {
             self.cluster.schema_version = self.cluster.schema_version.max(required.since.into());
@@ -331,8 +332,8 @@ fn required_by_spec(spec: &AppSpec) -> Option<RequiredVersion> {
     required_by_fields(spec).into_iter().chain(required_by_values(spec)).max_by_key(|required| required.since)
 }
 
-/// The schema version that is required by new values of fields that older versions also have. Newer versions are
-/// checked first.
+/// The schema version that an app spec requires because it uses a newly supported value in a field that older versions
+/// also have. Newer schema versions are checked first.
 fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     match spec.rollout.parallelism() {
         MaxParallel::Percent(_) => {

@@ -51,7 +51,7 @@ pub struct SnapshotBuilder {
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub fleet: Arc<Fleet>,
-    /// The last entry that was applied.
+    /// The id of the last Raft log entry that was applied to the state machine.
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
 }
@@ -96,7 +96,7 @@ impl State {
             .map_or_else(|| Ok(Self::default()), |SnapshotContents { meta, body }| Self::read(&meta, &body))
     }
 
-    /// Reads the body of a snapshot.
+    /// Decodes the state machine's state from the body of a Raft snapshot.
     pub fn read(meta: &SnapshotMeta, body: &[u8]) -> Result<Self, DecodeError> {
         Ok(Self {
             fleet: Arc::new(codec::decode_fleet(body)?),

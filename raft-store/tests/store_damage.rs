@@ -43,8 +43,8 @@ enum Outcome {
     Lost,
 }
 
-/// Copies `store`, corrupts the copy with `damage`, and opens it. Panics if the result is not one of the permitted
-/// outcomes.
+/// Copies a Raft store, corrupts the copy with `damage`, and opens it. Panics unless the copy either opens intact or is
+/// reported as lost.
 async fn outcome(store: &TempDir, what: impl std::fmt::Display, damage: impl FnOnce(&Path)) -> Outcome {
     // sled panics on some kinds of corruption, and the store catches the panic.
     flotilla_panics::allow("/sled-");

@@ -153,7 +153,7 @@ async fn a_full_disk_stops_the_store_and_loses_nothing() {
     append(&mut opened.log, last + 1..last + 5).await;
 }
 
-/// Fills the disk except for `leave` bytes.
+/// Fills the test disk until only `leave` bytes are free.
 fn fill(path: &Path, leave: u64) {
     use std::io::Write;
     let mut file = std::fs::File::create(path).unwrap();

@@ -330,8 +330,8 @@ enum Damage {
     WrongMeta,
 }
 
-/// Adds members starting at entry 2, where a real cluster begins. IDs come from the log index, except that the first
-/// node has ID 1.
+/// Adds members to a test store starting at log entry 2, where a real cluster begins. Node IDs come from the log index,
+/// except that the first node has ID 1.
 async fn apply_members(opened: &mut OpenedStore, names: &[&str]) {
     write(opened, 0..2).await;
     let init = Change::InitCluster {
@@ -357,7 +357,7 @@ async fn snapshot_bytes(opened: &mut OpenedStore) -> (SnapshotMeta, Vec<u8>) {
     (snapshot.meta, bytes)
 }
 
-/// Installs a snapshot of `from` on `to`, writing it in chunks to the receiver's file.
+/// Installs a Raft snapshot of the store `from` on the store `to`, writing it in chunks to the receiver's file.
 async fn install(from: &mut OpenedStore, to: &mut OpenedStore) {
     let (meta, bytes) = snapshot_bytes(from).await;
     let mut file = to.state_machine.begin_receiving_snapshot().await.unwrap();

@@ -37,22 +37,22 @@ pub(crate) struct Load {
     pub(crate) yields_cpu: bool,
 }
 
-/// The type of operation that a client repeats.
+/// The type of operation that a benchmark client repeats, such as an HTTP request or an echo round trip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exchange {
-    /// A GET on a keep-alive connection.
+    /// A benchmark operation that sends a GET request on a keep-alive connection.
     Get(&'static str),
-    /// A GET on a new connection, which the server closes.
+    /// A benchmark operation that sends a GET request on a new connection, which the server closes.
     GetOnce,
-    /// A PUT of 1 MiB on a keep-alive connection.
+    /// A benchmark operation that sends a PUT request of 1 MiB on a keep-alive connection.
     Put,
-    /// A WebSocket handshake.
+    /// A benchmark operation that performs a WebSocket handshake.
     WebSocket,
-    /// A 64-byte echo round trip.
+    /// A benchmark operation that sends 64 bytes to an echo server and reads them back.
     Ping,
-    /// Connect, one 64-byte echo round trip, close.
+    /// A benchmark operation that connects, performs one 64-byte echo round trip, and closes the connection.
     Connect,
-    /// A download of an endless byte stream.
+    /// A benchmark operation that downloads an endless byte stream.
     Bulk,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct LoadResult {
     pub(crate) failed: u64,
     pub(crate) first_error: Option<String>,
     pub(crate) seconds: f64,
-    /// The latency of every operation, ascending.
+    /// The latency of every operation of a load run, in microseconds and in ascending order.
     pub(crate) latencies_us: Vec<u32>,
 }
 
@@ -144,7 +144,7 @@ impl Clients {
         }
     }
 
-    /// Starts the operations that are due, as long as there are free clients.
+    /// Starts the benchmark operations that are due, as long as there are idle clients to run them.
     pub(crate) fn start_due(&mut self, registry: &Registry) {
         loop {
             let now = Instant::now();
@@ -164,7 +164,8 @@ impl Clients {
         }
     }
 
-    /// Resets the counters and sends `per_second` requests in total, round robin over the open connections.
+    /// Resets the load generator's counters and resumes the load at `per_second` requests per second in total, round
+    /// robin over the open connections.
     pub(crate) fn resume_at_rate(&mut self, per_second: f64) {
         (self.is_one_shot, self.load.per_second) = (false, Some(per_second));
         (self.start, self.started, self.result) = (Instant::now(), 0, LoadResult::default());
@@ -259,7 +260,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Reads the available bytes. Returns whether the operation is complete.
+    /// Reads the bytes available on a benchmark client's connection. Returns whether the client's current operation is
+    /// complete.
     fn receive(&mut self, id: usize) -> io::Result<bool> {
         let client = &mut self.clients[id];
         let stream = client.stream.as_mut().expect("the client is connected");

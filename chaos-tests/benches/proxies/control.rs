@@ -112,7 +112,8 @@ fn wait_for_result(harness: &mut Harness, is_done: &AtomicBool, results: &mpsc::
     results.recv().unwrap()
 }
 
-/// Starts the fleet, sends the address of the app to `outbox`, and then runs each activity received on `inbox`.
+/// Starts the benchmark's cluster and sends the address of the app under load to the channel `outbox`. Then runs each
+/// control plane activity, such as forcing elections, that is received on `inbox`.
 async fn run_fleet(
     program: &str,
     targets: &[SocketAddr],

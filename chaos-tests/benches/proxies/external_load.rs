@@ -48,7 +48,7 @@ fn parse_micros(text: &str) -> Option<u32> {
     Some((number.parse::<f64>().ok()? * factor) as u32)
 }
 
-/// Runs `h2load` with the given options.
+/// Runs the HTTP/2 load generator `h2load` against a URL with the given options.
 pub(crate) fn h2load(harness: &mut Harness, url: &str, options: &[&str], run: Duration) -> LoadResult {
     let mut command = Command::new("h2load");
     let duration = format!("{}ms", run.as_millis());
@@ -86,7 +86,8 @@ pub(crate) fn handshakes(harness: &mut Harness, port: u16, duration: Duration) -
     }
 }
 
-/// Runs `hey` with a fixed number of requests and connections, for the `thesis` experiment.
+/// Runs the HTTP load generator `hey` with a fixed number of requests and connections, for the three-target benchmark
+/// (the `thesis` experiment).
 pub(crate) fn hey(harness: &mut Harness, url: &str, requests: u64, connections: usize) -> LoadResult {
     let mut command = Command::new("hey");
     command.args(["-n", &requests.to_string(), "-c", &connections.to_string(), url]);
@@ -108,7 +109,8 @@ pub(crate) fn hey(harness: &mut Harness, url: &str, requests: u64, connections: 
     }
 }
 
-/// Runs the command and serves the targets until it exits. Returns its stdout and the elapsed seconds.
+/// Runs an external load generator, and keeps the benchmark's backend servers running until it exits. Returns its
+/// stdout and the elapsed seconds.
 fn run_to_completion(harness: &mut Harness, command: &mut Command) -> (String, f64) {
     let start = Instant::now();
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

@@ -54,12 +54,12 @@ const PROXIES: [ProxyUnderTest; 4] = [
     ProxyUnderTest { name: "envoy", version_command: &["envoy", "--version"], start: envoy },
 ];
 
-/// The type of operation that a client repeats.
+/// The type of gRPC operation that a benchmark client repeats.
 #[derive(Clone, Copy)]
 enum Workload {
     Get,
     Unary,
-    /// A message round trip on a stream that stays open.
+    /// A benchmark operation that sends and receives one message on a gRPC stream that stays open.
     Message,
     /// A server-streaming call: the request is complete, and the response stays open after its first message.
     Watch,
@@ -203,7 +203,7 @@ async fn receive(response_body: &mut RecvStream) {
     }
 }
 
-/// Starts a target that serves until the runtime shuts down.
+/// Starts a gRPC backend server that runs until the async runtime shuts down.
 async fn start_target() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

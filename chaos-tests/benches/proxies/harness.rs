@@ -19,7 +19,7 @@ use mio::{
 
 use crate::client::{Clients, Load, LoadResult};
 
-/// The first mio token of the clients. Lower tokens belong to the targets.
+/// The first mio token for the benchmark's client connections. Lower tokens belong to its backend servers.
 const FIRST_CLIENT_TOKEN: usize = 1 << 30;
 /// Bytes that a target connection writes before it yields to the others.
 const WRITE_BUDGET_BYTES: usize = 1 << 20;
@@ -110,7 +110,7 @@ impl Harness {
         }
     }
 
-    /// Starts `count` targets of one kind.
+    /// Starts `count` backend servers of one kind for a benchmark.
     pub(crate) fn start_targets(&mut self, target: TargetKind, count: usize) -> Vec<SocketAddr> {
         (0..count)
             .map(|_| {
@@ -124,7 +124,7 @@ impl Harness {
             .collect()
     }
 
-    /// Runs `load` for `duration`. Operations in flight at the end are dropped.
+    /// Generates the given benchmark traffic for `duration`. Operations in flight at the end are dropped.
     pub(crate) fn drive(&mut self, load: &Load, duration: Duration) -> LoadResult {
         let start = Instant::now();
         self.drive_until(load, || start.elapsed() >= duration)
@@ -134,7 +134,7 @@ impl Harness {
         self.drive_clients(Clients::new(load, FIRST_CLIENT_TOKEN), should_stop)
     }
 
-    /// Runs existing clients until `should_stop` returns true.
+    /// Runs already connected benchmark clients until the callback `should_stop` returns true.
     pub(crate) fn drive_clients(
         &mut self,
         mut clients: Clients,
@@ -155,7 +155,7 @@ impl Harness {
         clients.finish(start.elapsed())
     }
 
-    /// Opens the connections of `load`, performs one operation on each, and keeps them open.
+    /// Opens the client connections of a benchmark load, performs one operation on each, and keeps them open.
     pub(crate) fn open(&mut self, load: &Load) -> Clients {
         let mut clients = Clients::new(load, FIRST_CLIENT_TOKEN);
         clients.is_one_shot = true;
@@ -168,7 +168,8 @@ impl Harness {
         clients
     }
 
-    /// Serves the targets until `should_stop` returns true. It is called a few hundred times per second.
+    /// Runs the benchmark's backend servers until the callback `should_stop` returns true. The callback is called a few
+    /// hundred times per second.
     pub(crate) fn serve_until(&mut self, mut should_stop: impl FnMut() -> bool) {
         while !should_stop() {
             self.poll_once(Duration::from_millis(5), None);

@@ -91,7 +91,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Starts the targets on their own thread, which runs until the process exits.
+/// Starts the benchmark's backend servers on their own thread, which runs until the process exits.
 fn targets() -> Vec<SocketAddr> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
@@ -102,7 +102,7 @@ fn targets() -> Vec<SocketAddr> {
     receiver.recv().unwrap()
 }
 
-/// Runs the load for `duration`. Returns the operations per CPU second of the proxy.
+/// Runs an HTTP/3 load for `duration`. Returns the number of operations per second of CPU time that the proxy used.
 async fn measure(
     running: &RunningProxy,
     duration: Duration,

@@ -226,7 +226,8 @@ impl<'a> Bench<'a> {
         )
     }
 
-    /// Returns the throughput of the slowest proxy, best of two runs, so that all can be loaded at the same rate.
+    /// Returns the maximum throughput of the slowest proxy, taking the better of two runs for each, so that all proxies
+    /// can be benchmarked at the same request rate.
     fn capacity(&mut self) -> Capacity {
         let mut slowest = Capacity { http: f64::MAX, echo: f64::MAX };
         for proxy in 0..self.proxies.len() {

@@ -31,7 +31,8 @@ pub(crate) struct Targets {
     pub(crate) source: Vec<SocketAddr>,
 }
 
-/// Listening ports of the proxy. `h2c` and `tls` are open only if `Capabilities` has them.
+/// The listening ports of a benchmarked proxy. The cleartext HTTP/2 and TLS ports are open only if the Flotilla build
+/// and the installed tools support those protocols.
 #[derive(Default)]
 pub(crate) struct Ports {
     pub(crate) http: u16,
@@ -62,7 +63,7 @@ pub(crate) struct ProxyUnderTest {
     pub(crate) name: &'static str,
     /// A command that shows whether the proxy is installed; if not, the proxy is skipped.
     pub(crate) version_command: &'static [&'static str],
-    /// Whether the proxy is measured when `--peers` is not given.
+    /// Whether the proxy is benchmarked by default, that is, when no proxies are selected with `--peers`.
     pub(crate) is_default: bool,
     start: fn(&ProxySettings<'_>) -> Command,
 }
@@ -172,12 +173,12 @@ impl RunningProxy {
         with_children(self.process.id())
     }
 
-    /// User and system CPU time so far, in seconds, of all threads and child processes.
+    /// Returns the user and system CPU time, in seconds, that the proxy's threads and child processes have used so far.
     pub(crate) fn cpu_seconds(&self) -> f64 {
         cpu_seconds(&self.pids())
     }
 
-    /// Name and CPU time so far, in seconds, of each thread.
+    /// Returns the name of each thread of the proxy, with the CPU time in seconds that it has used so far.
     pub(crate) fn cpu_seconds_by_thread(&self) -> Vec<(String, f64)> {
         let mut threads = Vec::new();
         for pid in self.pids() {
@@ -192,7 +193,8 @@ impl RunningProxy {
         threads
     }
 
-    /// Proportional anonymous memory (`Pss_Anon`). File-backed pages are excluded, because the kernel may evict them.
+    /// Returns the proxy's proportional anonymous memory (`Pss_Anon`) in KiB. File-backed pages are excluded, because
+    /// the kernel may evict them.
     pub(crate) fn memory_kib(&self) -> f64 {
         let pss = |pid: u32| -> Option<f64> {
             let smaps = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
@@ -305,7 +307,8 @@ fn before(settings: &ProxySettings<'_>) -> Command {
     command
 }
 
-/// Serves the same apps as [`flotilla`], from a spec file that also enables access logs.
+/// Configures Flotilla for a benchmark with the same apps as [`flotilla`], from a spec file that also enables access
+/// logs.
 fn logging(settings: &ProxySettings<'_>) -> Command {
     let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.join(name));
@@ -378,7 +381,8 @@ fn nginx_servers(targets: &[SocketAddr]) -> String {
     targets.iter().map(|target| format!("server {target}; ")).collect()
 }
 
-/// Configures nginx with one HTTP `server` block, `targets` as the upstream `app`, and the extra sections in `more`.
+/// Configures nginx with one HTTP `server` block, an upstream named `app` with the given backend addresses, and any
+/// extra configuration sections.
 pub(crate) fn nginx_with(
     directory: &Path,
     workers: usize,
@@ -447,7 +451,7 @@ pub(crate) fn haproxy_servers(targets: &[SocketAddr]) -> String {
     targets.iter().enumerate().map(|(n, target)| format!(" server s{n} {target}\n")).collect()
 }
 
-/// Configures HAProxy with the proxy sections in `apps`.
+/// Configures HAProxy for a benchmark with the given proxy sections (frontends and backends).
 pub(crate) fn haproxy_with(directory: &Path, workers: usize, apps: &str) -> Command {
     let config = format!(
         "global\n nbthread {workers}\n maxconn 9700\n maxpipes 64\n ssl-default-bind-options ssl-min-ver TLSv1.3\n\

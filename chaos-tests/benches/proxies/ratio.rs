@@ -116,7 +116,8 @@ impl Results {
     }
 }
 
-/// Reads tab-separated lines with a name, a ratio and its bounds. A ratio without bounds is treated as exact.
+/// Reads the baseline of benchmark ratios from a file of tab-separated lines, each with a name, a ratio and its
+/// confidence bounds. A ratio without bounds is treated as exact.
 pub(crate) fn read_baseline(file: &Path) -> BTreeMap<String, Estimate> {
     let text = fs::read_to_string(file).unwrap();
     let lines = text.lines().filter_map(|line| line.split_once('\t'));

@@ -16,8 +16,8 @@ use crate::{
 const WARM_UP: Duration = Duration::from_millis(300);
 /// The load at which tail latencies are compared, as a fraction of the slowest proxy's capacity.
 const TAIL_LOAD: f64 = 0.6;
-/// Number of clients that send one request per second. That interval is longer than Flotilla keeps a task for an idle
-/// connection.
+/// Number of clients in the slow-client benchmark, each sending one request per second. One second is longer than
+/// Flotilla keeps an async task for an idle connection.
 const SLOW_CLIENTS: usize = 2_000;
 /// Number of idle connections. At L4, each costs two file descriptors in the proxy and two in this program.
 const IDLE_CLIENTS: usize = 4_000;
@@ -35,13 +35,13 @@ pub(crate) struct Row {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Workload {
-    /// CPU seconds per 100,000 operations, at maximum throughput.
+    /// Measures the proxy's CPU seconds per 100,000 operations, at maximum throughput.
     Operations(Exchange, usize),
-    /// CPU seconds per 100,000 operations, with clients that send one request per second.
+    /// Measures the proxy's CPU seconds per 100,000 operations, with clients that send one request per second.
     Slow(Exchange),
     /// Measures the proxy's CPU seconds per GiB transferred.
     Bytes(Exchange, usize),
-    /// Like [`Workload::Operations`], over TLS with `wrk` as the client.
+    /// Measures the proxy's CPU time per request like [`Workload::Operations`], but over TLS with `wrk` as the client.
     Tls,
     Handshakes,
     /// Measures CPU seconds per 100,000 cleartext HTTP/2 requests, sent by `h2load` with the given options.
@@ -95,7 +95,7 @@ const fn row(name: &'static str, description: &'static str, workload: Workload) 
     Row { name, description, workload }
 }
 
-/// Maximum throughput, in requests per second.
+/// A proxy's maximum throughput for HTTP and for TCP echo traffic, in requests per second.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Capacity {
     pub(crate) http: f64,
@@ -164,7 +164,7 @@ impl Row {
         }
     }
 
-    /// Number of decimal places to print.
+    /// Returns the number of decimal places with which the results of this benchmark case are printed.
     pub(crate) fn digits(&self) -> usize {
         if self.needs_capacity() { 0 } else { 2 }
     }

@@ -38,7 +38,7 @@ impl SinglePortSetup<'_> {
         running
     }
 
-    /// Configures Flotilla. `more` is appended to the app spec.
+    /// Configures Flotilla with a single app for a benchmark. `more` is extra text that is appended to the app's spec.
     pub(crate) fn flotilla(&self, more: &str) -> Command {
         let SinglePortSetup { directory, port, targets } = *self;
         let targets: Vec<_> = targets.iter().map(SocketAddr::to_string).collect();

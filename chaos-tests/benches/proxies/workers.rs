@@ -85,7 +85,8 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Returns the busier worker's share of the CPU time and the p99 latency, under a fixed-rate load.
+/// Runs a proxy with two worker threads under a fixed-rate load. Returns the busier worker's share of their CPU time,
+/// and the p99 latency.
 fn run_trial(
     harness: &mut Harness,
     targets: &crate::proxy::Targets,

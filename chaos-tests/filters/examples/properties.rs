@@ -9,7 +9,7 @@ proxy_wasm::main! {{
     proxy_wasm::set_http_context(|_, _| Box::<Properties>::default());
 }}
 
-/// How a property is printed: as text, as a 64-bit number, or only as being present.
+/// How the test filter prints a Proxy-Wasm property: as text, as a 64-bit number, or only as being present.
 enum Form {
     Text,
     Number,

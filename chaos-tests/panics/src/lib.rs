@@ -144,7 +144,7 @@ struct Test {
     panics: Vec<String>,
 }
 
-/// The tests that are running.
+/// The tests that are currently running in this process, to which panics are attributed.
 struct RunningTests(Vec<Test>);
 
 impl RunningTests {

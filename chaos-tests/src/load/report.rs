@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use flotilla_cli::load::{ErrorClass, Exchange};
 use hdrhistogram::Histogram;
 
-/// How one operation ended. The first error determines the outcome.
+/// How one operation of the load generator ended. The first error determines the outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     Ok,
@@ -16,11 +16,12 @@ pub enum Outcome {
     /// The connection was closed before the response was complete.
     Eof,
     Timeout,
-    /// An HTTP status other than 2xx.
+    /// The request failed with an HTTP status other than 2xx.
     BadStatus,
     /// A response that belongs to another request, or is not HTTP.
     Mismatch,
-    /// Any other error, usually on the client's machine, such as running out of ports or file descriptors.
+    /// The operation failed with an unclassified error, usually on the client's machine, such as running out of ports
+    /// or file descriptors.
     Other,
 }
 
@@ -65,7 +66,8 @@ impl Default for LoadStats {
 }
 
 impl LoadStats {
-    /// Records an operation that ended `at` after the start.
+    /// Records the outcome of one load generator operation. `at` is the time from the start of the run to the end of
+    /// the operation.
     pub(super) fn record(&mut self, at: Duration, exchange: Exchange) {
         self.reconnects += u64::from(exchange.has_reconnected);
         let outcome = match exchange.result {
@@ -137,7 +139,7 @@ impl Report {
         Duration::from_micros(latency.value_at_quantile(per_mille as f64 / 1_000.0))
     }
 
-    /// Fails the test unless there were operations and all of them succeeded.
+    /// Fails the test unless the load generator ran at least one operation and all operations succeeded.
     pub fn assert_clean(&self) {
         assert!(self.failed() == 0 && self.ok() > 0, "{self}");
     }

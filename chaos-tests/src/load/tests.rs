@@ -19,7 +19,7 @@ fn server(session: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     address
 }
 
-/// Reads one request, TCP or HTTP.
+/// Reads one request of the load generator from a connection: a TCP echo payload or an HTTP request.
 fn receive(stream: &mut TcpStream) {
     let mut buffer = [0; 4096];
     assert!(stream.read(&mut buffer).unwrap() > 0);

@@ -23,7 +23,7 @@ impl Echo {
         Self { name: name.to_owned(), server: Server::start(name, sessions(name)) }
     }
 
-    /// Like [`Echo::start`], but listens on `address`, which must be free.
+    /// Starts a test echo server like [`Echo::start`], but on `address`, which must be free.
     pub fn start_at(name: &str, address: SocketAddr) -> io::Result<Self> {
         Ok(Self { name: name.to_owned(), server: Server::start_at(name, address, sessions(name))? })
     }

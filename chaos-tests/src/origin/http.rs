@@ -67,7 +67,7 @@ impl Http {
         Self::start_at(name, SocketAddr::from(([127, 0, 0, 1], 0))).expect("a free port")
     }
 
-    /// Like [`Http::start`], but listens on `address`, which must be free.
+    /// Starts a test HTTP origin like [`Http::start`], but on `address`, which must be free.
     pub fn start_at(name: &str, address: SocketAddr) -> io::Result<Self> {
         let state = Arc::new(State {
             name: HeaderValue::from_str(name).unwrap(),
@@ -92,12 +92,12 @@ impl Http {
         self.state.forced_status.store(0, Ordering::Relaxed);
     }
 
-    /// Number of requests received so far, health checks included.
+    /// Returns the number of requests that the test origin has received so far, including health checks.
     pub fn requests(&self) -> u64 {
         self.state.requests.load(Ordering::Relaxed)
     }
 
-    /// Number of connections accepted so far.
+    /// Returns the number of connections that the test origin has accepted so far.
     pub fn connections(&self) -> u64 {
         self.state.connections.load(Ordering::Relaxed)
     }

@@ -4,7 +4,8 @@
 /// never have the same contents.
 const PERIOD: usize = 65_521;
 
-/// Generates a stream of any length chunk by chunk, or verifies a received stream.
+/// A repeating test data pattern, used to generate a byte stream of any length chunk by chunk, or to verify a received
+/// stream.
 #[derive(Debug)]
 pub struct Pattern {
     period: Vec<u8>,
@@ -24,7 +25,7 @@ impl Default for Pattern {
 }
 
 impl Pattern {
-    /// Number of bytes generated or verified so far.
+    /// Returns the number of bytes of the test data pattern that have been generated or verified so far.
     pub fn position(&self) -> u64 {
         self.position
     }

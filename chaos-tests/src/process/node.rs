@@ -260,14 +260,14 @@ format = "text"
         exited
     }
 
-    /// Kills the process with SIGKILL, like a power failure.
+    /// Kills the node's process with SIGKILL, to simulate a power failure.
     pub fn kill(&mut self) {
         let mut child = self.process.take().expect("the node is running");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// Sends a signal without waiting for its effect.
+    /// Sends a signal to the node's process without waiting for its effect.
     pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid()).expect("a pid is an i32");
         kill(Pid::from_raw(pid), signal).unwrap();

@@ -28,11 +28,11 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// rejoin.
 #[derive(Default)]
 struct MachineRecords {
-    /// An older state of the disk, with the ids that the node had then.
+    /// A snapshot of the simulated machine's disk, with the cluster id and node id that the node had when it was taken.
     snapshot: Option<(DurableState, ClusterId, NodeId)>,
     /// Raft stores that the node has archived before rejoining the cluster; the first is named `lost-1`.
     archived: Vec<DurableState>,
-    /// The cluster that the node waits to be admitted to.
+    /// The cluster that the simulated node is waiting to rejoin, and the state of that rejoin.
     rejoining: Option<(ClusterId, Rejoining)>,
 }
 
@@ -141,8 +141,8 @@ impl Disaster {
         }
     }
 
-    /// Isolates one machine and force-recovers it. Both sides accept writes, and nodes restart before and after the
-    /// partition heals.
+    /// Isolates one simulated machine and forces a cluster recovery on it. Both sides of the partition accept writes,
+    /// and nodes restart before and after the partition heals.
     async fn recover_in_a_partition(&mut self) {
         let random = self.env.random.clone();
         self.write().await;
@@ -174,7 +174,8 @@ impl Disaster {
         }
     }
 
-    /// Makes one replica's state differ from the result of its log. That replica may be elected next.
+    /// Corrupts one Raft replica, so that its state differs from the result of applying its log. That replica may
+    /// become the next leader.
     async fn corrupt_a_replica(&mut self) {
         self.write().await;
         self.run_for(Duration::from_secs(1)).await;
@@ -252,7 +253,8 @@ impl Disaster {
         }
     }
 
-    /// Applies a new app on a random leader. Returns its name and the id of the cluster that acknowledged it.
+    /// Creates a new app through a randomly chosen leader. Returns the app's name and the id of the cluster that
+    /// acknowledged the write.
     async fn write(&mut self) -> Option<(AppName, ClusterId)> {
         let leaders: Vec<_> =
             self.members().into_iter().filter(|member| member.leader_term().is_some()).collect();
@@ -297,7 +299,7 @@ impl Disaster {
         self.start(index).await;
     }
 
-    /// Starts the node, unless it is running or waiting to be admitted.
+    /// Starts a simulated node, unless it is already running or is waiting to rejoin the cluster.
     async fn start(&mut self, index: usize) {
         if self.machines[index].process.is_some() || self.records[index].rejoining.is_some() {
             return;

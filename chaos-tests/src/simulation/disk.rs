@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 use super::{history::History, random::Random};
 
-/// The disk of one machine. Clones share their state.
+/// The simulated disk of one machine. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Disk {
     random: Random,
@@ -37,10 +37,11 @@ pub struct Disk {
 
 #[derive(Clone, Debug, Default)]
 struct State {
-    /// Incremented on each open and power failure. Writes through a handle from an earlier epoch are ignored.
+    /// A counter that is incremented whenever the simulated disk is opened or loses power. Writes through a handle
+    /// created at an earlier count are ignored.
     epoch: u64,
     durable: DurableState,
-    /// Entries that are written but not yet synced.
+    /// Raft log entries that are written to the simulated disk but not yet synced.
     pending: Vec<Entry>,
 }
 
@@ -64,24 +65,24 @@ pub struct DurableState {
 }
 
 impl DurableState {
-    /// The highest index in the log or the snapshot.
+    /// Returns the highest Raft log index on the simulated disk, in either the log or the snapshot.
     pub fn last_index(&self) -> u64 {
         let covered = self.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
         let known = [self.purged, covered].into_iter().flatten().map(|id| id.index);
         known.chain(self.log.keys().next_back().copied()).max().unwrap_or(0)
     }
 
-    /// The fleet after applying the entries that this store knows to be committed.
+    /// Returns the fleet state that results from applying the Raft log entries that this store knows to be committed.
     pub fn committed_fleet(&self) -> Arc<Fleet> {
         self.replay(self.committed.map_or(0, |committed| committed.index)).fleet
     }
 
-    /// The fleet after applying the whole log, including uncommitted entries.
+    /// Returns the fleet state that results from applying the whole Raft log, including uncommitted entries.
     pub fn latest_fleet(&self) -> Arc<Fleet> {
         self.replay(u64::MAX).fleet
     }
 
-    /// Returns the store that `cluster recover` would create from this one.
+    /// Returns the Raft store that the `cluster recover` command would create from this store.
     pub fn recovered(&self, identity: &Identity, time: Timestamp) -> Self {
         let index = self.last_index() + 1 + RECOVERY_INDEX_GAP;
         let fleet = self.latest_fleet().recovered(index, time, identity);
@@ -140,7 +141,7 @@ impl Disk {
         Self { random, state: Arc::default() }
     }
 
-    /// Opens the disk for a starting process, and invalidates earlier handles.
+    /// Opens the simulated disk for a starting node process, and invalidates the handles of earlier processes.
     pub fn open(&self, history: &History) -> (LogStore, StateMachine, watch::Receiver<Arc<Fleet>>) {
         let mut state = self.state();
         state.epoch += 1;
@@ -186,7 +187,7 @@ impl Disk {
     }
 }
 
-/// The Raft log store of one process.
+/// The Raft log store of one simulated node process.
 #[derive(Clone, Debug)]
 pub struct LogStore {
     disk: Disk,
@@ -257,7 +258,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// As in the real store, the committed index may lag, and is never beyond the end of the log.
+    /// Reads the committed index from the simulated Raft log store. As in the real store, the index may lag, and is
+    /// never beyond the end of the log.
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         let state = self.disk.state();
         let last_index = state.durable.last_index();

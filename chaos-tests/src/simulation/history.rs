@@ -27,19 +27,21 @@ pub struct History(Arc<Mutex<HistoryState>>);
 struct HistoryState {
     started_at: Instant,
     verbose: bool,
-    /// Whether disks may be rolled back unchecked, so that the log can fork and Raft's guarantees do not hold.
+    /// Whether the simulation may roll back disks without a consistency check, so that the nodes' Raft logs can diverge
+    /// and Raft's guarantees do not hold.
     may_fork: bool,
     /// The id and checksum of the first entry that any node applied at each log index.
     entries: BTreeMap<u64, (LogId, u32)>,
     /// The node that acted as the leader of each term.
     leaders: BTreeMap<u64, NodeId>,
-    /// For each client, the sequence number of its last acknowledged write, and an index at which the fleet contains it.
+    /// For each simulated client, the sequence number of its last acknowledged write, and a Raft log index at which the
+    /// fleet state contains that write.
     acknowledged: BTreeMap<String, (u64, u64)>,
     writes: u64,
     steps: u64,
     /// The log index up to which the fleet's invariants have been checked.
     checked_index: u64,
-    /// A checksum of all logged events.
+    /// A running checksum of all events logged in the simulation run.
     trace: crc32fast::Hasher,
     violation: Option<String>,
 }

@@ -23,7 +23,7 @@ use super::{
     random::Random,
 };
 
-/// The wall-clock time at the start of a run.
+/// The simulated wall-clock time at the start of a simulation run, in Unix milliseconds.
 const EPOCH_MS: u64 = 1_800_000_000_000;
 pub(super) const FIRST_NODE: NodeId = NodeId(1);
 
@@ -46,7 +46,7 @@ pub(super) struct Machine {
     pub(super) disk: Disk,
     /// An earlier copy of the disk that can be restored.
     pub(super) backup: Option<DurableState>,
-    /// How far the machine's wall clock is ahead.
+    /// How far the simulated machine's wall clock is ahead of the true time, in milliseconds.
     pub(super) clock_offset_ms: Arc<AtomicI64>,
     pub(super) process: Option<Process>,
 }
@@ -162,7 +162,7 @@ impl Machine {
         None
     }
 
-    /// Simulates a power failure.
+    /// Simulates a power failure of the machine, which stops its node.
     pub(super) async fn crash(&mut self, env: &Environment) {
         let Some(Process { member, raft }) = self.process.take() else { return };
         env.history.log(&format!("{} crashes", self.name));

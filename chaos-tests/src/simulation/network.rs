@@ -28,11 +28,12 @@ use super::{
 /// Timeout for a simulated RPC; longer than any member's own timeout for a pre-vote or a high-water mark query.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A machine on the network. It stays the same when its node rejoins under a new id.
+/// Identifies a machine on the simulated network. The identifier stays the same when the machine's node rejoins under a
+/// new node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Host(pub u64);
 
-/// The network between all machines. Clones share their state.
+/// The simulated network that connects all machines. Clones share their state.
 #[derive(Clone)]
 pub struct Network {
     random: Random,
@@ -41,7 +42,8 @@ pub struct Network {
 
 #[derive(Default)]
 struct State {
-    /// The running process on each machine, with its incarnation number.
+    /// The node process that runs on each simulated machine, with its incarnation number, which increases with every
+    /// start.
     running: BTreeMap<Host, (u64, Arc<Member>)>,
     incarnations: u64,
     /// Machines that are partitioned from the rest and reach only each other.
@@ -50,7 +52,7 @@ struct State {
     loss_percent: u64,
 }
 
-/// A request or its response was lost.
+/// The error for a request or response that was lost on the simulated network.
 #[derive(Debug)]
 pub struct MessageLost;
 
@@ -67,8 +69,8 @@ impl Network {
         Self { random, state: Arc::default() }
     }
 
-    /// Creates the transport for one incarnation of a node. It can poll peers at once, and is reachable after
-    /// [`Network::attach`].
+    /// Creates the simulated network transport for one run of a node process. It can send requests to peers at once,
+    /// and can receive requests after [`Network::attach`].
     pub fn transport(&self, host: Host, identity: Identity) -> Transport {
         let mut state = self.state();
         state.incarnations += 1;
@@ -92,7 +94,7 @@ impl Network {
         self.state().loss_percent = percent;
     }
 
-    /// Decides whether a message that is sent now is delivered.
+    /// Decides whether the simulated network delivers a message that is sent now between two machines.
     pub fn delivers(&self, from: Host, to: Host) -> bool {
         let state = self.state();
         let same_partition = state.isolated.contains(&from) == state.isolated.contains(&to);
@@ -106,7 +108,7 @@ impl Network {
     }
 }
 
-/// One process's handle for sending messages.
+/// The handle through which one node process sends messages on the simulated network.
 #[derive(Clone)]
 pub struct Transport {
     network: Network,
@@ -136,12 +138,14 @@ impl Transport {
             .map(|(_, member)| member)
     }
 
-    /// The process that currently runs on a machine, with its incarnation number.
+    /// Returns the node process that currently runs on a simulated machine, with its incarnation number, which
+    /// increases with every start.
     fn process(&self, host: Host) -> Option<(u64, Arc<Member>)> {
         self.network.state().running.get(&host).cloned()
     }
 
-    /// Finds the machine of a member of this cluster. A node of another cluster would reject the message.
+    /// Finds the simulated machine that runs the given node in the sender's cluster. A node of another cluster would
+    /// reject the sender's messages.
     fn host_of(&self, node: NodeId) -> Option<Host> {
         self.find(|identity| identity.node == node && identity.cluster == self.identity.cluster)
     }
@@ -151,7 +155,7 @@ impl Transport {
         state.running.iter().find(|(_, (_, member))| matches(member.identity())).map(|(host, _)| *host)
     }
 
-    /// Sends a request, and waits up to `timeout` for the response.
+    /// Sends a request over the simulated network, and waits up to `timeout` for the response.
     async fn call<T, F: Future<Output = T>>(
         &self,
         to: Host,
@@ -219,8 +223,9 @@ impl PeerClient {
 
 type RpcError<E> = RPCError<NodeId, BasicNode, E>;
 
-/// Reports a lost message as a network error rather than as `Unreachable`. After the latter, openraft waits for the
-/// first of two events, and if both are ready the choice does not depend on the seed.
+/// Reports a lost simulated message to openraft as a network error rather than as `Unreachable`. After `Unreachable`,
+/// openraft waits for the first of two events and picks one independently of the seed if both are ready, which would
+/// make the simulation nondeterministic.
 async fn network_error<E: std::error::Error>(lost: MessageLost) -> RpcError<E> {
     tokio::time::sleep(Duration::from_millis(20)).await;
     RPCError::Network(NetworkError::new(&lost))

@@ -5,7 +5,8 @@ use std::{
     time::Duration,
 };
 
-/// SplitMix64, whose output is the same on every platform, so a seed always reproduces its run. Clones share their state.
+/// A SplitMix64 pseudo-random number generator. Its output is the same on every platform, so a seed always reproduces
+/// its simulation run. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Random(Arc<Mutex<u64>>);
 

@@ -21,7 +21,7 @@ use super::{
 
 const MACHINES: u64 = 5;
 const FAULT_STEPS: u32 = 60;
-/// How long users keep changing apps after the faults have been cleared.
+/// How long the simulated users keep changing apps after all injected faults have been cleared.
 const FAULT_FREE_DURATION: Duration = Duration::from_secs(40);
 /// How long to wait for a node to leave the cluster. A node that the cluster still needs stays longer, until the other
 /// nodes are running again.
@@ -100,7 +100,7 @@ impl Simulation {
         }
     }
 
-    /// Joins a machine with an empty disk under the given name.
+    /// Adds a simulated machine with an empty disk, and joins its node to the cluster under the given name.
     async fn join(&mut self, name: String, zone: u64) {
         let member = profile(&name, &format!("z{zone}"));
         let result = self.write(Change::AddMember { member }).await;
@@ -113,7 +113,8 @@ impl Simulation {
         self.publish();
     }
 
-    /// Proposes a change as the operator, and keeps the simulation running while it waits for the result.
+    /// Proposes a change to the fleet state as the simulated operator, and keeps the simulation running while waiting
+    /// for the result.
     async fn write(&mut self, change: Change) -> Option<flotilla_raft_store::ApplyResult> {
         self.sequence += 1;
         let request = RequestId { client: "operator".to_owned(), sequence: self.sequence };
@@ -178,8 +179,9 @@ impl Simulation {
         }
     }
 
-    /// Restores the disk from a backup while the node is down. As at every start, the node is compared with its peers'
-    /// high-water marks. If its store is stale, it is removed and rejoins as a new node.
+    /// Restores a simulated node's disk from a backup while the node is down. As at every start, its Raft log is
+    /// compared with the highest position that its peers have recorded for it. If the log is stale, the node is removed
+    /// and rejoins as a new node.
     async fn restore(&mut self, index: usize) {
         let Some(backup) = self.machines[index].backup.take().filter(|backup| !backup.is_empty()) else {
             return;
@@ -204,7 +206,7 @@ impl Simulation {
         self.remove_node(index, Duration::ZERO, true).await;
     }
 
-    /// Removes the node permanently; a new one replaces it.
+    /// Removes a simulated node from the cluster permanently, so that a new node replaces it.
     async fn replace(&mut self, index: usize) {
         if self.machines.iter().all(|machine| machine.process.is_some()) {
             self.remove_node(index, Duration::from_secs(20), false).await;

@@ -13,7 +13,7 @@ use super::{history::History, random::Random};
 
 pub(super) const APPS: [&str; 3] = ["one", "two", "three"];
 
-/// The members that are currently running.
+/// The simulated cluster members that are currently running.
 pub(super) type RunningMembers = Arc<Mutex<Vec<Arc<Member>>>>;
 
 fn leader(running: &RunningMembers) -> Option<Arc<Member>> {

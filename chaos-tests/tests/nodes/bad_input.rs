@@ -33,7 +33,7 @@ impl Fixture {
         spec::app("web", "9000", &[self.good.address()], "")
     }
 
-    /// Returns the state that a rejected change must not modify.
+    /// Returns the cluster state as text, so that a test can check that a rejected change has not modified it.
     async fn state(&self) -> String {
         let apps = self.fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json();
         let ports = self.fleet.cli(["app", "ports", "-o", "json"]).await.assert_exit(0).json();

@@ -194,7 +194,8 @@ async fn a_new_leader_is_elected_after_the_leader_is_killed() {
     assert_eq!(fleet.leader().await, new, "the old leader returns as a follower");
 }
 
-/// Runs `cluster init` on three nodes at once, as a playbook would. The fourth node starts later.
+/// Tests that running `cluster init` on three nodes at once, as an automation playbook would, creates a single cluster.
+/// A fourth node starts later.
 #[tokio::test]
 async fn concurrent_inits_create_a_single_cluster() {
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -216,7 +216,7 @@ async fn apply_at(fleet: &TestFleet, node: usize, name: &str, port: &str, origin
     .await;
 }
 
-/// Drops all packets between `node` and the first two nodes.
+/// Partitions the test network by dropping all packets between `node` and the cluster's first two nodes.
 fn partition(node: usize) {
     let others = format!("{}-{}", address(1), address(2));
     for (hook, end) in [("input", "saddr"), ("output", "daddr")] {

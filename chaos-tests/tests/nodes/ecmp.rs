@@ -95,7 +95,8 @@ impl Network {
         self.run(&format!("route add 198.18.{}.0/24 via {router_ip} dev {client_link}", self.subnet))
     }
 
-    /// Adds or replaces the next-hop group, which distributes new connections by these weights.
+    /// Adds or replaces the router's ECMP next-hop group, which distributes new connections across the nodes by these
+    /// weights.
     fn set_weights(&self, action: &str, weights: &[u32]) -> Result<(), String> {
         let members = weights.iter().enumerate().map(|(node, weight)| format!("{},{weight}", node + 1));
         let members = members.collect::<Vec<_>>().join("/");
@@ -126,7 +127,7 @@ impl Network {
         format!("flt{}", process::id())
     }
 
-    /// Returns the address of one end of a link. Each link has its own /30.
+    /// Returns the IP address of one end of a link in the test network. Each link has its own /30 subnet.
     fn address(&self, link: usize, end: u8) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, self.subnet, u8::try_from(link * 4).unwrap() + end)
     }

@@ -17,7 +17,8 @@ use tokio::{task::JoinSet, time::Instant};
 
 use crate::PROGRAM;
 
-/// Writes continuously through all nodes in turn, and records the longest gap between successful writes.
+/// A test client that continuously writes to the cluster through each node in turn, and records the longest gap between
+/// successful writes.
 struct Writer {
     stop: Arc<AtomicBool>,
     longest_gap: Arc<Mutex<Duration>>,
@@ -53,7 +54,7 @@ impl Writer {
         Self { stop, longest_gap, written, task }
     }
 
-    /// Waits until several more writes have succeeded.
+    /// Waits until several more of the test client's writes to the cluster have succeeded.
     async fn wait_for_progress(&self) {
         let before = self.written.load(Ordering::Relaxed);
         eventually("writes succeed", SOON, async || match self.written.load(Ordering::Relaxed) {
@@ -82,7 +83,8 @@ async fn write(address: &str, action: Action) -> bool {
     tokio::time::timeout(Duration::from_secs(1), attempt).await.is_ok_and(|response| response.is_some())
 }
 
-/// Followers are in turn stopped, killed, or paused for longer than the election timeout.
+/// Tests that the leader is not disrupted when followers are in turn stopped, killed, or paused for longer than the
+/// election timeout.
 #[tokio::test]
 async fn twenty_follower_restarts_and_pauses_do_not_disrupt_the_leader() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;

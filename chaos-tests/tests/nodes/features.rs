@@ -46,7 +46,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::PROGRAM;
 
-/// The port that both test apps share. `DEDICATED_PORT` is used by the app `shop` alone.
+/// The listening port that both test apps share. The next constant, `DEDICATED_PORT`, is a port that only the app
+/// `shop` listens on.
 const SHARED_PORT: u16 = 8443;
 const DEDICATED_PORT: u16 = 8080;
 const SECRET: &[u8] = b"a key that tokens are signed with";
@@ -95,11 +96,11 @@ impl TestCa {
     }
 }
 
-/// An HTTP/1.1 server on a Unix socket. It responds with the request path in compressible text. The response to `/held`
-/// stays open until `release` is set.
+/// A test HTTP/1.1 server on a Unix socket. It responds with the request path in compressible text. The response to
+/// `/held` stays open until the test releases it.
 struct UnixOrigin {
     requests: Arc<AtomicUsize>,
-    /// The number of currently open connections.
+    /// The number of connections that are currently open to the test origin.
     open: Arc<AtomicUsize>,
     release: watch::Sender<bool>,
     _tasks: JoinSet<()>,
@@ -365,7 +366,8 @@ struct Fixture {
     ca: TestCa,
     h1: TlsConnector,
     h2: TlsConnector,
-    /// The `Authorization` header value for Basic auth. The `bearer` field holds the value with a JWT.
+    /// The `Authorization` header value with which the test client uses Basic auth. The `bearer` field holds the
+    /// corresponding value for JWT auth.
     basic: String,
     bearer: String,
     unix_origin: UnixOrigin,

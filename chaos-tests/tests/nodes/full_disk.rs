@@ -16,7 +16,8 @@ use crate::PROGRAM;
 const DISK: &str = "/mnt/disk";
 const MOUNT: &str = "ip link set lo up; mount -t tmpfs none /mnt; mkdir /mnt/disk; mount -t tmpfs -o size=160m none /mnt/disk";
 
-/// Starts three nodes, the last on the small disk with `extra_config`, and applies an app whose target is `one`.
+/// Starts three nodes and applies an app that forwards to the given echo server. The last node keeps its data on a
+/// small file system, and has `extra_config` added to its config file.
 async fn start_fleet(extra_config: &str, one: &origin::Echo) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {
@@ -37,7 +38,7 @@ async fn start_fleet(extra_config: &str, one: &origin::Echo) -> TestFleet {
     fleet
 }
 
-/// Uses up all free space on the small disk.
+/// Uses up all free space on the small file system that holds one test node's data.
 fn fill_disk() {
     let junk = format!("cat /dev/zero >{DISK}/junk");
     assert!(
@@ -107,7 +108,8 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
     fleet.wait_until_settled().await;
 }
 
-/// Without a free space watermark, the log grows until a write fails in the middle of an append.
+/// Tests that a Raft store is reopened after its disk fills up, and that no acknowledged write is lost. The free space
+/// limit is disabled, so the log grows until a write fails in the middle of an append.
 #[tokio::test]
 async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
     if !network::enter_namespace(MOUNT) {

@@ -27,10 +27,12 @@ use tokio::net::TcpStream;
 use crate::PROGRAM;
 
 const SOON: Duration = Duration::from_secs(20);
-/// The length in bytes from which a match with a secret counts as a leak rather than a coincidence.
+/// The minimum number of consecutive bytes of a secret that must appear in output to count as a leak rather than a
+/// coincidence.
 const LEAK_WINDOW: usize = 20;
 
-/// Creates the CA `ca`, an RSA certificate for `shop.test` issued by it, and an EC key with self-signed certificates.
+/// A shell script that creates a test CA named `ca`, an RSA certificate for `shop.test` issued by that CA, and an EC
+/// key with self-signed certificates.
 const SETUP_SCRIPT: &str = r#"
 set -e
 new() { openssl req -newkey "$@" 2>/dev/null; }
@@ -44,7 +46,7 @@ openssl req -new -x509 -key curve.key -subj /CN=other.test -days 2 -out other.pe
 cat shop.pem ca.pem > chain.pem
 "#;
 
-/// A directory of certificates and keys, and an address for a proxy.
+/// A test fixture with a directory of certificates and keys, and an address for the proxy to listen on.
 struct Fixture {
     // Provides the block of addresses and the temporary directory.
     fleet: TestFleet,

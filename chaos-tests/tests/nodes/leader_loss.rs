@@ -59,7 +59,8 @@ struct Totals {
     operations: u64,
 }
 
-/// Runs one rollout and kills the leader in `phase`. `round` makes the spec differ from the previous one.
+/// Runs one rollout and kills the leader when the rollout reaches the given phase. `round` is a counter that makes the
+/// app's spec differ from that of the previous rollout.
 async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize, totals: &mut Totals) {
     let (old, new) = (Echo::start("old"), Echo::start(&format!("new-{round}")));
     fleet.wait_until_settled().await;
@@ -213,7 +214,8 @@ async fn ten_leaders_lost_at_each_phase() {
     kill_leader_in_each_phase(10).await;
 }
 
-/// The nodes' clocks are at least an hour apart, and the leader's clock jumps.
+/// Tests that the timers of rollouts and node drains are unaffected by leader changes and clock errors. The nodes'
+/// clocks are at least an hour apart, and the leader's clock jumps.
 #[tokio::test]
 async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps() {
     const HOUR: i64 = 3_600;

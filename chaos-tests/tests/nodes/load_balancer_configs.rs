@@ -30,7 +30,8 @@ fn shipped_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/load-balancer").join(name)
 }
 
-/// Nodes, targets and clients share one network namespace; the load balancer is in another, behind a veth pair.
+/// A shell script that sets up the test network. Nodes, targets and clients share one network namespace; the load
+/// balancer is in another, behind a veth pair.
 const NETWORK: &str = "
     ip link set lo up
     mount -t tmpfs none /run

@@ -16,8 +16,8 @@ use crate::PROGRAM;
 /// The IP address of the test's own network namespace.
 pub(crate) const TEST_HOST: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 
-/// Creates four machines on a bridge in the test's namespace, in 198.18.0.0/15, which is reserved for benchmarks (RFC
-/// 2544).
+/// A shell script that creates four network namespaces as test machines, on a bridge in the test's own namespace. They
+/// use 198.18.0.0/15, which is reserved for benchmarks (RFC 2544).
 const SETUP_SCRIPT: &str = "
     ip link set lo up
     mkdir -p /run/netns
@@ -44,7 +44,8 @@ pub(crate) fn address(machine: u8) -> Ipv4Addr {
     Ipv4Addr::new(198, 18, 0, machine)
 }
 
-/// Starts a node on each of the first `machines` machines, with all of them in its join list. No cluster is created.
+/// Starts a node on each of the given number of test machines, with the addresses of all these nodes in its join list.
+/// No cluster is created.
 pub(crate) async fn start_nodes(machines: u8) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for machine in 1..=machines {
@@ -85,7 +86,7 @@ pub(crate) fn as_user(fleet: &TestFleet, home: &str, arguments: &str) -> (Option
     as_user_with_env(fleet, home, [], arguments)
 }
 
-/// Like `as_user`, with additional environment variables.
+/// Runs the CLI as a user with a separate home directory, like `as_user`, but with additional environment variables.
 pub(crate) fn as_user_with_env<'a>(
     fleet: &TestFleet,
     home: &str,
@@ -132,11 +133,11 @@ pub(crate) async fn start_traffic(fleet: &TestFleet) -> (origin::Http, RunningLo
     (web, load)
 }
 
-/// The minimum number of apps that are added through each node.
+/// The minimum number of apps that the concurrent write test adds through each node.
 const MIN_WRITES: usize = 10;
 
-/// Adds apps through all nodes concurrently, at least until `during` completes. No write may be rejected, and none may
-/// be missing afterwards.
+/// Adds apps through all nodes concurrently, at least until the future `during` completes. Checks that no write is
+/// rejected, and that none is missing afterwards.
 pub(crate) async fn with_concurrent_writes<T>(
     fleet: &TestFleet,
     kind: &str,

@@ -27,7 +27,8 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// Returns the names of the targets that respond at `address`, from enough connections to reach both of two targets.
+/// Returns the names of the targets that respond through the proxy at `address`. Opens enough connections to reach both
+/// targets of an app that has two.
 async fn responding_targets(address: SocketAddr) -> Result<BTreeSet<String>, String> {
     let mut names = BTreeSet::new();
     for _ in 0..12 {

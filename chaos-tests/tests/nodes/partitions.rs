@@ -22,9 +22,9 @@ use crate::{
     machines::{TEST_HOST, add_node, address, setup_machines, wait_for_members},
 };
 
-/// Writes that must be acknowledged before, during and after each fault.
+/// The number of writes that the cluster must acknowledge before, during and after each injected fault.
 const WRITES: usize = 10;
-/// The minimum number of requests for a meaningful run.
+/// The minimum number of client requests that a fault injection test must send for its result to be meaningful.
 const REQUESTS_MIN: u64 = 300;
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,8 @@ enum Fault {
 }
 
 impl Fault {
-    /// The percentages of inbound and outbound packets to drop, or `None` if the network is healthy.
+    /// Returns the percentages of inbound and outbound packets that this fault drops, or `None` if it does not affect
+    /// the network.
     fn drop_percentages(self) -> Option<[u8; 2]> {
         match self {
             Self::Stopped | Self::Killed | Self::Frozen => None,
@@ -92,7 +93,8 @@ pub(crate) fn nft(node: usize, rules: &str) {
     assert!(Command::new("ip").args(["netns", "exec", &machine, "nft", rules]).status().unwrap().success());
 }
 
-/// The writes before, during and after one fault. Each write adds an app with a unique name.
+/// The record of a test's writes to the cluster before, during and after one injected fault. Each write adds an app
+/// with a unique name.
 #[derive(Default)]
 struct Writes {
     acknowledged: RefCell<Vec<(String, Instant)>>,

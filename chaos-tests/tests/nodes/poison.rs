@@ -25,8 +25,8 @@ enum Supervisor {
     Absent,
 }
 
-/// Applies a config generation that has `fault`, restarts the crashed node as `supervisor` would, and checks that no
-/// other node is affected.
+/// Applies an app config with an injected fault that crashes a node, restarts that node as the given simulated
+/// supervisor would, and checks that no other node is affected.
 async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor: Supervisor) {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (good, bad) = (origin::Echo::start("good"), origin::Echo::start("bad"));

@@ -19,11 +19,11 @@ use crate::{PROGRAM, balancers::support::Process};
 
 const JWT_SECRET: &[u8] = b"a key that tokens are signed with";
 
-/// A node, and an nginx whose responses show what it received.
+/// A test fixture with one Flotilla node, and an nginx backend whose responses show the requests that it received.
 struct Site {
     fleet: TestFleet,
     curl: PathBuf,
-    /// The target's address. It serves HTTP/2 on the next port.
+    /// The address of the test's nginx backend, which also serves HTTP/2 on the next higher port.
     target: SocketAddr,
     _nginx: Process,
 }
@@ -107,7 +107,8 @@ impl Site {
         }
     }
 
-    /// Writes a JWKS file, and returns an `access.jwt` table with it and with `more` fields.
+    /// Writes a JWKS file, and returns the TOML of an app's `access.jwt` setting that refers to the file and has the
+    /// extra fields in `more`.
     fn jwt(&self, more: &str) -> String {
         let keys = json!({ "keys": [{ "kty": "oct", "k": URL_SAFE_NO_PAD.encode(JWT_SECRET) }] });
         format!(

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::PROGRAM;
 
-/// Apps per Raft log entry.
+/// The number of apps that the benchmark creates per Raft log entry.
 const APPS_PER_ENTRY: usize = 250;
 /// The first port of the idle background apps.
 const FIRST_PORT: usize = 10_000;
@@ -39,7 +39,7 @@ impl Latencies {
     }
 }
 
-/// Returns the time at which `address` first responds with `name`.
+/// Polls `address` until the backend called `name` responds, and returns the time of that first response.
 async fn wait_until_served(address: SocketAddr, name: String) -> Instant {
     let deadline = Instant::now() + TIMEOUT;
     loop {

@@ -19,14 +19,14 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// Assigns the addresses of the runbook's hosts to the loopback interface.
+/// A shell script that assigns the host addresses used in the recovery runbook to the loopback interface.
 const NETWORK: &str = "
     ip link set lo up
     for address in 10.0.0.11 10.0.0.12 10.0.0.13; do ip address add $address/32 dev lo; done
     mkdir -p /var/backups
     mount -t tmpfs none /var/backups";
 
-/// Runs the commands of the manual's sections in a shell.
+/// A test helper that runs the shell commands from sections of the operations documentation.
 struct Runbook {
     exported: BTreeMap<String, String>,
 }
@@ -312,7 +312,7 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
     assert_eq!((&piped["clusterName"], &piped["apps"][0]["name"]), (&"test".into(), &"web".into()));
 }
 
-/// The whole fleet loses power while it activates a new version.
+/// Tests that a rollout is not rolled back when all nodes lose power while they activate the new version of an app.
 #[tokio::test]
 async fn a_power_failure_does_not_roll_back_the_generation_being_activated() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;

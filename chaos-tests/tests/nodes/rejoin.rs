@@ -38,7 +38,8 @@ async fn app_counts(fleet: &TestFleet) -> Vec<usize> {
     counts
 }
 
-/// The backup is restored on the former leader, which is the worst node to lose log entries on.
+/// Tests that restoring an old copy of a node's data directory loses no acknowledged write. The copy is restored on the
+/// former leader, which is the worst node to lose log entries on.
 #[tokio::test]
 async fn restoring_an_old_copy_of_a_data_directory_loses_no_acknowledged_write() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;

@@ -62,7 +62,7 @@ async fn wait_for_metric(fleet: &TestFleet, line: &str) {
     .await;
 }
 
-/// Opens `count` sessions and keeps them open.
+/// Opens `count` TCP connections to the proxy and keeps them open.
 async fn open_sessions(address: SocketAddr, count: usize) -> Vec<TcpStream> {
     let mut sessions = Vec::new();
     for _ in 0..count {

@@ -90,7 +90,8 @@ async fn a_session_that_stays_open_is_aborted_at_the_drain_deadline() {
     assert!(matches!(session.read(&mut [0; 1]).await, Ok(0) | Err(_)));
 }
 
-/// A port that is opened after shutdown has closed the others would keep the node running until the deadline.
+/// Tests that a node without client connections exits long before its shutdown deadline, even while apps change. A port
+/// opened after shutdown has closed the other ports would keep the node running until the deadline.
 #[tokio::test]
 async fn a_node_without_sessions_exits_long_before_its_deadline_while_apps_change() {
     let mut fleet = TestFleet::empty(PROGRAM);

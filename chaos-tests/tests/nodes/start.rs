@@ -28,7 +28,7 @@ use crate::{
     https::{acme_server::AcmeServer, http3, orders},
 };
 
-/// The node that is restarted. The others have ordinary disks.
+/// The index of the node that these tests restart. The other nodes have ordinary disks.
 const NODE: usize = 2;
 const DISK: &str = "/mnt/disk";
 const MOUNT: &str = "ip link set lo up; mount -t tmpfs none /mnt; mkdir /mnt/disk; mount -t tmpfs -o size=160m none /mnt/disk";
@@ -41,7 +41,8 @@ struct Deployment {
     roots: String,
     /// Host and port of each HTTPS app.
     sites: Vec<(&'static str, u16)>,
-    /// The port that the fleet chose on [`NODE`] for the app with the filter.
+    /// The port that the fleet has assigned on the restarted node ([`NODE`]) to the test app that has a WebAssembly
+    /// filter.
     chosen_port: u16,
     origin: origin::Http,
     _udp_origin: JoinSet<()>,
@@ -133,7 +134,8 @@ impl Deployment {
         self.sites.push(("acme.example", 9447));
     }
 
-    /// Waits until the node is ready. At that moment every app has to serve.
+    /// Waits until the restarted node reports that it is ready, and checks that it already serves every app at that
+    /// moment.
     async fn assert_serves(&self, when: &str) {
         let node = self.fleet.node(NODE);
         eventually(&format!("the node is ready {when}"), SOON, async || {
@@ -197,7 +199,7 @@ impl Deployment {
     }
 }
 
-/// A certificate and its key, in PEM.
+/// Returns a self-signed certificate for `host` and its private key, both in PEM.
 fn self_signed(host: &str) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new([host.to_owned()]).unwrap();

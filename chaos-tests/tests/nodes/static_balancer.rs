@@ -145,7 +145,8 @@ async fn restart_every_node_under_load(fleet: &mut TestFleet, frontend: SocketAd
     report.assert_clean();
 }
 
-/// Waits for a few seconds' worth of operations, because the balancer checks its servers once per second.
+/// Waits until the load generator has run a few seconds' worth of operations, because the load balancer health-checks
+/// its servers once per second.
 async fn wait_for_operations(load: &flotilla_chaos_tests::load::RunningLoad, baseline: u64) {
     eventually("the load continues", Duration::from_secs(60), async || match load.finished() - baseline {
         900.. => Ok(()),

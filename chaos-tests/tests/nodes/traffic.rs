@@ -173,9 +173,9 @@ async fn two_hundred_applies_lose_no_connection() {
     applies_under_load(200, 2_000).await;
 }
 
-/// Each apply moves both apps to the other set of targets, and removes or re-adds a port, while clients open 2,200
-/// connections per second and others use keep-alive. `per_second_min` is the connection rate that must actually be
-/// reached.
+/// Repeatedly changes two apps under load. Each change moves both apps to their other set of targets, and removes or
+/// re-adds a port, while clients open 2,200 connections per second and others use keep-alive. `per_second_min` is the
+/// connection rate that must actually be reached.
 async fn applies_under_load(applies: u32, per_second_min: u32) {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echoes = ["blue", "green"].map(origin::Echo::start);

@@ -21,7 +21,7 @@ use nix::{
 use crate::PROGRAM;
 
 const PORT: u16 = 5300;
-/// A query for the address of `a.test`.
+/// A DNS query for the address of `a.test`, in wire format.
 const QUERY: &[u8] = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x04test\x00\x00\x01\x00\x01";
 
 /// A dnsmasq that resolves every name under `test`.

@@ -35,7 +35,7 @@ fn app(name: &str, port: u16, wasm: &str) -> String {
     )
 }
 
-/// Waits until the node serves the app and has saved the module beside its store.
+/// Waits until the node serves the app and has saved the app's WebAssembly module next to its Raft store.
 async fn wait_for_module(node: &Node, port: u16, app: &str, module: &[u8]) {
     let name = ModuleDigest::of(module).to_string().replace(':', "-");
     let file = node.data_dir().join("served.modules").join(name);
@@ -49,7 +49,7 @@ async fn wait_for_module(node: &Node, port: u16, app: &str, module: &[u8]) {
     .await;
 }
 
-/// Uploads one part of a module directly through the gRPC API.
+/// Uploads one part of a WebAssembly module directly through the gRPC API.
 async fn upload_part(
     node: &Node,
     module: ModuleDigest,

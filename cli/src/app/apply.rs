@@ -139,7 +139,7 @@ async fn apply_and_prune(
     Ok(exit)
 }
 
-/// Waits until the changed apps reach the stage `until`, then prints the result.
+/// Waits until the rollouts of the changed apps reach the requested stage, then prints the result.
 pub(crate) async fn wait_and_report(
     globals: &GlobalArgs,
     client: &mut Client,

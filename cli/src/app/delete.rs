@@ -113,8 +113,8 @@ async fn confirm(client: &Client, globals: &GlobalArgs, app: &str) -> Result<(),
     }
 }
 
-/// Waits until the deletion reaches the stage `wait`, and prints its progress. The deletion continues even while no
-/// node responds, so failed polls are simply retried.
+/// Waits until an app's deletion reaches the requested stage, and prints its progress. The deletion continues even
+/// while no node responds, so failed polls are simply retried.
 async fn wait_for(
     wait: Wait,
     client: &Client,
@@ -164,14 +164,15 @@ async fn poll_remaining_nodes(client: &Client, deleted: &AppChanged) -> Option<R
     Some(RemainingNodes::new(&described.nodes, &nodes.nodes))
 }
 
-/// How a listed app relates to the deleted app of the same name.
+/// Whether an app that is still listed after its deletion is being drained, has been recreated, or comes from a node
+/// that has not applied the deletion yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeleteState {
     /// The app was deleted, and nodes are still draining its sessions.
     Deleting,
     /// The app was deleted, and a new app with the same name has been created since.
     Recreated,
-    /// The app before its deletion: the responding node has not applied the deletion yet.
+    /// The app is still listed because the responding node has not applied its deletion yet.
     NotApplied,
 }
 
@@ -188,11 +189,11 @@ fn delete_state(listed: &App, deleted: &AppChanged) -> DeleteState {
 /// The nodes that still hold sessions or ports of a deleted app.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RemainingNodes {
-    /// Nodes that are still draining sessions.
+    /// The nodes that are still draining sessions of the deleted app.
     draining: BTreeSet<String>,
-    /// Nodes where only ports remain; these close automatically.
+    /// The nodes on which the deleted app has no sessions left but still has open ports, which close automatically.
     closing: BTreeSet<String>,
-    /// Unreachable nodes. They remove the app when they come back.
+    /// The unreachable nodes that still have the deleted app. They remove it when they are reachable again.
     down: BTreeSet<String>,
 }
 

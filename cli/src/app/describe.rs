@@ -45,7 +45,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Fetches the certificate of each host. The description is useful without them, so a failure only prints a note.
+/// Fetches the TLS certificate of each of an app's hosts for `app describe`. The output is useful without them, so a
+/// failure only prints a note.
 async fn host_certificates(description: &AppDescription, globals: &GlobalArgs) -> Vec<HostCertificate> {
     let has_tls =
         |app: &&App| app.listen.iter().any(|listen| listen.starts_with("https") || listen.starts_with("tls"));
@@ -177,7 +178,7 @@ fn digest_cell(node: &NodeGeneration) -> String {
     }
 }
 
-/// Formats passing probes out of all probes: `2/3 pass`.
+/// Formats how many of a node's readiness and liveness probes for an app pass, out of all its probes: `2/3 pass`.
 fn probes_cell(node: &NodeGeneration) -> String {
     if node.probes.is_empty() {
         return "-".to_owned();

@@ -34,7 +34,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Renders the versions as a table, with the newest first.
+/// Renders an app's version history as a table, with the newest version first.
 pub(super) fn render(history: &[HistoryEntry], style: Style, headers: bool, zone: &TimeZone) -> String {
     const COLUMNS: [&str; 5] = ["VERSION", "GENERATION", "TIME", "CAUSE", "OUTCOME"];
     let mut newest_first: Vec<&HistoryEntry> = history.iter().collect();

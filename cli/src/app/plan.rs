@@ -47,7 +47,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(if args.exit_code && pending { Exit::Pending } else { Exit::Done })
 }
 
-/// Prints the plan, and returns whether it changes anything.
+/// Prints the changes that applying the app specs would make, and returns whether there are any.
 pub(crate) async fn show(
     client: &Client,
     globals: &GlobalArgs,

@@ -20,14 +20,15 @@ use crate::{
     json, spec_file,
 };
 
-/// The apps to delete, each at the version that was shown to the user.
+/// The apps that `--prune` will delete, each at the version that was shown to the user.
 pub(super) struct PrunePlan {
     to_delete: Vec<App>,
     /// Human-readable description of all planned changes.
     plan: String,
 }
 
-/// Checks that only complete directories are given: a single file does not imply that all other apps should be deleted.
+/// Checks that the inputs given with `--prune` are complete directories of specs: a single file does not imply that all
+/// other apps should be deleted.
 pub(crate) fn check_directories(given: &[String]) -> Result<(), Failure> {
     for name in given {
         let path = Path::new(name);
@@ -120,7 +121,8 @@ impl PrunePlan {
         self.to_delete.is_empty()
     }
 
-    /// Shows the plan and, unless `yes` is set, prompts for confirmation if any app would be deleted.
+    /// Shows the changes planned by an apply with `--prune`. Unless `--yes` was given, prompts for confirmation if any
+    /// app would be deleted.
     pub(super) fn confirm(&self, globals: &GlobalArgs, yes: bool) -> Result<(), Failure> {
         if yes || self.is_empty() {
             globals.output.note(&self.plan);

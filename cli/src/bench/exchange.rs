@@ -22,7 +22,8 @@ use tokio::{
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Sends bytes that the target echoes. With a payload of 0 bytes, only requests the target's name.
+    /// The benchmark client sends a payload over TCP, which the target echoes. With a payload of 0 bytes, the client
+    /// only requests the target's name.
     Echo {
         payload_bytes: u32,
         is_identifying: bool,
@@ -50,7 +51,7 @@ pub enum ErrorClass {
     /// The connection closed before the response was complete.
     Truncated,
     BadStatus,
-    /// The response belongs to another exchange, or is not HTTP.
+    /// The benchmark client received a response that belongs to another request, or is not HTTP.
     Mismatch,
     Other,
 }
@@ -102,8 +103,9 @@ impl Connection {
         }
     }
 
-    /// Requests the target's name before the first payload, so that this round trip does not count towards an
-    /// exchange's latency. Does nothing without a payload, because then the `whoami` request is the exchange.
+    /// Requests the benchmark target's name before the first echo payload, so that this round trip does not count
+    /// towards the measured latency. Does nothing if there is no payload, because then the name request (`whoami`) is
+    /// itself the measured exchange.
     pub(super) async fn identify_target(&mut self) -> Result<(), ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 1.., is_identifying: true, target } => {
@@ -114,8 +116,8 @@ impl Connection {
         }
     }
 
-    /// Performs one exchange and returns the name of the responding target, if known. `seed` makes each payload unique,
-    /// so that a late echo of the previous payload is not mistaken for this one.
+    /// Performs one request-response exchange of a benchmark, and returns the name of the responding target, if known.
+    /// `seed` makes each payload unique, so that a late echo of the previous payload is not mistaken for this one.
     pub(super) async fn exchange(&mut self, seed: u64) -> Result<Option<String>, ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 0, .. } => identify(stream).await,

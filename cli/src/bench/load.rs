@@ -24,17 +24,17 @@ const SOURCE_ADDRESSES: u32 = 16;
 pub struct Load {
     pub addresses: Vec<SocketAddr>,
     pub protocol: Protocol,
-    /// Number of clients. Each has one connection at a time.
+    /// Number of concurrent load test clients. Each client has one connection at a time.
     pub connections: u32,
-    /// Total number of exchanges across all clients; `None` = no limit.
+    /// Total number of request-response exchanges across all load test clients; `None` = no limit.
     pub exchanges: Option<u64>,
     /// How long the load runs; `None` = no limit.
     pub duration: Option<Duration>,
-    /// Total exchanges per second across all clients; `None` = as many as possible.
+    /// Total request-response exchanges per second across all load test clients; `None` = as many as possible.
     pub rate: Option<u32>,
-    /// Whether every exchange uses a new connection.
+    /// Whether the load test opens a new connection for every request-response exchange.
     pub is_reconnecting: bool,
-    /// Timeout for connecting, and for each exchange.
+    /// The load test's timeout for connecting, and for each request-response exchange.
     pub timeout: Duration,
     pub mode: Mode,
 }
@@ -57,13 +57,14 @@ pub struct Exchange {
     pub connect_time: Option<Duration>,
     /// Whether the server had closed the previous connection between two requests, which is no failure (RFC 9112 §9.5).
     pub has_reconnected: bool,
-    /// The latency, and the name of the target that responded if it is known.
+    /// The latency of the request-response exchange and the name of the responding target, if known; or the error if
+    /// the exchange failed.
     pub result: Result<(Duration, Option<String>), ExchangeError>,
 }
 
 impl Load {
-    /// Runs until the exchange count or the duration is reached, or `stop` is cancelled, and calls `record` for each
-    /// exchange.
+    /// Runs the load test until its request count or duration is reached, or `stop` is cancelled. Calls `record` with
+    /// the result of each request-response exchange.
     pub async fn run(&self, stop: &CancellationToken, record: impl FnMut(Exchange)) {
         let schedule = Schedule { load: self, start: Instant::now(), next: Cell::new(0), stop };
         let record = RefCell::new(record);
@@ -94,8 +95,8 @@ struct Schedule<'a> {
 }
 
 impl Schedule<'_> {
-    /// Waits until the next exchange is due. Returns its number and, at a fixed rate, its scheduled start; `None` once the
-    /// load is over.
+    /// Waits until the load test's next request is due. Returns its sequence number and, at a fixed rate, its scheduled
+    /// start; `None` once the test is over.
     async fn next(&self) -> Option<(u64, Option<Instant>)> {
         let number = self.next.replace(self.next.get() + 1);
         if self.stop.is_cancelled() || self.load.exchanges.is_some_and(|limit| number >= limit) {

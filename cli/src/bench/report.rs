@@ -64,7 +64,7 @@ pub(super) fn render(stats: &LoadStats, headers: bool, style: Style) -> String {
     out
 }
 
-/// Returns a hint if exchanges succeeded but no target identified itself.
+/// Returns a hint for the user if the benchmark's requests succeeded but no target reported its name.
 pub(super) fn hint(stats: &LoadStats) -> Option<&'static str> {
     let none_identified = stats.targets.is_empty() && stats.succeeded > 0;
     none_identified.then_some(
@@ -109,7 +109,7 @@ fn target_rows(stats: &LoadStats) -> Vec<Vec<TableCell>> {
         .collect()
 }
 
-/// Returns the targets with their exchange counts, busiest first.
+/// Returns the benchmark's targets with the number of requests that each has served, busiest first.
 fn targets_by_count(stats: &LoadStats) -> Vec<(&str, u64)> {
     let mut targets: Vec<_> = stats.targets.iter().map(|(name, count)| (name.as_str(), *count)).collect();
     targets.sort_by_key(|(_, count)| std::cmp::Reverse(*count));

@@ -21,12 +21,13 @@ pub(super) struct LoadStats {
     /// Exchange latency, from the first byte sent to the last byte received. With a fixed rate, it is measured from the
     /// scheduled start.
     pub(super) exchange_latency: Histogram,
-    /// Number of exchanges per target name. Exchanges with an unidentified target are not counted.
+    /// Number of request-response exchanges in the load test, by target name. Exchanges with a target that reported no
+    /// name are not counted.
     pub(super) targets: BTreeMap<String, u64>,
     pub(super) errors: BTreeMap<ErrorClass, ErrorStats>,
 }
 
-/// Count and first message of the errors in one class.
+/// The number of load test errors of one kind, and the message of the first of them.
 #[derive(Debug, Default)]
 pub(super) struct ErrorStats {
     pub(super) count: u64,
@@ -34,7 +35,8 @@ pub(super) struct ErrorStats {
     pub(super) example: String,
 }
 
-/// Maximum number of distinct target names to count. Only a target that makes up names reaches this limit.
+/// Maximum number of distinct target names that a load test counts. The limit is reached only if a target keeps
+/// responding with new names.
 const TARGETS_MAX: usize = 10_000;
 
 impl LoadStats {

@@ -9,7 +9,7 @@ use crate::humanize::{age, plural, printable};
 
 /// Maximum clock skew between two nodes, in milliseconds. Beyond it, their logs and events appear out of order.
 const CLOCK_SKEW_MAX_MS: u64 = 1_000;
-/// Number of days after which a drained target causes a warning.
+/// Number of days that a target may stay drained before `flotilla check` warns about it.
 const DRAINED_WARNING_DAYS: u64 = 1;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Diagnostic code for a closed app port, which `flotilla check` lists under the data plane and not under a machine.

@@ -48,7 +48,7 @@ pub(crate) async fn run(command: AlarmCommand, globals: &GlobalArgs) -> Result<E
     }
 }
 
-/// Renders one line per alarm.
+/// Renders the cluster's consistency alarms, one line each.
 pub(super) fn render(alarms: &[Alarm], style: Style) -> String {
     let line = |alarm: &Alarm| {
         let label = if alarm.id == 0 { "ALARM".to_owned() } else { format!("ALARM {}", alarm.id) };

@@ -94,7 +94,7 @@ pub(super) fn describe(head: &BackupHead) -> String {
     )
 }
 
-/// Returns one line that states whether the backup can restore keys.
+/// Returns one line that states whether the backup can restore the cluster's secrets, certificates and users.
 pub(super) fn describe_keys(head: &BackupHead, style: Style) -> String {
     if !head.encrypted_key.is_empty() {
         return format!("  restores keys and users with the recovery key {}", head.recovery_recipient);

@@ -143,7 +143,7 @@ fn report(recipient: &Recipient, previous: Option<String>, globals: &GlobalArgs)
     Ok(())
 }
 
-/// Writes a key in the format of age-keygen.
+/// Writes the cluster's recovery key (an age private key) to a file, in the format of age-keygen.
 fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     let (public, secret) = (identity.to_public(), identity.to_string());

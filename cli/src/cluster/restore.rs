@@ -24,7 +24,7 @@ use crate::{
     output::Style,
 };
 
-/// Maximum number of names printed per list in the plan.
+/// Maximum number of names printed in each list of the plan that `cluster restore` shows.
 const LISTED_NAMES_MAX: usize = 20;
 
 /// Restore a backup: apps with their ports and history, balancers, secrets, certificates and users

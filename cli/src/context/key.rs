@@ -20,7 +20,8 @@ pub(crate) struct UserKey(KeyPair);
 /// The client certificate and cluster details that a user receives when access is granted.
 pub(crate) struct IssuedCredentials<'a> {
     pub(crate) cluster: &'a str,
-    /// The cluster's display name, used as the name of the context.
+    /// The cluster's display name, which is also the name of the CLI context (the saved connection settings) for that
+    /// cluster.
     pub(crate) name: &'a str,
     pub(crate) user: &'a str,
     /// Whether the cluster still runs without mTLS, because enabling it has not finished.
@@ -47,7 +48,8 @@ impl UserKey {
         self.0.subject_public_key_info()
     }
 
-    /// Saves this key and the credentials issued for it as a context. Returns the name of the context.
+    /// Saves the user's private key and the credentials issued for it as a CLI context (the connection settings for one
+    /// cluster). Returns the context's name.
     pub(crate) fn save_context(&self, credentials: &IssuedCredentials<'_>) -> Result<String, Failure> {
         let context = Context {
             cluster: credentials.cluster.to_owned(),

@@ -19,7 +19,7 @@ use crate::exit::Failure;
 pub(crate) struct Context {
     pub(crate) cluster: String,
     pub(crate) user: String,
-    /// Whether the cluster is still insecure, so that plaintext connections are allowed.
+    /// Whether the cluster still runs without mTLS, so that plaintext connections are allowed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_open: bool,
     /// Known addresses of the cluster's nodes. Nodes at other addresses are recognized by their certificates.
@@ -30,13 +30,13 @@ pub(crate) struct Context {
     pub(crate) key: String,
 }
 
-/// All contexts of the user, with their names.
+/// All of the user's CLI contexts (the saved addresses and credentials of each cluster), with their names.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Contexts {
     pub(crate) all: Vec<(String, Context)>,
 }
 
-/// Name of the file that holds the name of the default context.
+/// Name of the file that records which CLI context (saved cluster connection) is the default.
 const CURRENT_FILE: &str = "current";
 
 /// Returns the directory of the context files, or `None` if the user has no home directory, as is common for services.
@@ -46,13 +46,14 @@ pub(crate) fn directory() -> Option<PathBuf> {
     Some(config.join("flotilla/contexts"))
 }
 
-/// Returns the name of the context selected with `context use`.
+/// Returns the name of the default CLI context (saved cluster connection), as selected with `context use`.
 pub(crate) fn current() -> Option<String> {
     let name = fs::read_to_string(directory()?.join(CURRENT_FILE)).ok()?;
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
-/// Sets the default context. `None` clears it, so that commands connect to the local node.
+/// Sets the default CLI context (saved cluster connection). `None` clears it, so that commands connect to the local
+/// node.
 pub(crate) fn set_current(name: Option<&str>) -> Result<(), Failure> {
     let path = directory().ok_or_else(no_home_error)?.join(CURRENT_FILE);
     match name {
@@ -97,7 +98,7 @@ impl Contexts {
         modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RENEW_AFTER))
     }
 
-    /// Whether any context lists `address`, whether its cluster is secured (mTLS) or still insecure.
+    /// Whether any saved CLI context lists the node address `address`, regardless of whether its cluster uses mTLS.
     pub(crate) fn contains_address(&self, address: &str) -> bool {
         self.all.iter().any(|(_, context)| context.addresses.iter().any(|known| known == address))
     }
@@ -149,7 +150,7 @@ impl Contexts {
     }
 }
 
-/// Whether `name` is a valid context name. It must be safe to use as a file name.
+/// Whether `name` is valid for a CLI context (saved cluster connection). It must be safe to use as a file name.
 pub(crate) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !name.is_empty() && name.len() <= 64 && !name.starts_with('.') && name.bytes().all(is_allowed)
@@ -171,7 +172,7 @@ pub(crate) fn no_home_error() -> Failure {
     Failure::usage("cannot locate the contexts directory: neither HOME nor XDG_CONFIG_HOME is set")
 }
 
-/// Writes a context file atomically, with mode 0600.
+/// Writes a CLI context (a cluster's addresses and credentials) to its file atomically, with mode 0600.
 fn write(directory: &Path, name: &str, context: &Context) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let new = directory.join(format!(".{name}.{}", std::process::id()));

@@ -22,12 +22,12 @@ use crate::{
     json, logs,
 };
 
-/// Maximum number of apps that get a detailed description. The app list always includes all apps.
+/// Maximum number of apps that a debug dump describes in detail. The dump's app list always includes all apps.
 const DESCRIBED_APPS_MAX: usize = 200;
-/// Minimum length, in bytes, for a value redacted from a spec to be removed from other text too. Shorter values are
-/// often common words.
+/// Minimum length, in bytes, that a value redacted from an app spec must have to be removed from the rest of a debug
+/// dump too. Shorter values are often common words.
 const REDACTED_BYTES_MIN: usize = 6;
-/// Maximum age of the access log records in the archive, in milliseconds.
+/// Maximum age of the access log records included in a debug dump, in milliseconds.
 const LOGS_SINCE_MS: u64 = 15 * 60 * 1000;
 
 /// Collect diagnostics for a bug report
@@ -72,7 +72,7 @@ pub(crate) async fn run(_: Args, globals: &GlobalArgs) -> Result<Exit, Failure> 
     Ok(Exit::Done)
 }
 
-/// The files of the archive, held in memory until it is written.
+/// The files of a debug dump, held in memory until the archive is written.
 #[derive(Default)]
 struct DumpArchive {
     files: Vec<(String, FileContent)>,
@@ -91,14 +91,14 @@ impl DumpArchive {
         self.files.push((name.to_owned(), FileContent::Text(text.to_owned())));
     }
 
-    /// Adds a JSON file with the response to a request, or with the error if the request failed.
+    /// Adds a JSON file to the debug dump with the response to an API request, or with the error if the request failed.
     fn add_json(&mut self, name: &str, result: Result<Value, Failure>) {
         let mut value = result.unwrap_or_else(|failure| json!({ "error": failure.json() }));
         self.redact_specs(&mut value);
         self.files.push((format!("{name}.json"), FileContent::Json(value)));
     }
 
-    /// Redacts every `spec` in a document.
+    /// Redacts sensitive values in every app spec (`spec` field) of a JSON document, for the debug dump.
     fn redact_specs(&mut self, value: &mut Value) {
         match value {
             Value::Object(fields) => {
@@ -111,7 +111,8 @@ impl DumpArchive {
         }
     }
 
-    /// Returns the text of a file, without values redacted from specs and without anything that looks like a credential.
+    /// Returns the text of a debug dump file, without the values redacted from app specs and without anything that
+    /// looks like a credential.
     fn render(&self, content: &FileContent) -> String {
         match content {
             FileContent::Text(text) => scrub(&self.redact_text(text)).into_owned(),
@@ -145,7 +146,7 @@ impl DumpArchive {
         })
     }
 
-    /// Writes the archive to `path`, or to stdout for `-`. Returns its compressed size in bytes.
+    /// Writes the debug dump archive to `path`, or to stdout for `-`. Returns its compressed size in bytes.
     fn write(&self, path: &Path) -> io::Result<u64> {
         let out: Box<dyn Write> = match path == Path::new("-") {
             true => Box::new(io::stdout().lock()),
@@ -186,8 +187,8 @@ impl Write for CountingWriter {
     }
 }
 
-/// Adds the cluster-wide state, which any node can provide. A failed request is recorded in its file and does not stop
-/// the others.
+/// Adds the cluster-wide state, which any node can provide, to the debug dump. If a request fails, its error is
+/// recorded in the dump and the other requests continue.
 async fn collect_fleet_state(client: &Client, archive: &mut DumpArchive) {
     archive.add("version.txt", &format!("flotilla {}\n", env!("CARGO_PKG_VERSION")));
     let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
@@ -246,7 +247,8 @@ async fn fetch_requests(client: &Client) -> Result<Value, Failure> {
     Ok(json::list(&records, logs::json))
 }
 
-/// Adds the files that each node provides about itself. Returns the nodes that did not respond, each with the reason.
+/// Adds each node's own diagnostic files to the debug dump. Returns the nodes that did not respond, each with the
+/// reason.
 async fn collect_node_files(client: &Client, archive: &mut DumpArchive) -> Result<Vec<String>, Failure> {
     let mut stream = client.read(async |channel| fleet(channel).dump(DumpRequest {}).await).await?;
     let mut unavailable = Vec::new();

@@ -26,7 +26,7 @@ const TIME_COLUMN: usize = 76;
 pub(super) struct Banner<'a> {
     pub(super) layout: &'a Layout,
     pub(super) status: &'a ClusterStatusReply,
-    /// Process ids in the order of the nodes; 0 for a node that is not running.
+    /// The process id of each node of the development cluster, in node order; 0 for a node that is not running.
     pub(super) pids: Vec<u32>,
     pub(super) bootstrap_time: Duration,
     pub(super) demo: Option<Demo>,

@@ -61,7 +61,7 @@ impl Children {
         Ok(Self { nodes })
     }
 
-    /// Process ids in the order of the nodes; 0 for a node that is not running.
+    /// Returns the process id of each node of the development cluster, in node order; 0 for a node that is not running.
     pub(super) fn pids(&self) -> Vec<u32> {
         self.nodes.iter().map(|node| node.pid().unwrap_or(0)).collect()
     }

@@ -39,11 +39,11 @@ const TARGET_COUNT: usize = 3;
 const CONNECTIONS_MAX: usize = 4096;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Details of the running demo app, for the banner.
+/// Details of the running demo app, which `flotilla dev` prints in its startup banner.
 pub(super) struct Demo {
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) targets: usize,
-    /// Spec file with the next version of the app, for the user to apply.
+    /// The spec file with the next version of the demo app, which the user can apply to try a rollout.
     pub(super) next_spec_file: PathBuf,
     pub(super) elapsed: Duration,
 }
@@ -140,7 +140,7 @@ fn spec(port: u16, targets: &[SocketAddr]) -> String {
     spec_toml("Three targets that respond with their names.", port, targets)
 }
 
-/// Returns the second version of the demo spec, for the user to apply. It removes `target-1`.
+/// Returns the second version of the demo app's spec, for the user to apply. It removes the backend named `target-1`.
 fn next_spec(port: u16, targets: &[SocketAddr]) -> String {
     spec_toml("The second version leaves target-1 out.", port, targets.get(1..).unwrap_or_default())
 }

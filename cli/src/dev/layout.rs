@@ -13,15 +13,15 @@ use std::{
 use super::port_owner::port_owner;
 use crate::exit::{Exit, Failure};
 
-/// Offset between the ports of two nodes that share an address.
+/// Offset between the port numbers of consecutive development cluster nodes when they share one IP address.
 const PORT_OFFSET: u16 = 10;
-/// Number of app ports per node when all nodes share an address.
+/// Number of ports that each development cluster node reserves for apps when all nodes share one IP address.
 const POOL_SIZE: u16 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub(super) nodes: Vec<NodeLayout>,
-    /// Whether every node has its own address. If not, all share 127.0.0.1.
+    /// Whether every node of the development cluster has its own IP address. If not, all share 127.0.0.1.
     pub(super) has_distinct_addresses: bool,
 }
 

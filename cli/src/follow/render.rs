@@ -31,7 +31,7 @@ pub(crate) fn rollout_outcome(rollout: &Rollout) -> RolloutOutcome {
     }
 }
 
-/// Renders the first line of a rollout: its app, versions, state and strategy.
+/// Renders the first line of a rollout's progress display: its app, versions, state and strategy.
 pub(crate) fn render_summary(rollout: &Rollout, style: Style) -> String {
     let strategy =
         if rollout.strategy.is_empty() { String::new() } else { format!("   {}", rollout.strategy) };
@@ -188,7 +188,7 @@ pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time
     lines
 }
 
-/// Groups the failed nodes by the reason for their failure.
+/// Groups the nodes on which a rollout failed by the reason for their failure.
 fn failures_by_reason(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
     let failed = rollout.steps.iter().filter(|step| step.step == "failed" && !step.detail.is_empty());
@@ -241,8 +241,8 @@ fn status_text(step: &RolloutStep, style: Style) -> String {
     }
 }
 
-/// Renders the digest of the spec that the node has ready or is serving, and flags it if it differs from the expected
-/// digest.
+/// Renders the digest of the app spec that a node has prepared or is serving in a rollout, and flags it if it differs
+/// from the expected digest.
 fn digest_text(step: &RolloutStep, style: Style) -> String {
     let short = step.digest.get(..12).unwrap_or(&step.digest);
     match (step.readiness.as_str(), step.digest_matches) {

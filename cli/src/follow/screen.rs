@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use super::render::{change_log_lines, render_progress, render_summary};
 use crate::{exit::Failure, humanize::clock_time, output::Output};
 
-/// How often the elapsed time is redrawn when nothing else changes.
+/// How often the rollout progress display redraws the elapsed time when nothing else changes.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the progress of several rollouts at the same time.
@@ -68,7 +68,7 @@ impl ProgressDisplay {
         }
     }
 
-    /// Removes all progress from the terminal.
+    /// Removes all rollout progress bars from the terminal.
     pub(super) fn clear(&self) {
         for (_, entry) in std::mem::take(&mut *self.entries.borrow_mut()) {
             if let Some(bar) = entry.bar {

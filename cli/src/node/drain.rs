@@ -120,7 +120,7 @@ pub(super) fn warn_if_last_node(globals: &GlobalArgs, node: &Node) {
     ));
 }
 
-/// Lists the names of the first five apps, and the number of remaining ones.
+/// Formats a list of apps as the first five names, followed by the number of remaining apps.
 fn format_app_names(apps: &[String]) -> String {
     const LISTED_MAX: usize = 5;
     let listed: Vec<String> = apps.iter().take(LISTED_MAX).map(|app| format!("`{app}`")).collect();
@@ -130,16 +130,17 @@ fn format_app_names(apps: &[String]) -> String {
     }
 }
 
-/// The result of following a drain.
+/// How watching the progress of a node drain ended.
 pub(super) enum DrainOutcome {
     Finished(Box<Node>),
     /// The node was removed from the cluster while its drain was being watched. Holds the node's name.
     Removed(String),
-    /// The user pressed Ctrl-C; the drain continues.
+    /// The user pressed Ctrl-C to stop watching the node drain, which continues in the cluster.
     Detached,
 }
 
-/// Prints one line for each phase and each wait reason, until the drain finishes or is cancelled.
+/// Watches a node drain until it finishes or is cancelled, and prints one line for each phase and each reason for
+/// waiting.
 pub(super) async fn follow(
     client: &Client,
     globals: &GlobalArgs,

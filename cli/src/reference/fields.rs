@@ -67,7 +67,8 @@ fn description(field: &Field<'_>) -> String {
     }
 }
 
-/// Starts a comment with a capital letter, unless its first word is an identifier.
+/// Capitalizes the first letter of a spec field's comment for the reference documentation, unless its first word is an
+/// identifier.
 fn capitalize(comment: &str) -> String {
     let mut text = cell(comment);
     let first = text.split([' ', ',', ';']).next().unwrap_or_default();

@@ -11,9 +11,11 @@ use tokio::time::sleep;
 
 /// How long a directory must stay unchanged before it is read, because a checkout writes its files one by one.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum depth of subdirectories to scan. They may hold files that specs refer to, such as error pages.
+/// Maximum depth to which the subdirectories of a spec directory are scanned for changes. They may hold files that
+/// specs refer to, such as error pages.
 const DEPTH_MAX: usize = 4;
-/// Maximum number of files to scan. With more files, the scan fails: it is unlikely to be a directory of specs.
+/// Maximum number of files that are scanned for spec changes. With more files the scan fails, because the directory is
+/// unlikely to be a directory of specs.
 const FILES_MAX: usize = 100_000;
 
 /// The path, inode, length and modification time of every file in a set of directories, or the error from reading them.
@@ -22,8 +24,8 @@ pub(super) type Snapshot = Result<Vec<FileStamp>, String>;
 /// A file's path with its inode, length and modification time. The metadata is `None` for a dangling symlink.
 pub(super) type FileStamp = (PathBuf, Option<(u64, u64, i64, i64)>);
 
-/// Scans the directories. The snapshot changes when a file is modified, added, removed or replaced, including by
-/// swapping a symlink in its path, as in a mounted ConfigMap.
+/// Returns a snapshot of the metadata of the files in the spec directories. It changes when a file is modified, added,
+/// removed or replaced, including by swapping a symlink in its path, as in a mounted ConfigMap.
 pub(super) fn take_snapshot(dirs: &[String]) -> Snapshot {
     let mut stamps = Vec::new();
     for dir in dirs {

@@ -7,9 +7,10 @@ use tokio::time::sleep;
 
 use super::scan::{self, Snapshot};
 
-/// Polling interval when inotify watches all directories.
+/// Interval at which the spec directories are polled for changes when inotify watches all of them.
 const POLL_INTERVAL_WITH_INOTIFY: Duration = Duration::from_secs(10);
-/// Polling interval when inotify is unavailable, or cannot watch one of the directories.
+/// Interval at which the spec directories are polled for changes when inotify is unavailable, or cannot watch one of
+/// them.
 const POLL_INTERVAL_WITHOUT_INOTIFY: Duration = Duration::from_secs(1);
 
 pub(super) struct DirWatcher<'a> {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use flotilla_api::v1::{AppTotals, GenerationTally, NodeSurvey, TargetTraffic};
 
-/// Traffic between two samples, summed over nodes and apps.
+/// Traffic statistics for the interval between two samples of the counters, summed over nodes and apps.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct TrafficStats {
-    /// Number of requests and sessions, including those counted in `failed`.
+    /// Number of requests and sessions in the sampling interval, including the failed ones.
     pub(super) requests: u64,
     pub(super) failed: u64,
     pub(super) requests_per_second: f64,
@@ -20,7 +20,8 @@ pub(super) struct TrafficStats {
     pub(super) latency_bounds: Vec<f64>,
 }
 
-/// Returns the two samples of each node that responded both times, and the seconds between them on the node's own clock.
+/// Pairs the previous and current samples of each node's traffic counters, with the seconds between them on the node's
+/// own clock. Skips nodes that did not respond both times.
 pub(super) fn sample_pairs<'a>(
     before: &'a [NodeSurvey],
     now: &'a [NodeSurvey],
@@ -33,7 +34,7 @@ pub(super) fn sample_pairs<'a>(
     })
 }
 
-/// Sums the traffic of apps across all nodes, grouped by `key`.
+/// Sums the traffic statistics of apps across all nodes, grouped by the value that the function `key` returns.
 pub(super) fn app_stats(
     before: &[NodeSurvey],
     now: &[NodeSurvey],

@@ -16,8 +16,8 @@ use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
 type ResponseQueue<T> = Mutex<VecDeque<Result<T, Status>>>;
 type Reply<T> = Result<Response<T>, Status>;
 
-/// The scripted responses of a fake node, and the requests that it has recorded. An empty queue responds with
-/// `Unimplemented`, which no test expects.
+/// The scripted responses of a fake node, and the requests that it has recorded. An RPC with no scripted response left
+/// fails with `Unimplemented`, which no test expects.
 #[derive(Default)]
 pub(crate) struct Script {
     pub(crate) apply: ResponseQueue<ApplyAppsReply>,
@@ -31,12 +31,12 @@ pub(crate) struct Script {
     /// The scripted messages that the fake node streams for each event watch request. The stream ends after its last
     /// message.
     pub(crate) events: Mutex<VecDeque<Vec<Result<EventsReply, Status>>>>,
-    /// The `WatchEvents` requests received.
+    /// The `WatchEvents` requests that the fake node has received.
     pub(crate) event_requests: Mutex<Vec<WatchEventsRequest>>,
     pub(crate) delete: ResponseQueue<AppChanged>,
     /// The app specs of each apply request that the fake node has received.
     pub(crate) applied: Mutex<Vec<Vec<String>>>,
-    /// The messages of the events that clients have recorded with `TellEvent`.
+    /// The messages of the cluster events that clients have sent to the fake node with the `TellEvent` RPC.
     pub(crate) recorded_events: Mutex<Vec<String>>,
     /// The request ids of all write requests that the fake node has received.
     pub(crate) writes: Mutex<Vec<RequestId>>,
@@ -62,7 +62,7 @@ impl FakeFleet {
     }
 }
 
-/// Returns a `flotilla` command that connects to `fleets`.
+/// Returns a `flotilla` CLI command that connects to the given fake nodes.
 pub(crate) fn flotilla(fleets: &[&FakeFleet], args: &[&str]) -> Command {
     let addresses: Vec<String> = fleets.iter().map(|fleet| fleet.address.to_string()).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));

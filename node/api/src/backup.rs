@@ -27,9 +27,9 @@ pub const PART_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Backup {
     pub head: BackupHead,
-    /// The encoded cluster state.
+    /// The encoded cluster state that the backup contains.
     pub body: Vec<u8>,
-    /// SHA-256 of the file without its last 32 bytes, which hold this digest.
+    /// SHA-256 of the backup file without its last 32 bytes, which hold this digest.
     pub digest: [u8; DIGEST_BYTES],
 }
 

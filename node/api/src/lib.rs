@@ -34,7 +34,7 @@ pub fn with_default_port(address: &str) -> String {
     if address.contains(':') { address.to_owned() } else { format!("{address}:{CLUSTER_PORT}") }
 }
 
-/// Version 1 of the protocol. Fields are only added, tags never reused.
+/// Version 1 of Flotilla's gRPC API. Protobuf fields are only ever added, and field numbers are never reused.
 #[allow(unreachable_pub, clippy::all)]
 pub mod v1 {
     tonic::include_proto!("flotilla.v1");

@@ -43,7 +43,8 @@ impl Token {
         ca_fingerprint(ca_cert)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Returns the secret. Send it only over a connection that uses [`Token::client_config`].
+    /// Returns the secret part of the access token. Send it only over a TLS connection that uses
+    /// [`Token::client_config`].
     pub fn secret(&self) -> Vec<u8> {
         self.secret.to_vec()
     }
@@ -107,7 +108,8 @@ fn parse_hex(digits: &str) -> Result<[u8; PART_BYTES], InvalidToken> {
     Ok(part)
 }
 
-/// Trusts the nodes of one cluster. The server must send the pinned CA certificate in its chain.
+/// A TLS certificate verifier that trusts only the nodes of one cluster. The server must send the pinned CA certificate
+/// in its chain.
 #[derive(Debug)]
 struct PinnedCaVerifier {
     ca_pin: [u8; PART_BYTES],

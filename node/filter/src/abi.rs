@@ -16,7 +16,7 @@ pub(crate) enum Status {
     InternalFailure = 10,
 }
 
-/// The status code for success. [`Status`] has only the errors.
+/// The Proxy-Wasm status code for success. It is a separate constant because [`Status`] has only the error codes.
 pub(crate) const OK: i32 = 0;
 
 /// The direction of an HTTP message: request or response.
@@ -56,14 +56,15 @@ pub enum Map {
     ResponseTrailers,
 }
 
-/// The `proxy_map_type_t` of the ABI: selects a header map.
+/// Selects the header map that a filter accesses (`proxy_map_type_t` in the Proxy-Wasm ABI).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MapType {
     Http(Map),
     /// The response headers of an HTTP call that the filter made.
     CallHeaders,
     CallTrailers,
-    /// The metadata of a gRPC stream. It is always empty, because only unary calls are supported.
+    /// The header map with the metadata of a gRPC stream that a filter opens. It is always empty, because filters can
+    /// make only unary calls.
     GrpcMetadata,
 }
 
@@ -82,11 +83,11 @@ impl MapType {
     }
 }
 
-/// The `proxy_buffer_type_t` of the ABI: selects a buffer.
+/// Selects the buffer that a filter accesses, such as a request body (`proxy_buffer_type_t` in the Proxy-Wasm ABI).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BufferType {
     Body(Direction),
-    /// The body of the response to an HTTP call, or the response message of a gRPC call.
+    /// The buffer with the response body of a filter's outbound HTTP call, or the response message of its gRPC call.
     CallBody,
     PluginConfig,
     VmConfig,
@@ -106,8 +107,8 @@ impl BufferType {
     }
 }
 
-/// Serializes a header map in the ABI's format: the number of pairs, the lengths of all names and values, then each
-/// name and value followed by a NUL byte.
+/// Serializes a header map in the format of the Proxy-Wasm ABI: the number of pairs, the lengths of all names and
+/// values, then each name and value followed by a NUL byte.
 pub fn write_pairs(pairs: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
     if pairs.is_empty() {
         return Vec::new();
@@ -131,7 +132,8 @@ pub(crate) fn size_of_pairs(pairs: &[(Vec<u8>, Vec<u8>)]) -> usize {
     if pairs.is_empty() { 0 } else { 4 + texts }
 }
 
-/// Parses the format of [`write_pairs`]. Returns `None` if a length exceeds the input.
+/// Parses a header map in the Proxy-Wasm format that [`write_pairs`] produces. Returns `None` if an encoded length
+/// exceeds the input.
 pub(crate) fn read_pairs(bytes: &[u8]) -> Option<Pairs> {
     // An empty map may be encoded as no bytes or as a single NUL.
     if bytes.len() <= 1 {

@@ -21,12 +21,12 @@ use crate::{
 pub(crate) const TICK: Duration = Duration::from_millis(5);
 /// Maximum stack space that a filter may use on a worker thread, in bytes.
 const STACK_BYTES: usize = 512 * 1024;
-/// A module with one function that does nothing.
+/// A WebAssembly module with one function that does nothing.
 const MINIMAL_MODULE: &[u8] = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x0a\x04\x01\x02\0\x0b";
-/// The exports by which a module declares a supported ABI version.
+/// The names of the exports by which a WebAssembly module declares a supported version of the Proxy-Wasm ABI.
 const ABI_VERSION_EXPORTS: [&str; 2] = ["proxy_abi_version_0_2_1", "proxy_abi_version_0_2_0"];
 
-/// Why a module cannot be loaded as a filter.
+/// Why a WebAssembly module cannot be loaded as a filter.
 #[derive(Debug, thiserror::Error)]
 pub enum CompileError {
     #[error("invalid WebAssembly module: {0}")]
@@ -55,7 +55,7 @@ impl<S: HttpContext> Clone for Program<S> {
 }
 
 impl<S: HttpContext> Program<S> {
-    /// Compiles a module. This takes about a second for each megabyte.
+    /// Compiles a WebAssembly filter module. This takes about a second for each megabyte.
     pub fn compile(module: &[u8]) -> Result<Program<S>, CompileError> {
         let engine = engine();
         let invalid = |error: wasmtime::Error| CompileError::Invalid(format!("{error:#}"));
@@ -77,7 +77,8 @@ impl<S: HttpContext> Program<S> {
         Ok(Program { instance_pre, ticker: Ticker::get(), options: Arc::default() })
     }
 
-    /// Returns this compiled module with different plugin options, which apply to the instances started from it.
+    /// Returns this compiled WebAssembly module with different Proxy-Wasm plugin options, which apply to the instances
+    /// started from it.
     #[must_use]
     pub fn with_options(self, options: PluginOptions) -> Program<S> {
         Program { options: Arc::new(options), ..self }
@@ -90,8 +91,8 @@ fn config() -> Config {
     config
 }
 
-/// Returns the engine that all filters share. Falls back to the interpreter if the process may not map executable
-/// memory, which some service managers forbid.
+/// Returns the Wasmtime engine that all filters share. Falls back to the interpreter if the process may not map
+/// executable memory, which some service managers forbid.
 fn engine() -> &'static Engine {
     static ENGINE: OnceLock<Engine> = OnceLock::new();
     ENGINE.get_or_init(|| {

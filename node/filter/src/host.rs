@@ -25,7 +25,8 @@ mod call;
 /// Maximum size to which a filter may grow a body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// The ABI's log level for warnings. A message of this level or higher is kept as the reason for a failed start.
+/// The Proxy-Wasm log level for warnings. A filter's log message of this level or higher is kept, to be reported as the
+/// reason if the filter fails to start.
 const WARN: i32 = 3;
 
 type Host<'a, S> = Caller<'a, HostState<S>>;
@@ -74,7 +75,7 @@ pub(crate) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtim
     Ok(())
 }
 
-/// Logs a message of a filter. `level`: from 0 = trace to 5 = critical.
+/// Logs a message from a WebAssembly filter. `level` ranges from 0 (trace) to 5 (critical).
 pub(crate) fn log(setup: &Setup, level: i32, message: &[u8]) {
     let Setup { app, filter, .. } = setup;
     let message = String::from_utf8_lossy(message);
@@ -228,7 +229,8 @@ fn apply_change<S: HttpContext>(state: &HostState<S>, map: Map, change: Change<'
     if is_applied { Ok(()) } else { Err(Status::BadArgument.into()) }
 }
 
-/// Resolves a map type for modification. Only the maps of the HTTP request and response are mutable.
+/// Returns the header map that a filter selects for modification by its Proxy-Wasm map type. Only the maps of the HTTP
+/// request and response are mutable.
 fn mutable_map(map: i32) -> Result<Map, Status> {
     match MapType::from_abi(map)? {
         MapType::Http(map) => Ok(map),
@@ -314,7 +316,8 @@ fn remove_header<S: HttpContext>(caller: Host<'_, S>, map: i32, name: i32, name_
     to_status_code(remove())
 }
 
-/// Runs `action` on the HTTP stream of the current context. Succeeds without effect if there is no such stream.
+/// Runs `action` on the HTTP stream of the filter's current Proxy-Wasm context. Succeeds without effect if that context
+/// has no stream.
 fn with_context<S: HttpContext>(
     mut caller: Host<'_, S>,
     direction: i32,
@@ -418,8 +421,8 @@ fn register_queue<S: HttpContext>(mut caller: Host<'_, S>, name: i32, name_size:
     to_status_code(register())
 }
 
-/// Looks up a shared queue by name. The VM id is ignored: the filters of an app share their queues, and cannot see
-/// those of other apps.
+/// Looks up a Proxy-Wasm shared queue by name. The VM id is ignored: the filters of an app share their queues, and
+/// cannot see those of other apps.
 fn resolve_queue<S: HttpContext>(
     mut caller: Host<'_, S>,
     _vm_id: i32,
@@ -481,7 +484,7 @@ fn get_metric<S: HttpContext>(mut caller: Host<'_, S>, metric: i32, value: i32) 
     to_status_code(get())
 }
 
-/// Splits a property path into its segments, which are separated by NUL bytes. A trailing NUL is allowed.
+/// Splits a Proxy-Wasm property path into its segments, which are separated by NUL bytes. A trailing NUL is allowed.
 fn split_property_path(path: &[u8]) -> Vec<&[u8]> {
     path.strip_suffix(b"\0").unwrap_or(path).split(|byte| *byte == 0).collect()
 }

@@ -18,11 +18,12 @@ use crate::{
     },
 };
 
-/// Maximum number of contexts that may wait for `proxy_done`. Beyond that, the oldest is deleted: Envoy never waits, so
-/// some filters never call it.
+/// Maximum number of Proxy-Wasm contexts of finished requests that may wait for the filter to call `proxy_done`. Beyond
+/// that, the oldest is deleted: Envoy never waits, so some filters never make the call.
 const AWAITING_DONE_MAX: usize = 1024;
 
-/// The action by which the C++ SDK discards a chunk of a body (`StopIterationNoBuffer`).
+/// The callback return value with which a filter built on the Proxy-Wasm C++ SDK discards a body chunk
+/// (`StopIterationNoBuffer`).
 const DISCARD: i32 = 3;
 
 /// A fatal filter error, such as a trap or a timeout. The instance cannot be used afterwards.
@@ -43,7 +44,7 @@ pub struct Instance<S: HttpContext> {
 /// A function that a WebAssembly filter module may export; `None` if it does not.
 type Export<P, R> = Option<TypedFunc<P, R>>;
 
-/// The event callbacks that a module exports. Most modules export only a few of them.
+/// The Proxy-Wasm event callbacks that a WebAssembly module exports. Most modules export only a few of them.
 struct Exports {
     create: Export<(i32, i32), ()>,
     done: Export<i32, i32>,
@@ -64,14 +65,14 @@ fn saturating_i32(n: usize) -> i32 {
     i32::try_from(n).unwrap_or(i32::MAX)
 }
 
-/// Converts a duration to epoch ticks, rounding up so that a deadline never expires early.
+/// Converts a duration to Wasmtime epoch ticks, rounding up so that a filter's deadline never expires early.
 fn ticks(time: Duration) -> u64 {
     let ticks = time.as_nanos().div_ceil(TICK.as_nanos());
     u64::try_from(ticks).map_or(u64::MAX / 2, |ticks| ticks.min(u64::MAX / 2) + 1)
 }
 
 impl<S: HttpContext> Instance<S> {
-    /// Instantiates a module and passes it its configuration.
+    /// Instantiates a WebAssembly filter module and passes it its configuration.
     pub fn start(program: &Program<S>, setup: &Arc<Setup>) -> Result<Self, Crash> {
         let state = HostState::new(Arc::clone(setup), Arc::clone(&program.options));
         let mut store = Store::new(program.instance_pre.module().engine(), state);
@@ -147,7 +148,8 @@ impl<S: HttpContext> Instance<S> {
         Crash(logged.map_or_else(|| message.to_owned(), |logged| format!("{message}: {logged}")))
     }
 
-    /// Calls a callback with `context` as the current context. Returns `None` if the module does not export it.
+    /// Calls one of the filter's callbacks with `context` as the current Proxy-Wasm context. Returns `None` if the
+    /// WebAssembly module does not export the callback.
     fn run<P: WasmParams, R: WasmResults>(
         &mut self,
         limit: u64,
@@ -179,7 +181,7 @@ impl<S: HttpContext> Instance<S> {
         self.crash.is_some()
     }
 
-    /// Whether the filter has a callback for the body or the trailers of this direction.
+    /// Whether the filter has a callback for the body or the trailers in the given direction (request or response).
     pub fn reads_body(&self, direction: Direction) -> bool {
         self.exports.body[direction as usize].is_some() || self.exports.trailers[direction as usize].is_some()
     }
@@ -263,7 +265,7 @@ impl<S: HttpContext> Instance<S> {
         self.store.data_mut().contexts.get_mut(&id).map_or(0, |context| context.body(direction).len())
     }
 
-    /// Moves the buffered body data to the end of `to`.
+    /// Moves the body data that is buffered for the filter to the end of the output buffer `to`.
     pub fn take_body(&mut self, id: i32, direction: Direction, to: &mut Vec<u8>) {
         if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
             to.append(context.body(direction));
@@ -377,10 +379,10 @@ impl<S: HttpContext> Instance<S> {
         std::mem::take(&mut self.store.data_mut().queued_calls)
     }
 
-    /// Delivers the response to an HTTP or gRPC call to the filter.
+    /// Delivers the response to an outbound HTTP or gRPC call to the filter that made the call.
     ///
-    /// The ABI addresses it to the plugin context, even if the request that made the call has completed: SDKs free
-    /// their record of the call only then.
+    /// The Proxy-Wasm ABI addresses the response to the plugin (root) context. It is delivered even if the request that
+    /// made the call has completed, because SDKs free their record of the call only on delivery.
     pub fn on_call_response(&mut self, call: u32, response: CallResponse) -> Result<(), Crash> {
         let state = self.store.data_mut();
         let Some(PendingCall { context, protocol }) = state.pending_calls.remove(&call) else {
@@ -455,7 +457,7 @@ struct ExportFinder<'a, S: HttpContext> {
 }
 
 impl<S: HttpContext> ExportFinder<'_, S> {
-    /// Returns the module's exported function with this name and signature, if there is one.
+    /// Returns the WebAssembly module's exported function with this name and signature, if there is one.
     fn find<P: WasmParams, R: WasmResults>(&mut self, name: &str) -> Option<TypedFunc<P, R>> {
         let function = self.module.get_func(&mut *self.store, name)?.typed(&*self.store);
         if let Err(error) = &function {
@@ -466,7 +468,7 @@ impl<S: HttpContext> ExportFinder<'_, S> {
     }
 }
 
-/// Describes why a call into the module failed, and where in the module.
+/// Describes why a call into a WebAssembly module failed, and where in the module.
 fn describe_crash<S>(store: &Store<HostState<S>>, error: &wasmtime::Error) -> Crash {
     Crash(match error.downcast_ref::<wasmtime::Trap>() {
         Some(wasmtime::Trap::Interrupt) => "the module timed out".to_owned(),

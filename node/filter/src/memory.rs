@@ -7,11 +7,11 @@ use crate::{
     state::{HostState, HttpContext},
 };
 
-/// Why a host function failed.
+/// Why a host function that a WebAssembly filter called has failed.
 pub(crate) enum HostError {
     /// An error status that is returned to the filter.
     Status(Status),
-    /// The filter's allocator trapped.
+    /// The WebAssembly filter's memory allocation function trapped when the host called it.
     Trap(wasmtime::Error),
 }
 
@@ -43,7 +43,8 @@ impl MemoryRange {
     }
 }
 
-/// The two addresses in the filter's memory that receive the pointer and the length of a result.
+/// The two addresses in a WebAssembly filter's memory to which a host function writes the pointer and the length of its
+/// result.
 #[derive(Clone, Copy)]
 pub(crate) struct OutPointers(pub(crate) i32, pub(crate) i32);
 
@@ -84,7 +85,8 @@ pub(crate) fn write_u64<S: HttpContext>(
     write(caller, at, &value.to_le_bytes())
 }
 
-/// Writes a length as `u32`. Fails if it overflows, since such data would not fit into the filter's memory.
+/// Writes a length into a WebAssembly filter's memory as a `u32`. Fails if it overflows, since such data would not fit
+/// into that memory.
 pub(crate) fn write_size<S: HttpContext>(
     caller: &mut Caller<'_, HostState<S>>,
     at: i32,

@@ -35,14 +35,15 @@ struct Inner {
     metrics: Vec<Metric>,
     /// Total size of the filters' shared key-value data and queues, in bytes.
     bytes: usize,
-    /// The tasks that wait for a queue item.
+    /// The wakers of the tasks that wait for a new item in one of the filters' shared queues.
     wakers: Vec<Waker>,
     has_discarded_metrics: bool,
 }
 
 struct VersionedValue {
     value: Vec<u8>,
-    /// The compare-and-swap token. Starts at 1 and is incremented on every write.
+    /// The compare-and-swap token of an entry in the filters' shared data. It starts at 1 and is incremented on every
+    /// write.
     version: u32,
 }
 
@@ -111,7 +112,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the id of the queue with this name, creating the queue if it does not exist.
+    /// Returns the id of the filters' shared queue with this name, creating the queue if it does not exist.
     pub(crate) fn register_queue(&self, name: &[u8]) -> Result<u32, Status> {
         let mut inner = self.inner();
         if let Some(queue) = inner.find_queue(name) {
@@ -124,7 +125,7 @@ impl Shared {
         u32::try_from(inner.queues.len()).map_err(|_| Status::InternalFailure)
     }
 
-    /// Returns the id of the queue with this name. Ids start at 1.
+    /// Returns the id of the filters' shared queue with this name, if it exists. Ids start at 1.
     pub(crate) fn find_queue(&self, name: &[u8]) -> Option<u32> {
         self.inner().find_queue(name)
     }
@@ -149,7 +150,8 @@ impl Shared {
         Ok(item)
     }
 
-    /// Polls `queues` for a new item and returns the id of its queue. Each item is reported to only one caller.
+    /// Polls the given Proxy-Wasm shared queues for a new item, and returns the id of its queue. Each item is reported
+    /// to only one caller.
     pub fn poll_queues(&self, queues: &[u32], cx: &Context<'_>) -> Poll<u32> {
         let mut inner = self.inner();
         for id in queues {
@@ -202,7 +204,7 @@ impl Shared {
         u32::try_from(inner.metrics.len() - 1).map_err(|_| Status::InternalFailure)
     }
 
-    /// Adds to a counter or gauge.
+    /// Adds an amount to a counter or gauge that a filter has defined.
     pub(crate) fn increment(&self, metric: u32, by: i64) -> Result<(), Status> {
         let mut inner = self.inner();
         let Some(metric) = inner.metric(metric)? else { return Ok(()) };
@@ -217,7 +219,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Sets a gauge, adds to a counter, or records an observation in a histogram.
+    /// Records a value in a metric that a filter has defined: sets a gauge, adds to a counter, or records an
+    /// observation in a histogram.
     pub(crate) fn record(&self, metric: u32, value: i64) -> Result<(), Status> {
         let mut inner = self.inner();
         let Some(metric) = inner.metric(metric)? else { return Ok(()) };

@@ -16,7 +16,7 @@ use crate::{
     shared::Shared,
 };
 
-/// The id of the plugin context (root context), which belongs to no request.
+/// The id of the Proxy-Wasm plugin context (root context), which belongs to no request.
 pub(crate) const ROOT: i32 = 1;
 
 /// The view that filters have of one HTTP request and its response: header maps and properties.
@@ -24,14 +24,15 @@ pub(crate) const ROOT: i32 = 1;
 /// All filters of a request share it. A filter may call these methods at any time until the request completes, so data
 /// that is not available yet is not an error.
 pub trait HttpContext: Send + Sync + 'static {
-    /// Returns all headers of a map, or `None` if the map is not currently available.
+    /// Returns all headers in the selected header map of the request or response, or `None` if that map is not
+    /// currently available.
     fn fields(&self, map: Map) -> Option<Pairs>;
     /// Returns the first value of a header.
     fn field(&self, map: Map, name: &[u8]) -> Option<Vec<u8>>;
     /// Applies a filter's change to a header map. Returns false only if the map does not exist or can no longer be
     /// changed: Proxy-Wasm SDKs treat that as fatal.
     fn change(&self, map: Map, change: Change<'_>) -> bool;
-    /// Returns a property by its path segments, such as `source`, `address`.
+    /// Returns the value of a Proxy-Wasm property, given the segments of its path, such as `source`, `address`.
     fn property(&self, path: &[&[u8]]) -> Option<Vec<u8>>;
     /// Stores a property that the other filters of this request can read.
     fn set_property(&self, path: &[&[u8]], value: &[u8]);
@@ -51,24 +52,25 @@ pub enum Change<'a> {
 pub struct Setup {
     pub filter: Arc<str>,
     pub app: Arc<str>,
-    /// The plugin configuration, which the module reads in `proxy_on_configure`.
+    /// The plugin configuration, which the WebAssembly module reads in `proxy_on_configure`.
     pub settings: Vec<u8>,
     /// The names of the pools that the filter may send HTTP and gRPC calls to.
     pub pools: Vec<String>,
     pub shared: Arc<Shared>,
-    /// Timeout for one call into the module.
+    /// Timeout for one call into the filter's WebAssembly module.
     pub timeout: Duration,
-    /// Timeout for starting the module.
+    /// Timeout for starting the filter's WebAssembly module.
     pub start_timeout: Duration,
     pub memory_bytes: usize,
 }
 
-/// Options that Envoy passes to a module besides its plugin configuration.
+/// Options that a WebAssembly filter module receives besides its plugin configuration, as it would in Envoy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginOptions {
-    /// Selects one of the plugins that a module has registered; the property `plugin_root_id`.
+    /// The root id, which selects one of the plugins that a WebAssembly module has registered. The module reads it as
+    /// the property `plugin_root_id`.
     pub root_id: String,
-    /// The VM configuration, which a module reads in `proxy_on_vm_start`.
+    /// The VM configuration, which a WebAssembly filter module reads in `proxy_on_vm_start`.
     pub vm_config: Vec<u8>,
 }
 
@@ -77,9 +79,9 @@ pub struct PluginOptions {
 pub enum Verdict {
     /// The filter lets the request or response continue, so its data is forwarded.
     Go,
-    /// Pause: hold the data until the filter resumes the stream.
+    /// The filter pauses the request or response, so its data is held until the filter resumes the stream.
     Wait,
-    /// Send this local response to the client instead of the target's response.
+    /// The filter responds to the client itself with this response, instead of the target's response.
     Reply(LocalReply),
     /// The filter aborts the request.
     Close,
@@ -100,7 +102,7 @@ pub struct LocalReply {
 pub struct Call {
     pub id: u32,
     pub pool: String,
-    /// The request headers, including `:method`, `:authority` and `:path`.
+    /// The request headers of a filter's outbound call, including `:method`, `:authority` and `:path`.
     pub fields: Pairs,
     pub body: Vec<u8>,
     pub timeout: Duration,
@@ -109,13 +111,13 @@ pub struct Call {
 /// The response to an HTTP or gRPC call that a filter made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallResponse {
-    /// The response headers, including `:status`. Empty if no response arrived in time.
+    /// The response headers of a filter's outbound call, including `:status`. Empty if no response arrived in time.
     pub fields: Pairs,
     pub body: Vec<u8>,
     pub trailers: Pairs,
 }
 
-/// A call whose response the filter has not received yet.
+/// An outbound HTTP or gRPC call whose response the filter has not received yet.
 #[derive(Clone, Copy)]
 pub(crate) struct PendingCall {
     /// The id of the filter context that made the outbound call. The context may be deleted before the response
@@ -130,7 +132,7 @@ pub(crate) enum CallProtocol {
     Grpc,
 }
 
-/// The per-instance state that host functions operate on.
+/// The state of one WebAssembly filter instance, which the Proxy-Wasm host functions operate on.
 pub(crate) struct HostState<S> {
     pub(crate) setup: Arc<Setup>,
     pub(crate) options: Arc<PluginOptions>,
@@ -138,7 +140,7 @@ pub(crate) struct HostState<S> {
     /// The function that the filter module exports for allocating memory in its own address space.
     pub(crate) allocate: Option<TypedFunc<i32, i32>>,
     pub(crate) limiter: Limiter,
-    /// The requests in flight, by context id.
+    /// The filter's state for each request in flight, by Proxy-Wasm context id.
     pub(crate) contexts: HashMap<i32, StreamState<S>>,
     /// The id of the filter's effective Proxy-Wasm context (the plugin context or a request's context), which host
     /// functions apply to.
@@ -150,9 +152,9 @@ pub(crate) struct HostState<S> {
     /// The filter's outbound HTTP and gRPC calls that are waiting for a response, by call id.
     pub(crate) pending_calls: HashMap<u32, PendingCall>,
     pub(crate) last_call: u32,
-    /// The call response that is being delivered to the filter.
+    /// The response to an outbound HTTP or gRPC call that is currently being delivered to the filter.
     pub(crate) call_response: CallResponse,
-    /// The status of the gRPC call whose failure is being reported.
+    /// The status of the outbound gRPC call whose failure is currently being reported to the filter.
     pub(crate) grpc_failure: Option<GrpcError>,
     /// The shared queues that the filter has registered for notifications.
     pub(crate) queues: Vec<u32>,
@@ -161,14 +163,14 @@ pub(crate) struct HostState<S> {
     pub(crate) startup_error: Option<String>,
     /// Contexts for which the filter has called `proxy_done`, and which can now be deleted.
     pub(crate) done_contexts: Vec<i32>,
-    /// Contexts of finished requests that wait for `proxy_done`, oldest first.
+    /// The Proxy-Wasm contexts of finished requests that wait for the filter to call `proxy_done`, oldest first.
     pub(crate) awaiting_done: VecDeque<i32>,
 }
 
 /// The state that a filter instance keeps for one HTTP request and its response.
 pub(crate) struct StreamState<S> {
     pub(crate) http_context: Arc<S>,
-    /// The buffered body data, indexed by [`Direction`].
+    /// The request and response body data that is buffered for the filter, indexed by [`Direction`].
     bodies: [Vec<u8>; 2],
     /// Whether the filter has called `proxy_continue_stream` to resume the paused stream, indexed by [`Direction`].
     pub(crate) is_resumed: [bool; 2],

@@ -21,7 +21,7 @@ const NOT_SUPPORTED: i32 = 58;
 const STDOUT: i32 = 1;
 const STDERR: i32 = 2;
 
-/// Maximum number of bytes per `random_get` call.
+/// Maximum number of bytes that a filter may request in one call to WASI's `random_get`.
 const RANDOM_BYTES_MAX: usize = 64 * 1024;
 
 /// Sizes of WASI's `subscription` and `event` structs in bytes, and the event type of a clock.
@@ -66,8 +66,8 @@ pub(crate) fn link<S: HttpContext>(
     Ok(())
 }
 
-/// Defines every WASI function that the module imports as one that returns an error. Standard libraries probe for files,
-/// such as time zones, and continue without them.
+/// Defines every WASI function that a WebAssembly module imports as a stub that returns an error. Standard libraries
+/// probe for files, such as time zones, and continue without them.
 fn link_failing<S: HttpContext>(linker: &mut Linker<HostState<S>>, module: &Module) -> wasmtime::Result<()> {
     for import in module.imports().filter(|import| MODULES.contains(&import.module())) {
         let ExternType::Func(signature) = import.ty() else { continue };
@@ -131,7 +131,7 @@ fn clock_res_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, clock: i3
     }
 }
 
-/// Implements `environ_sizes_get` and `args_sizes_get`: reports zero elements and zero bytes.
+/// Implements WASI's `environ_sizes_get` and `args_sizes_get`: reports zero elements and zero bytes.
 fn empty_sizes_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, elements: i32, bytes: i32) -> i32 {
     to_errno(write_size(&mut caller, elements, 0).and_then(|()| write_size(&mut caller, bytes, 0)))
 }

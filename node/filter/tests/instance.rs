@@ -38,7 +38,7 @@ impl HttpContext for Headers {
     fn set_property(&self, _: &[&[u8]], _: &[u8]) {}
 }
 
-/// The functions that every filter of these tests has.
+/// The functions that all filters of these tests have in common, in WebAssembly text format.
 const COMMON: &str = r#"
     (memory (export "memory") 1)
     (func (export "proxy_abi_version_0_2_1"))
@@ -206,7 +206,8 @@ fn a_request_is_paused_until_the_response_to_an_http_call() {
     }
 }
 
-/// Starts a filter whose request headers callback runs `checks`. `$is` traps unless its arguments are equal.
+/// Starts a test filter whose request headers callback runs the WebAssembly text in `checks`. That code can call the
+/// helper `$is`, which traps unless its arguments are equal.
 fn check_host(imports: &str, data: &str, checks: &str) {
     let functions = format!(
         r#"{data} (func $is (param i32 i32) (if (i32.ne (local.get 0) (local.get 1)) (then unreachable)))

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 pub struct ByteSet([bool; 256]);
 
 impl ByteSet {
-    /// ASCII letters and digits.
+    /// The set of bytes that are ASCII letters or digits.
     pub(crate) const ALPHANUMERIC: ByteSet =
         ByteSet::range(b'0'..=b'9').with_range(b'a'..=b'z').with_range(b'A'..=b'Z');
 

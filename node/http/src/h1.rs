@@ -36,7 +36,7 @@ pub enum BodyError {
     Framing,
     /// The body is larger than the app allows.
     TooLarge,
-    /// A filter has aborted the request.
+    /// A WebAssembly filter has aborted the request.
     Filter,
 }
 
@@ -50,7 +50,7 @@ pub struct Decoder {
     trailers: Vec<u8>,
     /// Header names that are stripped from a request's trailers; `None` when decoding a response.
     protected: Option<ProtectedNames>,
-    /// Bytes of the body read so far.
+    /// Number of bytes of the HTTP message body read so far.
     bytes: u64,
     /// Maximum allowed size of the body, in bytes.
     bytes_max: u64,
@@ -71,12 +71,12 @@ enum LineEnds {
 enum DecodeState {
     #[default]
     Done,
-    /// This many bytes remain of a body of known length.
+    /// Decoder state for an HTTP body of known length; holds the number of bytes that remain.
     Length(u64),
     ChunkSize,
-    /// This many bytes remain of the current chunk.
+    /// Decoder state inside a chunk of a chunked HTTP body; holds the number of bytes that remain in the chunk.
     Chunk(u64),
-    /// The line ending after a chunk.
+    /// The chunked body decoder expects the line ending that follows a chunk's data.
     ChunkEnd,
     Trailers,
     UntilClose,
@@ -137,7 +137,7 @@ impl Decoder {
         self.state == DecodeState::Done
     }
 
-    /// Bytes of the body read so far.
+    /// Returns the number of bytes of the HTTP message body read so far.
     #[inline]
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -165,7 +165,7 @@ impl Decoder {
         }
     }
 
-    /// The range of the buffer that holds decoded bytes which have not been consumed.
+    /// Returns the range of the read buffer that holds decoded body bytes which have not been consumed.
     #[inline]
     pub fn decoded(&self) -> Range<usize> {
         self.decoded.clone()
@@ -250,7 +250,8 @@ impl Decoder {
         if self.bytes > self.bytes_max { Err(BodyError::TooLarge) } else { Ok(()) }
     }
 
-    /// Appends up to `max` bytes of body data to the decoded range, moving them if needed. Returns how many.
+    /// Appends up to `max` bytes of body data to the decoded part of the read buffer, moving them within the buffer if
+    /// needed. Returns the number of bytes appended.
     fn take_data(&mut self, buffer: &mut [u8], start: &mut usize, end: usize, max: u64) -> u64 {
         let n = usize::try_from(max).map_or(end - *start, |max| max.min(end - *start));
         if self.decoded.is_empty() {

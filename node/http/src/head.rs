@@ -22,7 +22,7 @@ pub mod response;
 
 /// Maximum length of a request line, in bytes. RFC 9112 §3 recommends at least 8,000.
 pub(crate) const REQUEST_LINE_MAX: usize = 16 * 1024;
-/// Maximum number of headers in one head.
+/// Maximum number of headers in one HTTP request.
 pub const HEADER_COUNT_MAX: usize = 100;
 /// How many empty lines before a request are ignored (RFC 9112 §2.2).
 const EMPTY_LINES_MAX: usize = 2;
@@ -39,19 +39,20 @@ pub enum MalformedHead {
     Syntax,
     /// A line ends with a bare LF, which other parsers may not treat as a line ending (RFC 9112 §2.2).
     BareLineFeed,
-    /// More than `EMPTY_LINES_MAX` empty lines before the request.
+    /// The request line is preceded by more empty lines than the parser allows.
     TooManyEmptyLines,
     /// The request target has characters that no URI may contain, or a fragment, which parsers handle inconsistently.
     InvalidTarget,
     /// The request line exceeds its size limit.
     RequestLineTooLong,
-    /// The head as a whole exceeds its size limit.
+    /// The start line and headers of the HTTP message together exceed their size limit.
     HeadTooLarge,
     /// The number of headers exceeds its limit.
     TooManyHeaders,
 }
 
-/// Identifies the headers that a proxy must treat specially. All other headers are `Other`.
+/// Identifies the HTTP headers that a proxy must treat specially. All other headers share the catch-all variant
+/// `Other`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum KnownHeader {
@@ -138,7 +139,7 @@ impl KnownHeader {
 /// Framing and connection information, collected from the headers as received.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FramingInfo {
-    /// The kinds of headers in the head, one bit per [`KnownHeader`].
+    /// A bit set of the specially treated headers that are present in the message, one bit per [`KnownHeader`].
     present: u32,
     /// Number of `Host` headers.
     pub host_count: u8,
@@ -151,7 +152,7 @@ pub struct FramingInfo {
     /// Whether the last `Transfer-Encoding` is exactly `chunked`.
     pub is_chunked: bool,
     pub options: ConnectionOptions,
-    /// Whether a body follows in HTTP/2 or HTTP/3 frames, so that the stream marks its end.
+    /// Whether the message has a body in HTTP/2 or HTTP/3 DATA frames, which ends with its stream.
     pub has_framed_body: bool,
 }
 
@@ -161,18 +162,19 @@ pub struct ConnectionOptions {
     pub close: bool,
     pub keep_alive: bool,
     pub upgrade: bool,
-    /// Whether `Connection` lists another header, which a proxy would not remove otherwise.
+    /// Whether the `Connection` header names an additional hop-by-hop header, one that the proxy would otherwise
+    /// forward.
     pub lists_headers: bool,
 }
 
-/// A range of bytes in [`Head::bytes`].
+/// A byte range in the buffer that stores an HTTP message's start line and headers, [`Head::bytes`].
 #[derive(Clone, Copy, Debug, Default)]
 struct Span {
     start: u32,
     end: u32,
 }
 
-/// The position of a header in [`Head::bytes`].
+/// The position of one header in the buffer that stores an HTTP message's start line and headers, [`Head::bytes`].
 #[derive(Clone, Copy, Debug)]
 struct HeaderSlot {
     name: Span,
@@ -182,7 +184,7 @@ struct HeaderSlot {
     is_canonical: bool,
 }
 
-/// One header, borrowed from its head.
+/// One HTTP header, borrowed from the message that contains it.
 #[derive(Clone, Copy, Debug)]
 pub struct HeaderField<'a> {
     pub kind: KnownHeader,
@@ -194,13 +196,15 @@ pub struct HeaderField<'a> {
 /// The start line and headers of a request or a response. Can be reused for the next message.
 #[derive(Clone, Default)]
 pub struct Head {
-    /// The head as received, followed by everything that was added later.
+    /// The bytes of the start line and headers as received, followed by the bytes of all later additions, such as new
+    /// headers.
     bytes: Vec<u8>,
     slots: Vec<HeaderSlot>,
     /// The method of a request; empty for a response.
     method: Span,
     target: Span,
-    /// The path and query of a request. Differs from `target` if the target is in absolute form or was rewritten.
+    /// The path and query of a request. They differ from the received request target if that is in absolute form or the
+    /// path was rewritten.
     path: Span,
     /// The host in the target of a request, if the target has one.
     authority: Option<Span>,
@@ -257,7 +261,8 @@ impl Head {
         Ok(Some(skipped + used))
     }
 
-    /// Checks a request against the app's own limits, which are stricter than the global ones.
+    /// Checks a request against the app's limits on request line length and header count, which are stricter than the
+    /// global ones.
     #[inline]
     pub fn check_size(&self, line_bytes_max: u16, headers_max: u8) -> Result<(), MalformedHead> {
         // 10: two spaces and `HTTP/1.1`.
@@ -272,7 +277,7 @@ impl Head {
         self.slice(self.method)
     }
 
-    /// The path and query of a request, or `*`.
+    /// Returns the path and query of a request, or `*` for an asterisk-form request target.
     #[inline]
     pub fn path_and_query(&self) -> &str {
         std::str::from_utf8(self.slice(self.path)).expect("the path was validated as UTF-8")
@@ -379,7 +384,7 @@ impl Head {
         &self.framing
     }
 
-    /// Whether the head has a header of this kind, or had one that was since removed.
+    /// Whether the HTTP message has a header of the given kind, or had one that has since been removed.
     #[inline]
     pub fn has(&self, kind: KnownHeader) -> bool {
         self.framing.present & kind.bit() != 0
@@ -470,7 +475,8 @@ impl Head {
         self.slots.push(slot);
     }
 
-    /// Appends a header with the value of the first header of kind `of`. Returns false if there is no such header.
+    /// Appends a header `name` whose value is copied from the first existing header of the kind given as `of`. Returns
+    /// false if there is no such header.
     pub fn add_copy(&mut self, name: &str, of: KnownHeader) -> bool {
         let Some(slot) = self.slots.iter().find(|slot| slot.kind == of) else { return false };
         let value = slot.value.start as usize..slot.value.end as usize;
@@ -540,15 +546,15 @@ impl Head {
         out.extend_from_slice(&self.bytes[run]);
     }
 
-    /// Resets the head for a new message, starting with a copy of `bytes`.
+    /// Clears the parsed start line and headers for a new HTTP message, and fills their buffer with a copy of `bytes`.
     fn reset(&mut self, bytes: &[u8], is_http10: bool) {
         self.recycle();
         self.bytes.extend_from_slice(bytes);
         self.is_http10 = is_http10;
     }
 
-    /// Splits an absolute-form target into authority and path (RFC 9112 §3.2.2). A target in neither absolute form nor
-    /// origin form is left for `headers` to validate.
+    /// Splits an absolute-form request target into authority and path (RFC 9112 §3.2.2). A target in neither absolute
+    /// form nor origin form is left for later request validation.
     fn parse_target(&mut self) -> Result<(), MalformedHead> {
         self.path = self.target;
         let target = self.slice(self.target);
@@ -581,8 +587,8 @@ impl Head {
         Ok(())
     }
 
-    /// Indexes the headers of a request head of `used` bytes, and rejects bare LFs. `line` is the expected end offset
-    /// of the request line.
+    /// Records the position of each request header, and rejects bare LFs. `used` is the length of the request line and
+    /// headers in bytes, and `line` is the offset at which the request line should end.
     fn index_headers(
         &mut self,
         message: &[u8],
@@ -797,7 +803,8 @@ fn leading_empty_lines(bytes: &[u8]) -> Result<Option<usize>, MalformedHead> {
     }
 }
 
-/// Whether the bytes after the first `scanned` ones may contain the end of a head.
+/// Whether newly received bytes may contain the empty line that ends an HTTP header section. `scanned` is the number of
+/// leading bytes already searched.
 #[inline]
 pub fn may_be_complete(bytes: &[u8], scanned: usize) -> bool {
     let from = scanned.saturating_sub(2);
@@ -805,7 +812,8 @@ pub fn may_be_complete(bytes: &[u8], scanned: usize) -> bool {
         .any(|at| matches!(bytes[..from + at], [.., b'\n'] | [.., b'\n', b'\r']))
 }
 
-/// Rejects an incomplete head that is already too long. Returns `Ok(None)` if more bytes may follow.
+/// Rejects an incomplete HTTP header section that already exceeds its size limit. Returns `Ok(None)` if more bytes may
+/// follow.
 #[inline]
 pub fn check_partial(message: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
     let line = memchr(b'\n', &message[..message.len().min(REQUEST_LINE_MAX)]);

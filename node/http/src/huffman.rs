@@ -22,7 +22,8 @@ struct DecodeTable {
     octets: [u8; 256],
     /// The first Huffman code of each code length.
     first: [u32; CODE_BITS_MAX + 2],
-    /// For each Huffman code length, the index in `octets` of the first octet with a code of that length.
+    /// For each Huffman code length, the index of the first octet with a code of that length in the list of octets
+    /// sorted by code.
     start: [usize; CODE_BITS_MAX + 2],
     /// Maps the next eight bits to the decoded octet and the length of its code. A length of 0 means that the code is
     /// longer than eight bits.
@@ -102,7 +103,7 @@ pub(crate) fn decode_to(encoded: &[u8], decoded: &mut Vec<u8>) -> Option<()> {
     }
 }
 
-/// Decodes a code of more than eight bits at the start of `bits`. Returns the octet and the code length.
+/// Decodes a Huffman code of more than eight bits at the start of `bits`. Returns the octet and the code length.
 fn decode_long_code(bits: u32) -> Option<(u8, usize)> {
     (9..=CODE_BITS_MAX).find_map(|length| {
         let nth = (bits >> (32 - length)).checked_sub(TABLE.first[length])? as usize;
@@ -115,7 +116,7 @@ fn decode_long_code(bits: u32) -> Option<(u8, usize)> {
 mod tests {
     use super::*;
 
-    /// Encodes a string, using the same code lengths as `decode` but an independent algorithm.
+    /// Huffman-encodes a string for tests, using the same code lengths as the decoder but an independent algorithm.
     fn encode(text: &[u8]) -> Vec<u8> {
         let mut order: Vec<u8> = (0..=u8::MAX).collect();
         order.sort_by_key(|octet| (LENGTHS[usize::from(*octet)], *octet));

@@ -6,13 +6,13 @@ use std::cell::{Cell, RefCell};
 
 /// Largest buffer that a [`WriteBufferPool`] keeps for reuse, in bytes.
 const WRITE_BUFFER_BYTES_MAX: usize = 512 * 1024;
-/// Largest number of free objects that are kept for later (8 MiB of buffers per worker). Further ones go back to the
-/// allocator.
+/// Maximum number of free objects that a pool keeps for reuse (8 MiB of buffers per worker). Further ones are
+/// deallocated.
 const FREE_MAX: usize = 256;
-/// Largest allocation that a vector of a pooled object keeps, in bytes.
+/// Maximum capacity, in bytes, that a vector inside a pooled object keeps when the object is reset for reuse.
 const RECYCLED_BYTES_MAX: usize = 16 * 1024;
 
-/// An object that can be pooled.
+/// An object that can be reset and reused through an object pool.
 pub trait Recycle: Default {
     /// Makes the object equal to its default, except for the capacity of empty vectors.
     ///
@@ -84,7 +84,7 @@ impl<T: Recycle> ObjectPool<T> {
 /// A free list of reusable objects. Objects that stay unused are released over time.
 pub struct FreeList<T> {
     free: RefCell<Vec<T>>,
-    /// Number of free objects that were not needed since the last [`FreeList::shrink`].
+    /// Number of free objects in the pool that have stayed unused since the last [`FreeList::shrink`].
     unused: Cell<usize>,
 }
 
@@ -111,8 +111,9 @@ impl<T> FreeList<T> {
         }
     }
 
-    /// Drops three quarters of the objects that were not needed since the last call. The objects of a burst are freed
-    /// within three seconds, but another burst that follows immediately can still reuse some.
+    /// Shrinks the pool by dropping three quarters of the objects that stayed unused since the last call. Objects
+    /// allocated for a traffic burst are freed within three seconds, but a burst that follows immediately can still
+    /// reuse some.
     #[inline]
     pub fn shrink(&self) {
         let mut free = self.free.borrow_mut();

@@ -1,7 +1,7 @@
 //! The prefixed integers of HPACK and QPACK (RFC 7541 §5.1). Pure.
 
-/// Decodes an integer with a prefix of `bits` bits, and advances `rest` past it. Returns `None` if it is truncated or
-/// larger than any valid value.
+/// Decodes an HPACK or QPACK integer with a prefix of `bits` bits, and advances the input `rest` past it. Returns
+/// `None` if it is truncated or larger than any valid value.
 pub(crate) fn decode(rest: &mut &[u8], bits: u32) -> Option<u64> {
     let (first, mut left) = rest.split_first()?;
     let prefix_max = (1 << bits) - 1;
@@ -23,7 +23,7 @@ pub(crate) fn decode(rest: &mut &[u8], bits: u32) -> Option<u64> {
     None
 }
 
-/// Appends an integer with a prefix of `bits` bits. `flags` fills the remaining bits of the first byte.
+/// Appends an HPACK or QPACK integer with a prefix of `bits` bits. `flags` fills the remaining bits of the first byte.
 pub(crate) fn encode(out: &mut Vec<u8>, flags: u8, bits: u32, number: u64) {
     let prefix_max = (1 << bits) - 1;
     let octet = |number: u64| u8::try_from(number & 0xff).expect("eight bits");

@@ -20,7 +20,8 @@ pub struct WindowBudget {
 }
 
 impl WindowBudget {
-    /// Creates the window budget. `memory` is the memory budget of the process in bytes, if it has one.
+    /// Creates the memory budget for the growth of flow-control windows. `memory` is the memory budget of the whole
+    /// process in bytes, if it has one.
     #[inline]
     pub fn new(memory: Option<u64>) -> Arc<WindowBudget> {
         let total = memory.map_or(DEFAULT_BYTES, |memory| memory / MEMORY_DIVISOR);
@@ -46,7 +47,8 @@ impl WindowBudget {
     }
 }
 
-/// The part of the window budget that one connection holds, released on drop. A default reservation cannot grow.
+/// One connection's share of the memory budget for flow-control window growth, released on drop. A default reservation
+/// cannot grow.
 #[derive(Default)]
 pub struct Reservation {
     budget: Option<Arc<WindowBudget>>,
@@ -60,7 +62,8 @@ impl Reservation {
         self.bytes
     }
 
-    /// Changes the reservation to `wanted` bytes, or to as many as are available. Returns its new size.
+    /// Resizes this reservation of flow-control window memory to `wanted` bytes, or to as many as are available.
+    /// Returns its new size.
     #[inline]
     pub fn resize(&mut self, wanted: u64) -> u64 {
         let wanted = wanted.min(self.max);

@@ -28,7 +28,7 @@ const CHANGES: u32 = 100;
 /// Number of requests that the benchmark sends on one connection. A connection is limited to 10,000.
 const REQUESTS: u32 = 8_000;
 
-/// The allocator of the real binary, because memory per app depends on it.
+/// The benchmark uses the same allocator as the production binary, because the measured memory per app depends on it.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -88,7 +88,8 @@ async fn compile_only() {
     proxy.shutdown(Duration::ZERO).await;
 }
 
-/// Measures a proxy that serves `apps` apps. `what` describes the port layout that `ports` produces, for the report.
+/// Benchmarks a proxy that serves the given number of apps. `ports` returns each app's ports, and `what` labels that
+/// port layout in the report.
 async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortConfig>, origin: SocketAddr) {
     let proxy = start();
     let before = resident_kib();
@@ -175,7 +176,8 @@ fn open_files_limit() -> usize {
     line.split_whitespace().nth(3).and_then(|soft| soft.parse().ok()).unwrap_or(1024)
 }
 
-/// Replaces the generations of some apps, as a user who changes one of many does.
+/// Benchmarks config changes: replaces the config generation of a few apps among many, one at a time, and prints the
+/// average and worst time.
 async fn change_some(proxy: &Proxy, apps: usize, ports: impl Fn(usize) -> Vec<PortConfig>) {
     let mut worst = Duration::ZERO;
     let begin = Instant::now();
@@ -213,14 +215,15 @@ fn app(number: usize, ports: Vec<PortConfig>) -> AppConfig {
     app
 }
 
-/// Assigns 1,000 ports per loopback address, below the ephemeral port range.
+/// Returns the listening port of a benchmark app. Each loopback address gets 1,000 ports, below the ephemeral port
+/// range.
 fn port(number: usize) -> Vec<PortConfig> {
     let address = IpAddr::V4(Ipv4Addr::new(127, 77, 0, u8::try_from(number / 1000).unwrap()));
     let port = u16::try_from(20_000 + number % 1000).unwrap();
     vec![PortConfig::new(SocketAddr::new(address, port), Protocol::Http)]
 }
 
-/// Puts all apps on one port, each with ten host names of its own.
+/// Returns the port configuration of a benchmark app when all apps share one port, each with ten host names of its own.
 fn shared_port(number: usize) -> Vec<PortConfig> {
     let listen = SocketAddr::new(Ipv4Addr::new(127, 77, 1, 0).into(), 20_000);
     let hosts = (0..ROUTES_PER_APP).map(|route| format!("h{route}.app-{number}.test")).collect();

@@ -51,7 +51,7 @@ pub(crate) enum WriterMessage {
 /// The access log state shared by workers, the writer thread and readers.
 pub(crate) struct AccessLog {
     writer: mpsc::Sender<WriterMessage>,
-    /// Whether `watched` is non-empty, so that a request checks only one flag if there are no readers.
+    /// Whether any app's access log has a live reader, cached so that a request checks only one flag if there are none.
     is_watched: AtomicBool,
     /// How many access log readers each app has. The empty name stands for all apps.
     watched: ArcSwap<BTreeMap<Box<str>, usize>>,
@@ -86,7 +86,7 @@ impl AccessLog {
         let _queue_full = self.writer.try_send(WriterMessage::Batch(Batch::note(app, text)));
     }
 
-    /// Waits until all submitted records are written, as far as their sinks accept them.
+    /// Waits until all submitted access log records are written, as far as their sinks accept them.
     pub(crate) async fn flush(&self) {
         let (done, flushed) = oneshot::channel();
         if self.writer.send(WriterMessage::Flush(done)).await.is_ok() {
@@ -102,7 +102,7 @@ impl AccessLog {
         }
     }
 
-    /// Registers a reader of an app's access log if `is_new`, and otherwise unregisters one.
+    /// Registers a reader of an app's access log if `is_new` is true, and otherwise unregisters one.
     fn update_readers(&self, app: &str, is_new: bool) {
         let history = self.lock_history();
         let mut watched = BTreeMap::clone(&self.watched.load());
@@ -127,7 +127,8 @@ impl AccessLog {
         let _no_readers = history.live.send(batch);
     }
 
-    /// Passes a batch with traces to the trace consumer. Never blocks: a slow consumer loses batches.
+    /// Passes a batch of access log records with traced requests to the trace exporter. Never blocks: a slow exporter
+    /// loses batches.
     fn export_traces(&self, batch: &Arc<Batch>) {
         let traces = batch.traces().count() as u64;
         let send = |trace_sender: &mpsc::Sender<Arc<Batch>>| trace_sender.try_send(Arc::clone(batch)).is_ok();
@@ -173,8 +174,9 @@ impl Watch {
         self.backlog.is_empty()
     }
 
-    /// Returns the next batch, which may hold records of other apps, and the number of records lost before it because
-    /// this reader was slow or the proxy was overloaded. Returns `None` once the proxy has shut down. Cancel-safe.
+    /// Returns the next batch of access log records, which may include other apps' records, and the number of records
+    /// lost before it because this reader was slow or the proxy was overloaded. Returns `None` once the proxy has shut
+    /// down. Cancel-safe.
     pub async fn next(&mut self) -> Option<(u64, Arc<Batch>)> {
         let batch = match self.backlog.pop_front() {
             Some(batch) => batch,

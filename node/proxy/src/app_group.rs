@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::limit::admission::{ConnectionLimit, Permit};
 
-/// Loopback and link-local addresses: the node itself, and cloud metadata services.
+/// The loopback and link-local networks, which reach the node itself and cloud metadata services.
 const LOCAL: [IpNet; 5] = [
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8)),
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16)),
@@ -73,7 +73,8 @@ impl Membership {
         self.0.load().as_ref().is_none_or(|group| group.networks.allows(ip))
     }
 
-    /// Acquires a permit for a client connection; `None` if the app is in no group.
+    /// Acquires a permit for a client connection from the connection limit that the app's group shares; `None` if the
+    /// app is in no group.
     pub(crate) fn admit(&self) -> Result<Option<Permit>, GroupFull> {
         let group = self.0.load();
         group
@@ -87,7 +88,7 @@ impl Membership {
 #[derive(Default)]
 pub(crate) struct Groups {
     by_app: BTreeMap<Arc<str>, Arc<Group>>,
-    /// Connection counters by group name. They are preserved when a group's limits change.
+    /// The connection counter of each app group, by group name. Counters are preserved when a group's limits change.
     connections: BTreeMap<String, Arc<ConnectionLimit>>,
 }
 

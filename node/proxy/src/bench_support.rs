@@ -49,7 +49,7 @@ const RESPONSE: &str = "HTTP/1.1 200 OK\r\nServer: origin\r\nDate: Sun, 06 Nov 1
     Content-Type: text/html; charset=utf-8\r\nContent-Length: 4711\r\nConnection: keep-alive\r\n\
     ETag: \"4711-5a\"\r\nCache-Control: max-age=60\r\n\r\n";
 
-/// Parses the head of a request.
+/// Returns a benchmark that parses an HTTP request line and headers.
 pub fn parse() -> Step {
     let (text, mut head) = (request(), Head::default());
     Box::new(move || assert_eq!(head.parse_request(text.as_bytes(), HEAD_BYTES_MAX), Ok(Some(text.len()))))
@@ -74,7 +74,7 @@ pub fn route(hosts: usize) -> Step {
     })
 }
 
-/// Parses the head of a request, checks it, prepares it for forwarding, and writes it.
+/// Returns a benchmark that parses and validates a request head, prepares it for forwarding, and serializes it.
 pub fn rewrite_request() -> Step {
     let (text, mut head, mut out) = (request(), Head::default(), Vec::new());
     let client_info = ClientInfo::new(SocketAddr::from((Ipv4Addr::new(192, 0, 2, 7), 4711)), 8080, false);
@@ -93,7 +93,7 @@ pub fn rewrite_request() -> Step {
     })
 }
 
-/// Parses the head of a response, checks it, prepares it for the client, and writes it.
+/// Returns a benchmark that parses and validates a response head, prepares it for the client, and serializes it.
 pub fn rewrite_response() -> Step {
     let (mut head, mut out) = (Head::default(), Vec::new());
     let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date: b"" };

@@ -53,8 +53,8 @@ pub struct CertificateInfo {
     pub lacks_authority_key_id: bool,
 }
 
-/// Parses and validates a certificate chain and its key from the contents of PEM files. `key` may be the same as
-/// `chain`. The error describes the problem and contains no key material.
+/// Parses and validates a certificate chain and its private key from the contents of PEM files. Both arguments may hold
+/// the same file. The error describes the problem and contains no key material.
 pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<CertifiedPem, String> {
     let [chain, key] = [chain, key].map(|bytes| Secret::new(strip_bom(bytes)));
     let chain = Pem::parse(Path::new("the certificate"), &chain)?;
@@ -88,7 +88,8 @@ pub fn client(roots: Option<Vec<u8>>) -> Result<Arc<ClientConfig>, String> {
 }
 
 impl CertificateInfo {
-    /// Reads the first certificate of a chain in PEM; `None` if there is none.
+    /// Returns the names, issuer and validity period of the first certificate in a PEM chain; `None` if there is no
+    /// certificate.
     pub fn of(chain: &str) -> Option<CertificateInfo> {
         CertificateInfo::from_der(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
     }

@@ -51,7 +51,8 @@ pub use crate::compat::config::*;
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppConfig {
     pub app: Arc<str>,
-    /// Number of the generation, chosen by the caller and never reused for the same app.
+    /// Number of this config generation (one version of the app's configuration), chosen by the caller and never reused
+    /// for the same app.
     pub generation: u64,
     pub ports: Vec<PortConfig>,
     /// Named groups of targets. TCP sessions, and requests that match no route, go to the pool `default`.
@@ -79,9 +80,10 @@ pub struct AppConfig {
     pub metrics: MetricsDetail,
     /// WebAssembly filters that requests pass through, in order, before the middleware layers.
     pub filters: Vec<FilterConfig>,
-    /// The names of the filters for requests whose route does not list its own; `None` = all filters.
+    /// The names of the WebAssembly filters for requests whose route does not list its own; `None` = all of the app's
+    /// filters.
     pub default_filters: Option<Vec<String>>,
-    /// Names of the [`crate::generation::layers::Layers`] that requests pass through, the outermost first.
+    /// Names of the middleware [`crate::generation::layers::Layers`] that requests pass through, the outermost first.
     pub layers: Vec<String>,
 }
 

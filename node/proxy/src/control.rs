@@ -54,7 +54,8 @@ pub use probe_listener::ProbeListenerError;
 pub(crate) use probe_listener::{PROBE_WORKER, ProbeSocket};
 pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, UnknownGeneration};
 
-/// A side effect of a state change, which the caller must execute.
+/// A side effect of a change to the proxy's ports or config generations, such as starting a listener, which the caller
+/// must execute.
 pub(crate) enum Effect {
     /// Workers must start accepting connections on the listener.
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
@@ -75,10 +76,10 @@ pub(crate) struct ControlState {
     /// nodes half empty.
     ports: BTreeMap<PortKey, Box<Port>>,
     force_closes: Vec<ScheduledClose>,
-    /// Apps that the next `reconcile` must visit.
+    /// Apps whose ports and config generations the next reconciliation must process.
     dirty: BTreeSet<Arc<str>>,
-    /// Ports that were bound for an app that awaits reconciliation, whether or not preparing its config generation
-    /// succeeded.
+    /// Ports that were bound while preparing an app's config generation, successfully or not, and that the next
+    /// reconciliation must check.
     bound: BTreeSet<PortKey>,
     /// Ports on which at least one app is about to stop listening.
     closing: BTreeSet<PortKey>,
@@ -86,7 +87,8 @@ pub(crate) struct ControlState {
     deferred: BTreeSet<u16>,
     /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
-    /// TLS settings that depend on files; one that several config generations share may be listed several times.
+    /// Weak references to the TLS settings that are reloaded from files. Settings that several config generations share
+    /// may be listed several times.
     tls: Vec<Weak<Tls>>,
     transports: Vec<Weak<UpstreamTransport>>,
     auth: Vec<Weak<Auth>>,
@@ -125,7 +127,7 @@ impl Reloadables {
         served
     }
 
-    /// Reloads the files that have changed. Blocks on disk I/O.
+    /// Reloads the TLS and authentication files that have changed. Blocks on disk I/O.
     pub(crate) fn refresh(&self) {
         self.tls.iter().for_each(|tls| tls.refresh());
         self.transports.iter().for_each(|transport| transport.refresh());
@@ -143,12 +145,13 @@ struct AppState {
     sources: Option<Arc<SourceCounts>>,
     concurrency_limits: Option<Arc<ConcurrencyLimits>>,
     policy_state: PolicyState,
-    /// The generations by number. They are boxed, because even a `BTreeMap` with one entry allocates space for eleven.
+    /// The app's config generations by number. They are boxed, because even a `BTreeMap` with one entry allocates space
+    /// for eleven.
     generations: BTreeMap<u64, Box<GenerationEntry>>,
     /// The traffic split between two serving config generations; `None` if at most one serves.
     shares: Option<TrafficShares>,
-    /// Whether the app was evicted, so that its ports close after `EVICTED_HORIZON` rather than the full close delay.
-    /// Preparing a generation clears this flag.
+    /// Whether the app was evicted, so that its ports close after a short grace period rather than the full close
+    /// delay. Preparing a config generation clears this flag.
     is_evicted: bool,
 }
 
@@ -172,7 +175,7 @@ struct GenerationEntry {
     force_close_at: Option<Instant>,
 }
 
-/// A removed config generation whose remaining sessions are force-closed at `at`.
+/// A removed config generation, with the deadline at which its remaining sessions are force-closed.
 struct ScheduledClose {
     generation: Arc<Generation>,
     at: Instant,
@@ -199,7 +202,8 @@ impl AppState {
         ports.map(|(port, key)| ListenerFilters::compile(port, routes_by_sni, previous(key))).collect()
     }
 
-    /// Returns the host names that the app's generations hold on a port. A held name keeps the port open.
+    /// Returns the host names that the app's config generations have reserved on a port. A reserved name keeps the port
+    /// open.
     fn held_hosts(&self, key: PortKey) -> HashSet<HostClaim> {
         let holding = self.generations.values().filter(|entry| entry.holds_ports());
         let claims = holding.filter_map(|entry| claims_on_port(&entry.generation, key));
@@ -287,7 +291,8 @@ impl GenerationEntry {
 }
 
 impl ControlState {
-    /// Whether the workers are releasing one of the configuration's ports. The caller must wait for that before preparing.
+    /// Whether the workers are still closing a port that the given app configuration needs. The caller must wait for
+    /// them to finish before preparing that configuration.
     pub(crate) fn is_any_port_releasing(&self, config: &AppConfig) -> bool {
         port_keys(config)
             .any(|key| self.ports.get(&key).is_some_and(|port| port.stage == PortStage::Releasing))
@@ -394,7 +399,7 @@ impl ControlState {
         }
     }
 
-    /// Makes the pools of an app select their endpoints again, with the current weights and networks.
+    /// Recomputes the endpoints of an app's upstream pools, using the current target weights and allowed networks.
     fn update_pools(&self, app: &str, compiler: &Compiler<'_>) {
         let weights = self.weights.get(app).cloned().unwrap_or_default();
         let entries = self.apps.get(app).into_iter().flat_map(|app| app.generations.values());
@@ -605,7 +610,8 @@ impl ControlState {
         })
     }
 
-    /// Marks the UDP ports whose session deadline has passed, and returns their listener ids. Each is returned only once.
+    /// Marks the closing UDP ports whose deadline for ending their sessions has passed, and returns their listener ids.
+    /// Each is returned only once.
     fn abort_overdue_udp_ports(&mut self, now: Instant) -> Vec<u64> {
         let due = self.udp_session_deadlines().filter(|(_, at)| at.is_some_and(|at| at <= now));
         let due: Vec<PortKey> = due.map(|(key, _)| key).collect();
@@ -618,8 +624,8 @@ impl ControlState {
         Some(port.listener.id)
     }
 
-    /// Returns the effects that end the sessions on closing UDP ports that a new configuration needs, so that it does
-    /// not have to wait until they time out.
+    /// Returns the commands that abort the sessions on closing UDP ports which a new configuration needs, so that it
+    /// does not have to wait for those sessions to time out.
     pub(crate) fn abort_blocking_udp_sessions(&mut self, config: &AppConfig) -> Vec<Effect> {
         let last: BTreeSet<PortKey> = self.udp_session_deadlines().map(|(key, _)| key).collect();
         let wanted = port_keys(config).filter(|key| last.contains(key));
@@ -649,7 +655,8 @@ impl ControlState {
         due
     }
 
-    /// Returns the same as [`ControlState::due_ports`], by scanning every port.
+    /// Finds the ports whose state may need to change by scanning every port. The result equals that of
+    /// [`ControlState::due_ports`].
     #[cfg(test)]
     fn due_ports_by_full_scan(&self) -> BTreeSet<(PortKey, Arc<str>)> {
         let of_port = |(key, port): (&PortKey, &Port)| {
@@ -899,7 +906,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Binds the ports that are not bound yet: all of them or none.
+    /// Binds those ports of an app's configuration that are not bound yet. If one fails, none of them is bound.
     fn bind(&mut self, compiled: &Compiled, workers: usize) -> Result<(), PrepareError> {
         let Compiled { config, claims, .. } = compiled;
         self.bound.extend(port_keys(config));
@@ -1030,7 +1037,8 @@ fn update_closing_set(closing: &mut BTreeSet<PortKey>, key: PortKey, port: &Port
     }
 }
 
-/// Returns the items that are still in use, each once, and removes dead and duplicate references from `list`.
+/// Upgrades a list of weak references and returns each live item once. Dead and duplicate references are removed from
+/// the list.
 fn upgrade_and_prune<T>(list: &mut Vec<Weak<T>>) -> Vec<Arc<T>> {
     let mut all: Vec<Arc<T>> = list.iter().filter_map(Weak::upgrade).collect();
     all.sort_by_key(Arc::as_ptr);

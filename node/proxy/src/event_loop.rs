@@ -35,9 +35,10 @@ const COMMANDS_MAX: usize = 1 << 18;
 pub(crate) enum WorkerCommand {
     /// Accept connections on a port from now on.
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
-    /// Accept what is left in the backlog, release the socket, and then signal `done`.
+    /// Command for a worker to accept the connections left in a listener's backlog, release its socket, and then signal
+    /// the channel `done`.
     Close { listener_id: u64, done: oneshot::Sender<()> },
-    /// Start the filters of an app that serves a port.
+    /// Command for a worker to start the WebAssembly filters of an app that serves a port.
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
     /// Abort the sessions of a closing UDP port.
     AbortUdpSessions { listener_id: u64 },
@@ -145,7 +146,8 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
     worker.log.flush();
 }
 
-/// Runs periodic maintenance for the lifetime of the worker; see `SweepList`.
+/// Runs a worker thread's periodic maintenance for its lifetime, such as replenishing pre-opened upstream connections
+/// and releasing freed memory.
 async fn run_maintenance(worker: &Rc<Worker>) {
     let mut interval = tokio::time::interval(MAINTENANCE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

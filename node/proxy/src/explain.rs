@@ -35,24 +35,25 @@ use crate::{
     port::{AmbiguousPath, HostClaim, HostClaims, HostTable, PortBinding, connection_info::TlsSession},
 };
 
-/// The request to explain.
+/// A hypothetical HTTP request for which the proxy's routing decisions are to be explained.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: String,
-    /// An `http` or `https` URL. Its path is used as written, without normalisation.
+    /// The `http` or `https` URL of the request to explain. Its path is used as written, without normalisation.
     pub url: String,
-    /// Headers as name and value.
+    /// The headers of the request to explain, as name and value pairs.
     pub headers: Vec<(String, String)>,
     /// The client's address; `None` skips the allow and deny lists.
     pub client: Option<IpAddr>,
 }
 
-/// The decisions on a request, as far as it gets.
+/// The routing decisions that the proxy would make for a request, up to the point where it is forwarded or the proxy
+/// responds itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// The port that receives the request.
     pub port: u16,
-    /// The path that routes and policies see.
+    /// The request path that routes and policies are evaluated against.
     pub path: String,
     /// The routes that were tried and did not match, in order.
     pub skipped: Vec<SkippedRoute>,
@@ -76,26 +77,27 @@ pub struct MatchedRoute {
     pub name: String,
 }
 
-/// How the proxy ends the request.
+/// The outcome of a simulated request: it is forwarded upstream, or the proxy responds itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The request is sent to a pool, or to one of several in a split.
     Forwarded(Vec<PoolRequest>),
-    /// The proxy responds itself. `head` has the header lines in HTTP/1.1 format.
+    /// The proxy responds to the request itself instead of forwarding it. `head` holds the response headers in HTTP/1.1
+    /// format.
     Response { status: u16, head: String, body: String },
 }
 
-/// The request that the targets of one pool receive.
+/// A simulated request as it would be forwarded to the targets of one upstream pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolRequest {
     pub pool: String,
-    /// The pool's weight in a split; `None` without a split.
+    /// The upstream pool's weight in a traffic split; `None` if the route has no split.
     pub weight: Option<u32>,
     /// The request line and the headers in HTTP/1.1 format.
     pub head: String,
 }
 
-/// Why a request cannot be explained.
+/// Why the proxy's routing decisions for a hypothetical request cannot be explained.
 #[derive(Debug, thiserror::Error)]
 pub enum ExplainError {
     #[error("invalid request: {0}")]
@@ -108,10 +110,10 @@ pub enum ExplainError {
     Config(String),
 }
 
-/// The client's address if the request has none (RFC 5737).
+/// The placeholder client address, from a documentation range (RFC 5737), for a simulated request that specifies none.
 const EXAMPLE_CLIENT: [u8; 4] = [192, 0, 2, 1];
 
-/// The state of the request on its way through the phases.
+/// The state of a simulated request as it passes through the phases of the proxy's request pipeline.
 struct Pipeline<'a> {
     config: &'a AppConfig,
     router: &'a Router,
@@ -119,13 +121,13 @@ struct Pipeline<'a> {
     client: Option<IpAddr>,
     client_info: ClientInfo,
     original_path: Option<Box<OriginalPath>>,
-    /// The path that routes see.
+    /// The request path that routes are matched against.
     path: String,
     skipped: Vec<SkippedRoute>,
     route: Option<usize>,
 }
 
-/// Returns the decisions that a proxy with this configuration makes on the request.
+/// Simulates a request against an app's configuration, and returns the routing decisions that the proxy would make.
 pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, ExplainError> {
     let (head, is_secure, number) = parse_request(request, config.limits.max_header_bytes)?;
     // A load balancer may listen on another port than the nodes.
@@ -401,7 +403,8 @@ impl<'a> Pipeline<'a> {
     }
 }
 
-/// Returns the routes before `matched`, or all routes. Each condition is evaluated in a router of its own.
+/// Returns the routes that were tried before the matching one, or all routes if none matched, each with the conditions
+/// that the request fails. Each condition is evaluated in a separate router.
 fn skipped_routes(
     config: &AppConfig,
     matched: Option<usize>,

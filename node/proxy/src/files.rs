@@ -24,7 +24,8 @@ pub use crate::control::files::{
 };
 pub(crate) use secret_value::SecretValue;
 
-/// The in-memory directories of this process, by path. Like the file system, they are shared by all its proxies.
+/// The in-memory directories of this process, by path. Like the file system, they are shared by all proxy instances in
+/// the process.
 static DIRECTORIES: RwLock<BTreeMap<PathBuf, Directory>> = RwLock::new(BTreeMap::new());
 /// Version counter for in-memory files. No version is used twice, so a file that is removed and written again counts as
 /// changed.
@@ -48,12 +49,12 @@ struct Directory {
 struct File {
     version: u64,
     content: Secret<Vec<u8>>,
-    /// The content of an in-memory file as a header value. Set once a route uses it as one, and passed on to the file
-    /// that replaces it.
+    /// The content of an in-memory file as an HTTP header value. It is set once a route uses the file as a header
+    /// value, and is carried over when the file is replaced.
     header_value: OnceLock<SecretValue>,
 }
 
-/// What a path refers to, if it is an in-memory directory or inside one.
+/// The result of looking up a path that is an in-memory directory or lies inside one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     Directory { version: u64 },
@@ -77,7 +78,7 @@ impl MemoryDirectory {
         &self.path
     }
 
-    /// Adds a file, or replaces it atomically. Returns its path.
+    /// Adds a file to the in-memory directory, or replaces it atomically. Returns its path.
     pub fn write(&self, name: &str, content: Vec<u8>) -> PathBuf {
         self.change(|files| {
             let header_value = files.remove(OsStr::new(name)).map(|old| old.header_value).unwrap_or_default();
@@ -121,7 +122,7 @@ pub(crate) fn next_version() -> u64 {
     VERSIONS.fetch_add(1, Relaxed)
 }
 
-/// Looks a path up in memory. `None` if it belongs to the real file system.
+/// Looks a path up in the in-memory directories. Returns `None` if it belongs to the real file system.
 pub(crate) fn entry(path: &Path) -> Option<Entry> {
     let directories = DIRECTORIES.read().unwrap_or_else(PoisonError::into_inner);
     if let Some(directory) = directories.get(path) {
@@ -137,7 +138,7 @@ pub(crate) fn content(path: &Path) -> Option<Vec<u8>> {
     Some(directories.get(path.parent()?)?.files.get(path.file_name()?)?.content.reveal().clone())
 }
 
-/// An in-memory file as a header value; `None` if there is no such file.
+/// Returns the content of an in-memory file as an HTTP header value; `None` if there is no such file.
 fn header_value(path: &Path) -> Option<Result<SecretValue, String>> {
     let directories = DIRECTORIES.read().unwrap_or_else(PoisonError::into_inner);
     let file = directories.get(path.parent()?)?.files.get(path.file_name()?)?;

@@ -41,13 +41,13 @@ pub struct InheritedPort {
 /// The policies for client certificates, by app and listening address.
 pub type ClientPolicies = BTreeMap<(Arc<str>, SocketAddr), Arc<ClientPolicy>>;
 
-/// Where a newly needed port gets its sockets from.
+/// Whether a newly opened port binds its own sockets, or inherits them from the old process in a hot restart.
 #[derive(Default)]
 pub(crate) enum SocketSource {
     #[default]
     /// The port binds new sockets instead of inheriting them from the old process.
     Bind,
-    /// The port gets its sockets later, from the old process.
+    /// The port waits for the old process to hand over its sockets in a hot restart.
     Await,
     /// The port uses the sockets inherited from the old process in a hot restart, or binds new ones if it inherited
     /// none.
@@ -69,7 +69,8 @@ impl SocketSource {
 }
 
 impl Proxy {
-    /// Prepares config generations without binding sockets from now on, until [`Proxy::inherit`] is called.
+    /// Makes the proxy prepare config generations without binding sockets, until [`Proxy::inherit`] supplies those of
+    /// the old process in a hot restart.
     pub fn await_sockets(&self) {
         self.state().source = SocketSource::Await;
     }
@@ -107,8 +108,9 @@ impl Proxy {
         self.state().client_policies()
     }
 
-    /// Replaces the client policy of an app on a port, and closes the connections that it does not admit. The port's
-    /// TLS files are no longer reloaded afterwards. Does nothing if the app does not terminate TLS there.
+    /// Replaces the client certificate policy (mTLS) of an app on a port, and closes the connections that the new
+    /// policy rejects. The port's TLS files are no longer reloaded afterwards. Does nothing if the app does not
+    /// terminate TLS there.
     ///
     /// # Errors
     ///
@@ -124,8 +126,8 @@ impl Proxy {
     }
 }
 
-/// The channel over which the new process forwards the QUIC datagrams of an HTTP/3 port to this one, with the port's
-/// datagram router.
+/// The channel over which, during a hot restart, the new process forwards the QUIC datagrams of an HTTP/3 port to the
+/// old one, together with the port's datagram router.
 type QuicChannel = (Arc<DatagramRouter>, Socket);
 
 impl ControlState {

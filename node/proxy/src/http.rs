@@ -177,7 +177,8 @@ const OVER_LIMIT: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nContent-Length: 21\r\n\
     Retry-After: 1\r\nConnection: close\r\n\r\ntoo many connections\n";
 
-/// Closes a connection that has not switched to a tunnel or to HTTP/2, as specified by `close`.
+/// Closes an HTTP/1 client connection that has not switched to a tunnel or to HTTP/2. The argument `close` specifies
+/// how it is closed.
 async fn close_connection<C: Downstream>(connection: &mut Connection<C>, close: CloseAction) -> CloseReason {
     match close {
         CloseAction::Immediate | CloseAction::Tunnel(_) | CloseAction::Http2 | CloseAction::Park => {

@@ -24,7 +24,7 @@ pub mod families;
 /// Whether metrics are collected. They are disabled only to measure their cost (feature `without-metrics`).
 const ENABLED: bool = cfg!(not(feature = "without-metrics"));
 
-/// Upper bounds of the latency buckets, in seconds. A worker keeps one cell per bucket.
+/// Upper bounds of the latency histogram buckets, in seconds. Each worker thread keeps its own count per bucket.
 pub const LATENCY_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
@@ -33,7 +33,7 @@ pub fn describe() {
     families::FAMILIES.iter().flat_map(|(_, families)| *families).for_each(Family::describe);
 }
 
-/// A group of per-worker metrics that can be flushed to the shared handles.
+/// A group of per-worker metrics whose values can be flushed to the process-wide metrics.
 pub(crate) trait Flush {
     fn flush(&self);
 }
@@ -50,12 +50,12 @@ impl Registry {
         group
     }
 
-    /// Flushes all groups to the shared handles, yielding to other tasks in between.
+    /// Flushes all of this worker's metric groups to the process-wide metrics, yielding to other tasks in between.
     pub(crate) async fn flush(&self) {
         self.0.sweep(flush).await;
     }
 
-    /// Flushes all groups to the shared handles without yielding.
+    /// Flushes all of this worker's metric groups to the process-wide metrics without yielding.
     pub(crate) fn flush_now(&self) {
         self.0.sweep_now(flush);
     }
@@ -465,7 +465,7 @@ impl AuthMetrics {
 }
 
 cells! {
-    /// Metrics of one filter on one worker.
+    /// Metrics of one WebAssembly filter on one worker thread.
     FilterMetrics { failed: LocalCounter }
 }
 
@@ -571,7 +571,7 @@ pub(crate) fn datagram_dropped() {
     counter!("flotilla_limit_hits_total", "limit" => "h3_handover").increment(1);
 }
 
-/// Sets whether a target passes its health checks.
+/// Sets the gauge that shows whether an upstream target passes its health checks.
 pub(crate) fn target_healthy(app: &Arc<str>, target: &Arc<str>, is_healthy: bool) {
     gauge!("flotilla_target_healthy", "app" => app.clone(), "target" => target.clone()).set(if is_healthy {
         1.0
@@ -592,7 +592,7 @@ pub(crate) fn target_ejected(app: &Arc<str>, target: &Arc<str>) {
         .increment(1);
 }
 
-/// Sets the memory usage and its limit in bytes, and whether the limit is reached.
+/// Sets the gauges for memory usage and the memory limit, in bytes, and for whether that limit is reached.
 pub(crate) fn set_memory_usage(used: u64, budget: u64, is_overloaded: bool) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; bytes of memory stay far below 2^53")]
     let [used, budget] = [used as f64, budget as f64];
@@ -632,12 +632,12 @@ pub(crate) fn listener_restarted(app: &Arc<str>) {
     counter!("flotilla_listener_restarts_total", "app" => app.clone()).increment(1);
 }
 
-/// Counts a worker that made no progress.
+/// Counts a worker thread stall detected by the watchdog.
 pub(crate) fn worker_stalled() {
     counter!("flotilla_worker_stalls_total").increment(1);
 }
 
-/// Sets whether a port is serving or draining.
+/// Sets the gauge that shows whether a listening port is serving or draining.
 pub(crate) fn set_listener_state(app: &Arc<str>, port: u16, serving: bool, draining: bool) {
     for (state, is_active) in [("serving", serving), ("draining", draining)] {
         gauge!("flotilla_listeners", "app" => app.clone(), "port" => port.to_string(), "state" => state)
@@ -645,7 +645,8 @@ pub(crate) fn set_listener_state(app: &Arc<str>, port: u16, serving: bool, drain
     }
 }
 
-/// Sets the validity period of a certificate that is now served to clients, in seconds since the Unix epoch.
+/// Sets the gauges for the validity period of a certificate that is now served to clients, in seconds since the Unix
+/// epoch.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; seconds stay far below 2^53")]
 pub fn certificate(name: &str, not_before: i64, not_after: i64) {
     gauge!("flotilla_tls_certificate_not_before_timestamp_seconds", "certificate" => name.to_owned())
@@ -669,13 +670,13 @@ pub(crate) fn certificates_reloaded(result: &'static str) {
     counter!("flotilla_tls_certificates_reloaded_total", "result" => result).increment(1);
 }
 
-/// Sets the config generation that serves an app.
+/// Sets the gauge that shows which config generation serves an app.
 pub(crate) fn set_serving_generation(app: &Arc<str>, generation: u64) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; generations stay far below 2^53")]
     gauge!("flotilla_listener_generation", "app" => app.clone()).set(generation as f64);
 }
 
-/// Records how long a port took to close after it was last needed.
+/// Records how long a listening port took to drain and close after the last config generation stopped using it.
 pub(crate) fn record_drain_duration(app: &Arc<str>, after: Duration) {
     histogram!("flotilla_listener_drain_duration_seconds", "app" => app.clone()).record(after.as_secs_f64());
 }

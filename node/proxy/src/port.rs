@@ -52,9 +52,9 @@ mod virtual_hosts;
 pub(crate) use host_table::{AmbiguousPath, HostTable};
 pub(crate) use virtual_hosts::{HostClaim, HostClaims, SharedSettings};
 
-/// Generation that an app serves on a port; `None` until it serves the port for the first time.
+/// The config generation that an app serves on a port; `None` until the app serves the port for the first time.
 type ActiveConfigCell = ArcSwapOption<ActiveConfig>;
-/// The apps of a port; `None` until one of them serves it.
+/// The table of apps that are served on a listening port; `None` until the first app serves it.
 type BindingsCell = ArcSwapOption<PortBindings>;
 
 /// The state of a listening port that all workers share.
@@ -89,8 +89,8 @@ impl ListenerState {
         PortKey { address: self.address, port: self.port, transport: self.transport }
     }
 
-    /// Selects the app and the generation for a client with this server name, for callers without access to a worker.
-    /// `random` holds random bits for this client. Returns `None` if no app matches.
+    /// Selects the app and the config generation for a client with this server name (SNI), for callers outside a worker
+    /// thread. `random` holds random bits for this client. Returns `None` if no app matches.
     pub(crate) fn select_config(
         &self,
         name: ServerName<'_>,
@@ -112,16 +112,16 @@ impl ListenerState {
     }
 }
 
-/// One app on one port, and the only link from the port to the generation that serves it. Switching generations is one
-/// atomic swap of `active`.
+/// The binding of one app to one listening port, and the only link from the port to the config generation that serves
+/// the app. Switching generations is one atomic pointer swap.
 pub(crate) struct PortBinding {
     id: u64,
     pub(crate) app: Arc<str>,
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Open connections of the app on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
-    /// Addresses and connections that carry too much traffic to be a single client. Unset until traffic is first split
-    /// between two generations.
+    /// Client addresses and connections that carry too much traffic to be a single client, such as those of load
+    /// balancers. Unset until traffic is first split between two config generations.
     heavy_hitters: OnceLock<Box<HeavyHitters>>,
     /// Whether the app was removed from the port, so that no new client is routed to it.
     pub(crate) is_removed: AtomicBool,
@@ -137,7 +137,8 @@ pub(crate) struct PortBindings {
     pub(crate) hosts: HostTable,
     /// The app that receives all host names that no other app has claimed.
     pub(crate) catch_all: Option<Arc<PortBinding>>,
-    /// The app that handles the TLS handshake of clients without SNI, if there is no `catch_all` app.
+    /// The app that handles the TLS handshake of clients without SNI, if the port has no catch-all app for unclaimed
+    /// host names.
     pub(crate) no_sni_default: Option<Arc<PortBinding>>,
 }
 
@@ -181,7 +182,7 @@ impl PortBinding {
 }
 
 impl PortBindings {
-    /// Returns the bindings of a port that has only one app.
+    /// Builds the table of apps for a listening port that is served by only one app.
     pub(crate) fn exclusive(binding: &Arc<PortBinding>) -> PortBindings {
         let (exclusive, first) = (Some(Arc::clone(binding)), Arc::clone(binding));
         PortBindings { exclusive, first, hosts: HostTable::default(), catch_all: None, no_sni_default: None }
@@ -202,11 +203,12 @@ impl PortBindings {
     }
 }
 
-/// One worker's view of a [`ListenerState`].
+/// One worker thread's local state for a listening port, whose shared state is a [`ListenerState`].
 pub(crate) struct LocalPort {
     pub(crate) listener: Arc<ListenerState>,
     bindings: RefCell<Cache<Arc<BindingsCell>, Option<Arc<PortBindings>>>>,
-    /// The cached app of a port that has only one, and the shared table of the port's apps that it was read from.
+    /// For a port with only one app, this worker's cached state for that app, and the shared table of the port's apps
+    /// that it was read from.
     exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
     /// This worker's state for each app that it has served on the port, by binding id.
     known: RefCell<HashMap<u64, Rc<LocalBinding>>>,
@@ -218,10 +220,11 @@ pub(crate) struct LocalPort {
     pub(crate) inject_panic: Cell<bool>,
 }
 
-/// All apps that a worker has served on any port, as pairs of the port and the id of the app's binding to it.
+/// All apps that a worker thread has served on any port. Each entry is the port and the id of the app's binding to that
+/// port.
 pub(crate) type KnownBindings = SweepList<(Weak<LocalPort>, u64)>;
 
-/// One worker's view of a [`PortBinding`].
+/// One worker thread's local state for one app on one port, whose shared state is a [`PortBinding`].
 pub(crate) struct LocalBinding {
     pub(crate) shared: Arc<PortBinding>,
     listener: Arc<ListenerState>,
@@ -330,7 +333,8 @@ impl LocalPort {
         Some(self.local_binding(bindings.catch_all.as_ref().unwrap_or(&bindings.first)))
     }
 
-    /// Starts this worker's instances of an app's filters. Periodic maintenance keeps them running afterwards.
+    /// Starts this worker's instances of an app's WebAssembly filters. Periodic maintenance keeps them running
+    /// afterwards.
     pub(crate) fn start_filters(self: &Rc<Self>, worker: &Rc<Worker>, binding: &Arc<PortBinding>) {
         self.local_binding(binding).start_filters(worker);
     }
@@ -399,13 +403,14 @@ impl LocalBinding {
         }
     }
 
-    /// Chooses the generation for a client, which costs one atomic load and a comparison while nothing has changed.
-    /// During a traffic split, the client's split key decides.
+    /// Chooses the config generation for a client, which costs one atomic load and a comparison while the configuration
+    /// is unchanged. While traffic is split between two generations, the client's split key selects one of them.
     pub(crate) fn choose(&self, worker: &Worker, split_key: SplitKey) -> Rc<WorkerConfig> {
         self.apply_split(worker, self.current_config(worker), split_key)
     }
 
-    /// Chooses the generation for a request. A trusted proxy may have supplied the client address in forwarding headers.
+    /// Chooses the config generation for a request. A trusted proxy may have supplied the client address in forwarding
+    /// headers.
     pub(crate) fn choose_for_request(
         &self,
         worker: &Worker,

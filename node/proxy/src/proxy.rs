@@ -54,8 +54,8 @@ mod test_hooks;
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for sessions to end after it has force-closed them.
 const CUT_GRACE: Duration = Duration::from_secs(1);
-/// How long a closing port still accepts clients that are in the middle of their TCP handshake: more than a round trip
-/// to the next data centre.
+/// How long a closing port still accepts clients that are in the middle of their TCP handshake. It is longer than a
+/// round trip to a nearby data centre.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
 /// How long to search for the process that holds a port; after that the error does not name it.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -84,14 +84,14 @@ pub struct Proxy(Arc<Inner>);
 
 type ChangedApps = Mutex<BTreeSet<Arc<str>>>;
 
-/// A subscription that collects the apps whose status has changed, until the caller takes them.
+/// A subscription to app status changes. It collects the names of the changed apps until the subscriber takes them.
 pub struct Changes {
     version: watch::Receiver<u64>,
     apps: Arc<ChangedApps>,
 }
 
 impl Changes {
-    /// Waits for a change after the last [`Changes::take`]. Cancel-safe.
+    /// Waits until an app's status changes after the last [`Changes::take`]. Cancel-safe.
     pub async fn changed(&mut self) {
         if self.version.changed().await.is_err() {
             // The proxy has ended, and nothing will change any more.
@@ -144,10 +144,11 @@ struct Inner {
     control: Handle,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// Wakes the control loop, so that it re-reads the state.
+    /// Wakes the proxy's control loop, so that it rechecks which ports and sessions are due to be closed.
     control_wakeup: Notify,
     changed: watch::Sender<u64>,
-    /// The app sets of all live [`Changes`] subscriptions, to which [`Inner::notify_changed`] adds changed apps.
+    /// For each live [`Changes`] subscription, the set of apps whose status has changed. [`Inner::notify_changed`] adds
+    /// to these sets.
     subscribers: Mutex<Vec<Weak<ChangedApps>>>,
     /// Duration of the longest ongoing worker stall at the last watchdog check, in milliseconds.
     stalled_millis: AtomicU64,
@@ -337,8 +338,8 @@ impl Proxy {
         self.0.state().set_weights(app, weights, &self.0.compiler());
     }
 
-    /// Routes all new sessions and requests on its ports to a prepared generation, atomically per port. Ports that only
-    /// the previous generation used begin to close.
+    /// Routes all new sessions and requests on an app's ports to one of its prepared config generations, atomically per
+    /// port. Ports that only the previous generation used begin to close.
     pub fn serve(&self, app: &str, generation: u64) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
         let effects = state.serve(app, generation, &self.0.compiler())?;
@@ -347,8 +348,9 @@ impl Proxy {
         Ok(())
     }
 
-    /// Keeps ports of these numbers from starting to listen, until a later call leaves them out. This lets all apps of a
-    /// shared port serve before its first client is accepted. Ports that listen already are not affected.
+    /// Prevents the ports with these numbers from starting to listen, until a later call omits them. This lets all apps
+    /// of a shared port be ready before its first client is accepted. Ports that are already listening are not
+    /// affected.
     pub fn defer_listening(&self, ports: BTreeSet<u16>) {
         let mut state = self.0.state();
         let effects = state.defer_listening(ports);
@@ -389,8 +391,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Removes a generation as soon as its ports are closed. Sessions that still use it continue; if `cut_after` is
-    /// given, they are force-closed that long from now.
+    /// Removes a config generation as soon as its ports are closed. Sessions that still use it continue; if `cut_after`
+    /// is given, they are force-closed after that duration.
     pub fn remove(
         &self,
         app: &str,
@@ -477,7 +479,7 @@ impl Proxy {
         drifts
     }
 
-    /// Returns the status of the generations of these apps.
+    /// Returns the status of the config generations of the given apps.
     pub fn status_of<'a>(&self, apps: impl IntoIterator<Item = &'a str>) -> Vec<GenerationStatus> {
         self.0.state().status_of(apps, Instant::now())
     }
@@ -519,12 +521,14 @@ impl Proxy {
         self.0.state().all_stats()
     }
 
-    /// Returns a version number that grows whenever phases, targets or ports in [`Proxy::status`] may have changed.
+    /// Returns a watch receiver for a version number that grows whenever the generation phases, targets or ports
+    /// reported by [`Proxy::status`] may have changed.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()
     }
 
-    /// Returns a receiver that also collects the names of the apps whose status may have changed.
+    /// Returns a subscription that signals status changes and collects the names of the apps whose status may have
+    /// changed.
     pub fn changes(&self) -> Changes {
         let apps = Arc::default();
         let version = self.0.changed.subscribe();
@@ -567,8 +571,8 @@ impl Proxy {
         self.0.tasks.spawn_on(task, &self.0.control);
     }
 
-    /// Drains HTTP connections: signals clients to close after their next response, spread over the period `over`, and
-    /// closes connections that stay idle. Ports stay open and all incoming traffic is served. `None` stops draining.
+    /// Drains HTTP connections: signals clients to close after their next response, spread over `period`, and closes
+    /// connections that stay idle. Ports stay open and all incoming traffic is served. `None` stops draining.
     pub fn drain_connections(&self, period: Option<Duration>) {
         self.0.command_all(|| WorkerCommand::Drain { period });
     }

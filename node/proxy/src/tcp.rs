@@ -66,8 +66,9 @@ pub(crate) mod socket;
 
 use linger::SendQueues;
 
-/// A session switches from splice(2) back to buffered copying when a splice moves fewer bytes than this. It is half of
-/// the full-buffer read that starts splicing, so that a stream in between does not switch at every read.
+/// A TCP session switches from splice(2) back to buffered copying when a splice moves fewer bytes than this. Splicing
+/// starts after a read fills the whole buffer; this threshold is half that size, so that a stream between the two sizes
+/// does not switch at every read.
 const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
 /// Session age at which TCP keepalive is enabled, so that short sessions save its four system calls. It is far below
 /// the idle time after which the first keepalive probe is due.
@@ -76,7 +77,7 @@ const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// millisecond.
 const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
-/// What was read from a connection before its session began.
+/// The data that was read from a client connection before its TCP proxy session began, such as the server name (SNI).
 pub(crate) struct Preamble {
     pub(crate) timer: Timer,
     pub(crate) client: DownstreamInfo,
@@ -86,7 +87,7 @@ pub(crate) struct Preamble {
     pub(crate) buffered: Bytes,
 }
 
-/// Serves an accepted connection until it ends.
+/// Proxies an accepted TCP connection to an upstream endpoint until the session ends.
 #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
 pub(crate) fn serve(
     worker: Rc<Worker>,
@@ -158,7 +159,7 @@ pub(crate) fn serve(
     }
 }
 
-/// Serves a connection of which some bytes were read already, or which uses TLS.
+/// Proxies a TCP connection that uses TLS, or from which some bytes were already read.
 pub(crate) async fn serve_with_preamble(
     worker: Rc<Worker>,
     config: Rc<WorkerConfig>,
@@ -391,8 +392,8 @@ pub(crate) struct CopyResult {
     pub(crate) bytes_down: u64,
 }
 
-/// Copies in both directions until both have ended. `prefixes` are sent before anything is read: the first to the
-/// upstream, the second to the client.
+/// Copies data between the client and the upstream until both directions have ended. `prefixes` are sent before
+/// anything is read: the first to the upstream, the second to the client.
 pub(crate) async fn copy_streams(
     worker: &Worker,
     timer: &Timer,
@@ -499,7 +500,7 @@ pub(crate) enum CopyError {
     Sink,
 }
 
-/// Decides how a session ends, from the state of its two directions.
+/// Decides how a TCP session ends, from the state of its client-to-upstream and upstream-to-client directions.
 #[derive(Default)]
 pub(crate) struct CloseTracker {
     /// The session's close reason, set once a write to one peer has failed. Data that this peer sent earlier may still
@@ -545,8 +546,8 @@ struct Direction<'a> {
     /// The copy buffer, held only while it contains bytes or while there may be more to read.
     buffer: Option<Buffer>,
     filled: Range<usize>,
-    /// The splice pipe, held only while in use. Nothing is read while the buffer, the pipe or `prefix` holds bytes, so
-    /// at most one of them is non-empty.
+    /// The splice pipe of one direction of a TCP session, held only while in use. Nothing is read while the copy
+    /// buffer, the pipe or the initial bytes to send (`prefix`) hold data, so at most one of them is non-empty.
     pipe: Option<Pipe>,
     is_bulk: bool,
     /// Whether the kernel still holds back small writes while data is unacknowledged (Nagle's algorithm, RFC 1122
@@ -586,7 +587,8 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Copies as much as possible. Ready once the source has reached EOF and that has been propagated to the sink.
+    /// Copies as much data as possible in one direction of a TCP session. Ready once the source has reached EOF and the
+    /// EOF has been propagated to the destination.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,

@@ -58,8 +58,8 @@ pub(crate) struct Settings {
 }
 
 impl Tls {
-    /// Loads the files in `config`. `previous` is the same port in an earlier config generation, whose session tickets
-    /// stay valid.
+    /// Loads the TLS files named in `config`. `previous` is the TLS state of the same port in an earlier config
+    /// generation, whose session tickets stay valid.
     pub(crate) fn load(config: &TlsConfig, previous: Option<&Tls>) -> Result<Tls, String> {
         // Taken before the files are read, so that a change in between is detected by the next refresh.
         let stamps = files::file_stamps(config);
@@ -81,8 +81,8 @@ impl Tls {
         self.policy_id.load(Relaxed)
     }
 
-    /// Returns the certificates currently served to clients. Pass the same `scanned` for all ports of one listing, so
-    /// that each store is read only once.
+    /// Returns the certificates that this port currently serves to clients. `scanned` records the certificate stores
+    /// already read; pass the same list for all ports, so that each store is read only once.
     pub(crate) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {
         self.current().resolver.served(scanned)
     }
@@ -162,7 +162,8 @@ impl Settings {
         Ok(Settings { server: Arc::new(server), resolver, policy })
     }
 
-    /// The configuration for one handshake. `address` is the IP address that a client without a server name has connected to.
+    /// Returns the rustls server configuration for one TLS handshake. `address` is the local IP address that a client
+    /// without a server name (SNI) has connected to.
     pub(crate) fn server(&self, address: Option<IpAddr>) -> Arc<ServerConfig> {
         let address = address.map(|address| address.to_string());
         let Some(address) = address.filter(|address| self.resolver.covers(address)) else {

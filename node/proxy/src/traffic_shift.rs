@@ -16,7 +16,7 @@ use crate::{
 pub enum ShiftError {
     #[error(transparent)]
     Prepare(#[from] PrepareError),
-    /// The config generation was removed while it was getting ready.
+    /// The config generation was removed while the traffic shift was waiting for it to become ready.
     #[error(transparent)]
     Removed(#[from] UnknownGeneration),
 }

@@ -56,29 +56,30 @@ pub(crate) use batch::Batch;
 use batch::{BATCH, Reply};
 use session::{FlowKey, RetrySession, Session, SessionState};
 
-/// Time between two steps of the sweep for idle sessions. Each step checks a part of the sessions.
+/// Time between two steps of the sweep for idle UDP sessions. Each step checks a subset of the sessions.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of sweep steps needed to check every session.
+/// Number of steps that the idle timeout sweep needs to check every UDP session.
 const SWEEP_STEPS: usize = 10;
 /// How long the upstream socket of a finished UDP request is kept for reuse by the same client's next request, in
 /// milliseconds.
 const IDLE_SOCKET_MILLIS: u64 = 1_000;
-/// Maximum number of idle sockets kept for reuse. Clients that use a new source port for each request never reuse them.
+/// Maximum number of idle upstream UDP sockets kept for a client's next request. Clients that use a new source port for
+/// each request never reuse them.
 const IDLE_SOCKETS_MAX: usize = 256;
-/// Maximum number of readable target sockets handled per poll.
+/// Maximum number of readable upstream UDP sockets that are handled per poll.
 const EVENTS_PER_POLL: usize = 64;
 /// Maximum number of datagrams received from one target per system call.
 const RESPONSES_PER_READ: usize = 4;
-/// Maximum number of targets that a datagram is sent to in turn, when they refuse it.
+/// Maximum number of targets that are tried for one UDP datagram when targets refuse it.
 const TRIES_MAX: usize = 8;
 /// Maximum number of ICMP errors skipped on one socket per event. Reading resumes with its next event.
 const ICMP_ERRORS_MAX: usize = 8;
 
 /// The signals that shut down a UDP port.
 pub(crate) struct ShutdownSignals {
-    /// Stops accepting new sessions.
+    /// The shutdown signal that makes a UDP port stop accepting new sessions.
     pub(crate) close: CancellationToken,
-    /// Aborts the remaining sessions.
+    /// The shutdown signal that aborts the remaining sessions of a UDP port.
     pub(crate) abort: CancellationToken,
 }
 
@@ -118,7 +119,8 @@ struct Relay {
     socket: UdpSocket,
     sessions: Slab<Session>,
     by_flow: HashMap<FlowKey, usize>,
-    /// Number of sessions that have not ended; the other entries of `sessions` are idle sockets kept for reuse.
+    /// Number of UDP sessions that have not ended; the other entries of the session table are idle sockets kept for
+    /// reuse.
     active_count: usize,
     /// Number of UDP sessions that forward all of a client's datagrams to one target, as opposed to sessions that last
     /// for a single request.
@@ -127,7 +129,7 @@ struct Relay {
     /// ended, to detect stale entries.
     idle_sockets: VecDeque<(usize, u64)>,
     close_seq: u64,
-    /// Polls the target sockets of all sessions; created with the first session.
+    /// The poller for the upstream sockets of all UDP sessions; created with the first session.
     poller: Option<TargetPoller>,
     registry: Option<mio::Registry>,
     /// One timer for each config generation that UDP sessions use or have used. Aborting a timer closes the sessions of
@@ -335,7 +337,7 @@ impl Relay {
         }
     }
 
-    /// Opens the socket of a session, and returns the session id.
+    /// Opens the upstream socket of a UDP session, and returns the session id.
     fn open(&mut self, flow: FlowKey, target: &crate::net::address::Address) -> io::Result<usize> {
         let address = target.inet().ok_or(io::ErrorKind::Unsupported)?;
         let socket =
@@ -524,7 +526,7 @@ impl Relay {
         }
     }
 
-    /// Removes a session and closes its socket, which also removes it from the epoll set.
+    /// Removes a UDP session and closes its upstream socket, which also removes the socket from the epoll set.
     fn remove(&mut self, id: usize) -> Session {
         let session = self.sessions.remove(id);
         self.by_flow.remove(&session.flow);
@@ -541,7 +543,8 @@ impl Relay {
         matching.into_iter().for_each(|id| self.close_session(id, CloseReason::Cut));
     }
 
-    /// Registers a timer for this config generation, so that the relay is notified when its sessions must be aborted.
+    /// Registers a timer for a config generation, so that the UDP relay is notified when that generation's sessions
+    /// must be aborted.
     fn watch_generation(&mut self, generation: u64) {
         if self.generations.iter().all(|(existing, _)| *existing != generation) {
             let timer = self.worker.clock.timer();

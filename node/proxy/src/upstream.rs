@@ -60,10 +60,10 @@ pub use crate::compat::upstream::*;
 pub struct EndpointSet {
     /// Every resolved endpoint, ordered by target and address, without duplicates.
     pub endpoints: Vec<Endpoint>,
-    /// Indexes into `endpoints` of those that may be chosen now, ascending.
+    /// Indexes of the endpoints that the load balancer may currently pick, in ascending order.
     pub available: Vec<u32>,
     /// Indexes of usable endpoints that get no normal traffic: backups, and endpoints in other zones. A retry uses them
-    /// once it has tried every endpoint in `available`.
+    /// once it has tried every endpoint that does get normal traffic.
     pub reserve: Vec<u32>,
     /// The cumulative effective weights of the available endpoints, for weighted picks.
     weighted_index: weighted_index::WeightedIndex,
@@ -72,7 +72,7 @@ pub struct EndpointSet {
     /// Whether any endpoint has a half-open circuit breaker, in which case the load balancer must check whether it may
     /// send a trial request to that endpoint.
     pub(crate) has_half_open: bool,
-    /// Whether any host has both IPv4 and IPv6 addresses.
+    /// Whether any upstream host in the endpoint set has both IPv4 and IPv6 addresses.
     pub(crate) has_dual_stack: bool,
 }
 
@@ -80,9 +80,10 @@ pub struct EndpointSet {
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     pub address: Address,
-    /// The target as the user wrote it; used as a metric label.
+    /// The upstream target that this endpoint was resolved from, as written in the configuration; used as a metric
+    /// label.
     pub target: Arc<str>,
-    /// Share of the traffic, relative to the other endpoints; 0 = none.
+    /// The endpoint's load balancing weight: its share of the traffic relative to the other endpoints; 0 = no traffic.
     pub weight: u32,
     /// Statistics on the outcomes of requests to the endpoint; `None` if they are not tracked.
     pub(crate) stats: Option<Arc<EndpointStats>>,
@@ -187,7 +188,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns a hash of the address, which is the same on every node, for hashing strategies.
+    /// Returns a hash of the endpoint's address for hash-based load balancing. The hash is the same on every node.
     pub fn identity(&self) -> u64 {
         hash_key::hash(self.address.to_string().as_bytes())
     }
@@ -197,7 +198,7 @@ impl Endpoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetStatus {
     pub pool: String,
-    /// The target as the user wrote it.
+    /// The upstream target's address or host name, as written in the configuration.
     pub target: Arc<str>,
     pub resolution: Resolution,
     pub endpoints: Vec<EndpointStatus>,
@@ -206,7 +207,7 @@ pub struct TargetStatus {
 /// Result of resolving the name of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// The name has not been looked up yet.
+    /// The target's host name has not been looked up in DNS yet.
     Pending,
     Resolved,
     /// The error of the last DNS lookup. The status still lists the endpoints of the last successful lookup, unless
@@ -214,13 +215,13 @@ pub enum Resolution {
     Failed(String),
 }
 
-/// Status of one endpoint.
+/// The health status of one upstream endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointStatus {
     pub address: Address,
-    /// Whether the health checks pass; `None` until the first one has ended.
+    /// Whether the endpoint passes its health checks; `None` until the first check has finished.
     pub available: Option<bool>,
-    /// The reason why the last check failed; `None` after a check that passed.
+    /// The reason why the endpoint's last health check failed; `None` if it passed.
     pub last_error: Option<String>,
     /// Whether the endpoint is temporarily ejected after consecutive failures, regardless of its health checks.
     pub ejected: bool,
@@ -232,7 +233,7 @@ pub struct PoolContext<'a> {
     pub app: &'a str,
     pub pool: &'a str,
     pub zone: Option<&'a str>,
-    /// Number of workers that choose from the pool.
+    /// Number of worker threads that load balance over the upstream pool.
     pub workers: usize,
 }
 
@@ -250,7 +251,7 @@ pub struct Upstream {
     /// TLS and other settings for the connections of health checks.
     transport: Option<Arc<UpstreamTransport>>,
     weights: ArcSwap<Weights>,
-    /// Wakes the pool's background task after a change of `weights`.
+    /// Wakes the upstream pool's background task after the overrides of its target weights have changed.
     weights_changed: Notify,
     /// Whether the pool's endpoints can never change, in which case it needs no background task for DNS lookups and
     /// health checks.
@@ -258,7 +259,7 @@ pub struct Upstream {
     exclusions: Exclusions,
 }
 
-/// Decides which addresses a pool must not use.
+/// The rules that exclude addresses from an upstream pool's endpoints.
 #[derive(Default)]
 pub(crate) struct Exclusions {
     /// The app's own listen addresses: an endpoint at one of them would create a forwarding loop.
@@ -267,12 +268,12 @@ pub(crate) struct Exclusions {
 }
 
 impl Upstream {
-    /// Spawns the task that resolves and checks the targets of `pool` on `tasks`. It runs until `stop` is cancelled.
-    /// Must be called inside a tokio runtime.
+    /// Spawns a task on `tasks` that resolves and health checks the targets of an upstream pool until `stop` is
+    /// cancelled. Must be called inside a tokio runtime.
     ///
-    /// Everything that is known without waiting, such as addresses without checks, is published when this returns.
-    /// `changed` is called after every later change of the set or the status, from the control runtime; it must not
-    /// block.
+    /// Endpoints that are known without waiting, such as literal addresses without health checks, are published before
+    /// this returns. The `changed` callback is called from the control runtime after every later change of the endpoint
+    /// set or the target status; it must not block.
     pub fn start(
         pool: &PoolConfig,
         context: PoolContext<'_>,
@@ -365,7 +366,7 @@ impl Upstream {
         address.inet().is_some_and(|to| !self.exclusions.membership.may_connect_to(to.ip()))
     }
 
-    /// Returns the transport of the health checks, whose TLS files may need to be reloaded.
+    /// Returns the connection settings for the pool's health checks, whose TLS files may need to be reloaded.
     pub(crate) fn transport(&self) -> Option<&Arc<UpstreamTransport>> {
         self.transport.as_ref()
     }

@@ -66,7 +66,7 @@ pub(crate) struct WorkerShared {
     pub(crate) handshake_limits: HandshakeLimits,
     /// How long an idle connection may stay open while the node stops, in milliseconds; 0 = the node is not stopping.
     pub(crate) shutdown_idle_millis: AtomicU64,
-    /// Time of the last tick of each worker, in milliseconds of its clock.
+    /// Time of each worker thread's last heartbeat, in milliseconds of that worker's clock.
     pub(crate) heartbeats: Vec<AtomicU64>,
     pub(crate) listener_restarts: AtomicU64,
     pub(crate) request_counts: Arc<RequestCounts>,
@@ -85,7 +85,7 @@ impl WorkerShared {
     }
 }
 
-/// Limits for a connection whose app is not known yet; see [`ProxyConfig`].
+/// Timeouts and HTTP/2 limits for a client connection that has not been matched to an app yet; see [`ProxyConfig`].
 pub(crate) struct HandshakeLimits {
     pub(crate) proxy_header_timeout: Duration,
     pub(crate) hello_timeout: Duration,
@@ -107,7 +107,7 @@ struct DrainWindow {
     period: u64,
 }
 
-/// The state of one traffic thread, which lives on that thread only.
+/// The state of one worker thread that proxies traffic. Only that thread accesses it.
 pub(crate) struct Worker {
     services: Services,
     pub(crate) shared: Arc<WorkerShared>,
@@ -127,7 +127,7 @@ pub(crate) struct Worker {
     drain_window: Cell<Option<DrainWindow>>,
     pub(crate) apps: Rc<LocalApps>,
     generations: RefCell<HashMap<u64, Weak<LocalGeneration>>>,
-    /// The filters that this worker has an instance of.
+    /// Weak references to this worker's instances of WebAssembly filters.
     filters: RefCell<Vec<Weak<LocalFilter>>>,
     pub(crate) sweep_lists: SweepLists,
     pub(crate) handshake_failures: FailureLog,
@@ -233,7 +233,8 @@ impl Worker {
         local
     }
 
-    /// Returns this worker's instance of a filter. Config generations that have the filter in common share it.
+    /// Returns this worker's instance of a WebAssembly filter. Config generations that use the same filter share the
+    /// instance.
     fn filter(&self, app: &Arc<str>, filter: &Arc<Filter>) -> Rc<LocalFilter> {
         let mut filters = self.filters.borrow_mut();
         filters.retain(|existing| existing.strong_count() > 0);
@@ -246,7 +247,7 @@ impl Worker {
         })
     }
 
-    /// Returns this worker's instances of the filters of a config generation.
+    /// Returns this worker's instances of the WebAssembly filters of a config generation.
     pub(crate) fn filters(&self, generation: &Generation) -> Vec<Rc<LocalFilter>> {
         let filters = generation.filters.iter();
         filters.map(|filter| self.filter(&generation.config.app, filter)).collect()

@@ -16,7 +16,7 @@ use crate::{
 };
 
 pub(crate) struct Services {
-    /// The index of the worker.
+    /// The index of this worker thread among the proxy's workers.
     pub(crate) index: usize,
     pub(crate) clock: Clock,
     pub(crate) buffers: Rc<ReadBufferPool>,
@@ -25,7 +25,7 @@ pub(crate) struct Services {
     /// Pool of reusable message heads (status and headers) for HTTP/2 responses, which are decoded before the
     /// requesting task polls for them.
     pub(crate) heads: Rc<ObjectPool<Head>>,
-    /// The part of the process's memory budget that flow-control windows may grow by.
+    /// The part of the process's memory budget that is available for growing flow-control windows.
     pub(crate) window_budget: Arc<WindowBudget>,
     pub(crate) registry: Registry,
     pub(crate) limit_metrics: Rc<LimitMetrics>,

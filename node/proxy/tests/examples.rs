@@ -58,7 +58,7 @@ impl Origin {
     }
 }
 
-/// Starts an example and waits until it accepts connections on all `ports`. The process is killed on drop.
+/// Starts an example program and waits until it accepts connections on all `ports`. The process is killed on drop.
 async fn start(example: &str, args: &[String], ports: &[SocketAddr]) -> Child {
     // The test binary is in `<target>/debug/deps`, and the examples are in `<target>/debug/examples`.
     let mut path: PathBuf = env::current_exe().unwrap();
@@ -89,7 +89,7 @@ async fn free_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
-/// A client with one keep-alive connection.
+/// A test HTTP client with one keep-alive connection.
 struct Client {
     sender: SendRequest<Empty<Bytes>>,
     _connection: JoinSet<()>,
@@ -168,7 +168,7 @@ async fn route_by_host_sends_api_hosts_to_the_api_and_all_others_to_the_frontend
     }
 }
 
-/// Sends requests continuously until `stop` is set.
+/// A test load generator that sends HTTP requests continuously until its stop flag is set.
 #[derive(Default)]
 struct Load {
     stop: AtomicBool,

@@ -264,7 +264,8 @@ async fn origin() -> Origin {
     .await
 }
 
-/// Sends the payload, and reads until the connection is closed or the task is aborted.
+/// Runs a test client that connects to the proxy, sends the payload, and reads until the connection is closed or the
+/// task is aborted.
 async fn client(listen: SocketAddr, payload: Vec<u8>) {
     let Ok(mut stream) = TcpStream::connect(listen).await else { return };
     let (mut read, mut write) = stream.split();

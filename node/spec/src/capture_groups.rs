@@ -2,16 +2,17 @@
 
 use regex::bytes::Regex;
 
-/// A part of a text that may refer to capture groups.
+/// A segment of a template string: literal text, or a reference to a regex capture group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TextPart<'a> {
     Literal(&'a str),
-    /// A capture group, by its number.
+    /// A reference to a regex capture group, by its number.
     Group(usize),
 }
 
-/// Splits `text` at each `$1` to `$9`, `${NUMBER}` and `${NAME}` that is a group of `pattern`. Anything else is literal.
-/// In a text with spaces only the forms with braces count, because there `$5` may be a price.
+/// Splits a template string into literal text and references to capture groups of the regex `pattern`: `$1` to `$9`,
+/// `${NUMBER}` and `${NAME}`. Anything else is literal. In a string with spaces only the forms with braces count,
+/// because there `$5` may be a price.
 pub fn split_at_groups<'a>(text: &'a str, pattern: &Regex) -> Vec<TextPart<'a>> {
     let group = |name: &str| match name.parse::<usize>() {
         Ok(number) => (1..pattern.captures_len()).contains(&number).then_some(number),

@@ -25,14 +25,15 @@ use crate::{
     suggestions::SIMILARITY_THRESHOLD,
 };
 
-/// Maximum number of errors to collect, far more than a user would read.
+/// Maximum number of errors to collect while deserializing a spec file, far more than a user would read.
 const MAX_ERRORS: usize = 100_000;
 
-/// Upper bound on the number of fields of a struct. A table with more entries has user-defined keys.
+/// Upper bound on the number of fields of any struct in an app spec. A table with more entries must therefore be a map
+/// with user-defined keys.
 const MAX_STRUCT_FIELDS: usize = 64;
 
-/// Fields that must not be null. Either their presence alone enables a feature, or their absence lifts an access
-/// restriction, so a null value is ambiguous. The same applies to every field of a `match`.
+/// App spec fields that must not be null. Either their presence alone enables a feature, or their absence lifts an
+/// access restriction, so a null value is ambiguous. The same applies to every field of a route's `match` table.
 const NON_NULLABLE_FIELDS: [&str; 21] = [
     "allow",
     "autoscale",
@@ -57,7 +58,8 @@ const NON_NULLABLE_FIELDS: [&str; 21] = [
     "trace",
 ];
 
-/// The newtype name by which a `Deserialize` impl requests numbers as strings, as in `x-build: 007`.
+/// The newtype name that a `Deserialize` impl passes to the spec deserializer to receive a number as the string that
+/// was written, as for the header value in `x-build: 007`.
 pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
 
 /// A deserialization error with its span in the document.
@@ -65,7 +67,8 @@ pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
 pub(crate) struct DecodeError {
     pub(crate) kind: DecodeErrorKind,
     pub(crate) span: Option<Range<usize>>,
-    /// Whether the offending value was marked as skipped, so that the rest can still be deserialized.
+    /// Whether the value that caused this deserialization error was marked as skipped, so that the rest of the document
+    /// can still be deserialized.
     is_skipped: bool,
     /// Whether this deserialization error is a consequence of one that was already reported.
     is_cascading: bool,
@@ -83,7 +86,7 @@ pub(crate) enum DecodeErrorKind {
         expected: &'static [&'static str],
     },
     Missing(&'static str),
-    /// The field is present but has no value.
+    /// The named field is present in the spec file but has no value.
     Empty(&'static str),
     WrongType {
         found: String,
@@ -127,7 +130,7 @@ struct NodeDeserializer<'de> {
     table: &'de str,
     /// Whether a number must be passed to the visitor as a string, as it was written.
     expects_string: bool,
-    /// Whether an error was already found, so that this pass only collects further errors.
+    /// Whether deserializing the document has already failed once, so that this pass only collects further errors.
     has_errors: bool,
 }
 
@@ -268,7 +271,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
         self.visit_unsigned(visitor)
     }
 
-    /// Deserializes a map. Only maps have user-defined keys.
+    /// Deserializes a table as a map, whose keys are user-defined, unlike the field names of a struct.
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         match &self.node.value {
             Value::Table(entries) => self
@@ -282,7 +285,8 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
         visitor.visit_some(self)
     }
 
-    /// Reads a struct from a table only. serde would also accept a list, by position.
+    /// Deserializes a struct, accepting only a table. By default serde would also accept a list of the field values in
+    /// order.
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
@@ -342,7 +346,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
     }
 }
 
-/// Where the keys of a table come from.
+/// Whether the keys of a table in a spec file are struct field names or user-defined.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeySource {
     /// The table's keys are the field names of a struct.
@@ -360,7 +364,7 @@ struct TableAccess<'de> {
 }
 
 impl<'de> TableAccess<'de> {
-    /// Whether the key counts as absent, because it has no value.
+    /// Whether a table entry in a spec file is treated as omitted, because its value is null.
     fn is_absent(&self, entry: &Entry) -> bool {
         self.keys == KeySource::Fields
             && entry.value.is_null()
@@ -465,7 +469,7 @@ impl DecodeError {
         Self { kind, span: None, is_skipped: false, is_cascading: false }
     }
 
-    /// Sets the span of the error, unless a more precise one is already set.
+    /// Sets the source span of the deserialization error, unless a more precise one is already set.
     fn with_span(mut self, span: &Range<usize>) -> Self {
         self.span.get_or_insert_with(|| span.clone());
         self

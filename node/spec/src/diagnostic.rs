@@ -9,7 +9,7 @@ use crate::{
     validate::Violation,
 };
 
-/// An error in a file, with its source location.
+/// An error in a spec file, with its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     /// The diagnostic's error code, of the form `E01xx`; see [`explain`].
@@ -18,9 +18,9 @@ pub struct Diagnostic {
     pub help: Option<String>,
     /// Byte range of the error in the source text.
     pub span: Option<Range<usize>>,
-    /// Line number, counted from 1.
+    /// Line number of the error in the source text, counted from 1.
     pub line: usize,
-    /// Column in characters, counted from 1.
+    /// Column of the error in its source line, in characters, counted from 1.
     pub column: usize,
 }
 

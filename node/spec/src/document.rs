@@ -15,7 +15,7 @@ mod json;
 mod toml;
 mod yaml;
 
-/// Format of a file with specs.
+/// The format of an app spec file: TOML, YAML or JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Toml,
@@ -50,20 +50,22 @@ impl Format {
     }
 }
 
-/// Maximum nesting depth, more than any spec needs. A deeper file is rejected before it can overflow the stack.
+/// Maximum nesting depth of a spec file, more than any valid spec needs. A deeper file is rejected before it can
+/// overflow the stack.
 const MAX_DEPTH: usize = 32;
 
-/// Number of entries up to which a linear search is faster than an index.
+/// Number of entries in a parsed table up to which a linear search for a key is faster than building an index.
 const LINEAR_SEARCH_MAX: usize = 32;
 
-/// A value with its source span.
+/// A value in a parsed spec file, with its source span.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) value: Value,
     pub(crate) span: Range<usize>,
     /// Whether deserialization skips the value, usually because it has already caused an error.
     pub(crate) is_skipped: Cell<bool>,
-    /// Number of leading items or entries that later deserialization passes can skip.
+    /// Number of leading list items or table entries that were already deserialized, and that later passes to collect
+    /// further errors can skip.
     pub(crate) decoded_prefix: Cell<usize>,
     /// Index of the entries of a large table, by key. Few nodes have one, so it is boxed to the size of a pointer.
     #[expect(
@@ -96,7 +98,7 @@ pub(crate) struct Entry {
     pub(crate) value: Node,
 }
 
-/// The reason why a text cannot be parsed.
+/// A syntax error in a TOML, YAML or JSON spec file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SyntaxError {
     pub(crate) message: String,
@@ -139,7 +141,7 @@ impl Node {
         }
     }
 
-    /// Returns the largest number of keys without a value in a single table.
+    /// Returns the largest number of null-valued keys in any single table within this node of a parsed spec file.
     pub(crate) fn max_nulls_per_table(&self) -> usize {
         match &self.value {
             Value::List(items) => items.iter().map(Self::max_nulls_per_table).max().unwrap_or(0),
@@ -206,7 +208,7 @@ fn resolve_alias(key: &str) -> &str {
     }
 }
 
-/// Resolves a [`Value::Plain`] text like the YAML core schema (YAML 1.2.2 §10.3.2).
+/// Determines the type of an unquoted YAML scalar ([`Value::Plain`]) as the YAML core schema does (YAML 1.2.2 §10.3.2).
 pub(crate) fn resolve_plain(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -234,7 +236,8 @@ fn too_deep(span: Range<usize>) -> SyntaxError {
     SyntaxError { message: format!("nested more than {MAX_DEPTH} levels deep"), help: None, span }
 }
 
-/// Finds a duplicate key in a table. The TOML parser does this itself.
+/// Returns a syntax error if a parsed YAML or JSON table has a duplicate key. The TOML parser detects duplicates
+/// itself.
 fn duplicate_key(entries: &[Entry]) -> Option<SyntaxError> {
     let mut keys = HashSet::with_capacity(entries.len());
     let second = entries.iter().find(|entry| !keys.insert(entry.key.as_str()))?;

@@ -4,17 +4,18 @@ use serde_json::Value;
 
 use crate::AppSpec;
 
-/// A setting that applies to a request.
+/// One setting of an app spec that is in effect for a request, with its value and the level (app, route or pool) that
+/// sets it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EffectiveSetting {
-    /// The field's path, such as `limits.max_body_size`.
+    /// The setting's field path in the app spec, such as `limits.max_body_size`.
     pub field: String,
-    /// The value in its canonical JSON form.
+    /// The setting's effective value, in canonical JSON form.
     pub value: Value,
     pub level: Level,
 }
 
-/// The part of a spec that sets a value.
+/// The level of an app spec at which a setting is defined: the app, a route or a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     App,
@@ -25,10 +26,11 @@ pub enum Level {
 /// How the value of a route or a pool relates to the app's value of the same field.
 #[derive(Clone, Copy)]
 enum Inheritance {
-    /// Both values apply.
+    /// The route's or pool's value of a setting applies in addition to the app's value.
     Adds,
     Replaces,
-    /// Each field of the table replaces the app's on its own.
+    /// Each field that the route or pool sets in a settings table overrides the same field of the app; the other fields
+    /// are inherited.
     ReplacesFields,
 }
 
@@ -64,7 +66,8 @@ const POOL_FIELDS: [(&str, Inheritance); 8] = [
 ];
 
 impl AppSpec {
-    /// Returns the settings for requests that match the route at this index, or no route. Defaults are left out.
+    /// Returns the effective settings for requests that match the route at the given index, or that match no route if
+    /// it is `None`. Settings at their default are omitted.
     pub fn route_settings(&self, route: Option<usize>) -> Vec<EffectiveSetting> {
         let mut app = self.to_value();
         let own = route.map(|index| app["route"][index].clone()).unwrap_or_default();
@@ -78,7 +81,7 @@ impl AppSpec {
         merge(&app, &own, Level::Route, &ROUTE_FIELDS)
     }
 
-    /// Returns the settings of the pool with this name. Defaults are left out.
+    /// Returns the effective settings of the named upstream pool. Settings at their default are omitted.
     pub fn pool_settings(&self, pool: &str) -> Vec<EffectiveSetting> {
         let app = self.to_value();
         merge(&app, &app["pool"][pool], Level::Pool, &POOL_FIELDS)
@@ -103,7 +106,8 @@ fn merge(app: &Value, own: &Value, level: Level, fields: &[(&str, Inheritance)])
     settings
 }
 
-/// Returns one setting for each entry of the table at `field`, or one for any other value.
+/// Lists the settings at the path `field` of a spec's JSON: one per entry if the value is a table, and otherwise one
+/// for the value itself.
 fn flatten(parent: &Value, field: &str, level: Level) -> Vec<EffectiveSetting> {
     let setting = |field: String, value: &Value| EffectiveSetting { field, value: value.clone(), level };
     match field.split('.').fold(parent, |value, key| &value[key]) {

@@ -3,8 +3,8 @@
 
 use crate::{AppSpec, Diagnostic, Format, explain, file_to_toml, parse, validate};
 
-/// Checks that a file is either rejected with diagnostics that have valid locations, or round-trips through every
-/// format. The first byte of the input selects the format.
+/// Fuzz target: checks that an app spec file is either rejected with diagnostics that have valid locations, or
+/// round-trips through every file format. The first byte of the input selects the format.
 pub fn app_spec(data: &[u8]) {
     let Some((format, text)) = data.split_first() else { return };
     let Ok(text) = std::str::from_utf8(text) else { return };

@@ -51,8 +51,9 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     }
 }
 
-/// Replaces targets of the form `HOST:*` with one pool per port, so that each port of a target is checked on its own.
-/// If the app cannot have such targets, they are kept for `validate` to report.
+/// Expands targets of the form `HOST:*` (the same port as the listener) into one pool per listen port, so that each
+/// port of a target is health checked separately. If the app cannot have such targets, they are kept for validation to
+/// report.
 fn expand_same_port_targets(spec: &mut AppSpec) {
     // An invalid address is not expanded, so that `validate` reports it as it is written.
     let host_of = |target: &Target| {
@@ -83,7 +84,7 @@ fn expand_same_port_targets(spec: &mut AppSpec) {
     }
 }
 
-/// `is_udp`: whether every port of the app is UDP.
+/// Normalizes the kind and the host name of a health check. `is_udp` is true if every port of the app is UDP.
 fn normalize_check(check: &mut Check, is_udp: bool) {
     check.kind = match check.kind {
         CheckKind::Auto if check.http_fields().next().is_some() || !is_udp && !check.body.is_empty() => {
@@ -96,7 +97,8 @@ fn normalize_check(check: &mut Check, is_udp: bool) {
     check.host.iter_mut().for_each(normalize_host);
 }
 
-/// Writes origins as browsers send them (RFC 6454 §6.2): in lower case, without a default port or a trailing slash.
+/// Normalizes the allowed CORS origins to the form that browsers send (RFC 6454 §6.2): lower case, without a default
+/// port or a trailing slash.
 fn normalize_cors(cors: &mut Cors) {
     cors.methods.iter_mut().for_each(|method| method.make_ascii_uppercase());
     for origin in &mut cors.origins {

@@ -42,14 +42,15 @@ struct File {
     app: Vec<AppSpec>,
 }
 
-/// How the apps are arranged in a document.
+/// The top-level structure of a spec document: a versioned file, a single app, or a list of apps.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
-    /// A whole file: `version = 1` and an `[[app]]` for each app.
+    /// The document is a complete spec file: `version = 1` and an `[[app]]` table for each app.
     File,
-    /// A single app without a wrapper, as the fleet stores it and `flotilla app get -o json` prints it.
+    /// The document is a single app spec without the enclosing file structure, as the cluster stores it and `flotilla
+    /// app get -o json` prints it.
     App,
-    /// A list of apps without a wrapper.
+    /// The document is a bare list of app specs, without the enclosing file structure.
     List,
 }
 
@@ -69,9 +70,9 @@ pub type FileRead = Result<Vec<u8>, String>;
 /// WebAssembly filter modules, keyed by digest.
 pub type Modules = BTreeMap<ModuleDigest, Arc<[u8]>>;
 
-/// Parses the apps of one source text. If it has syntax errors, only those are reported. Otherwise, if values have the
-/// wrong type or structure, all of those are reported. Otherwise, the errors are everything that `validate` finds and
-/// all conflicts between the apps.
+/// Parses the app specs in one source text. If it has syntax errors, only those are reported. Otherwise, if values have
+/// the wrong type or structure, all of those are reported. Otherwise, all semantic validation errors and all conflicts
+/// between the apps are reported.
 pub fn parse(text: &str, format: Format) -> Result<Vec<AppSpec>, Vec<Diagnostic>> {
     parse_all(&[Source { name: "", text, format }]).map_err(|errors| errors.into_iter().flatten().collect())
 }
@@ -82,7 +83,7 @@ pub fn parse_all(sources: &[Source<'_>]) -> Result<Vec<AppSpec>, Vec<Vec<Diagnos
     parse_specs(sources).map(|specs| specs.apps)
 }
 
-/// Like [`parse_all`], but also returns the settings for the whole region.
+/// Parses several spec files like [`parse_all`], and also returns their region-wide settings, such as those for ACME.
 pub fn parse_specs(sources: &[Source<'_>]) -> Result<Specs, Vec<Vec<Diagnostic>>> {
     parse_with_files(sources, &|_, _, _| {
         Err("only the `flotilla` CLI can read files referenced by a spec".to_owned())
@@ -180,7 +181,8 @@ fn document(source: &Source<'_>) -> Result<Node, Vec<Finding>> {
     Ok(document)
 }
 
-/// Reads the files that a spec refers to. Error pages are inlined, and module file names are replaced by digests.
+/// Reads the files that an app spec refers to. Error pages are inlined, and the file names of WebAssembly modules are
+/// replaced by the modules' digests.
 fn load_referenced_files(
     app: &mut AppSpec,
     modules: &mut Modules,
@@ -234,7 +236,8 @@ fn load_referenced_files(
     violations
 }
 
-/// Validates an `[acme]` table. `other` is the table from an earlier source, if any.
+/// Validates the `[acme]` table of a spec file. It must equal `other`, the `[acme]` table of an earlier file, if there
+/// is one.
 fn validate_acme(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<Finding> {
     let violation = |field: &str, message: &str, help: &str| {
         let path = if field.is_empty() { "acme".to_owned() } else { format!("acme.{field}") };
@@ -309,7 +312,8 @@ struct AppConflict {
     violation: Violation,
 }
 
-/// The use of one port by apps that are applied together.
+/// Records which apps use one port and own its host names, to detect conflicts between app specs that are applied
+/// together.
 struct PortClaims<'a> {
     /// Index of the first app that listens on the port.
     first: usize,
@@ -382,8 +386,8 @@ fn find_conflicts(apps: &[AppSpec]) -> Vec<AppConflict> {
     found
 }
 
-/// Converts a violation that was found after parsing to a diagnostic with its source location. `text` is the source of
-/// the app, and `index` is the app's position in it.
+/// Converts a validation error that was found after parsing to a diagnostic with its source location. `text` is the
+/// content of the spec file, and `index` is the app's position in that file.
 pub fn locate_violation(text: &str, format: Format, index: usize, violation: Violation) -> Diagnostic {
     let span = match Node::parse(text, format) {
         Ok(document) => locate(&document, index, &violation.path),

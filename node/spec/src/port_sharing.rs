@@ -7,15 +7,17 @@ use crate::{AppSpec, Listen, Placement, Protocol, Tls};
 /// The wildcard host of a port's default app, which serves all host names that no other app on the port serves.
 pub const ANY_HOST: &str = "*";
 
-/// Longest path prefix after a host, in bytes.
+/// Maximum length in bytes of the path prefix that may follow a listener's host name, as in `shop.example/api`.
 const PREFIX_BYTES_MAX: usize = 255;
 
-/// Name of the pool that `targets` defines. It receives all traffic that matches no route.
+/// Name of the default pool, which an app's top-level `targets` field defines. It receives all traffic that matches no
+/// route.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
-/// Returns the host names that an app claims on a port, in lower case and without a trailing dot. These are the hosts
-/// of `listen`. If it has none, they are the hosts of the routes, provided that every route has some and there is no
-/// default pool. Otherwise the result is [`ANY_HOST`]. A host of `listen` keeps its path prefix, see [`split_claim`].
+/// Returns the host names that an app claims on a port, in lower case and without a trailing dot. These are the
+/// listener's hosts. If it has none, they are the hosts of the routes, provided that every route has some and there is
+/// no default pool. Otherwise the result is the wildcard [`ANY_HOST`]. A listener's host keeps its path prefix, see
+/// [`split_claim`].
 pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
     if !listen.hosts.is_empty() {
         return listen.hosts.iter().map(|host| normalize_host(host)).collect();
@@ -39,15 +41,15 @@ pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
 pub const HTTP3_TAKES_UDP: &str =
     "HTTP/3 uses the UDP port of the same number: use another port, or remove `http3`";
 
-/// Splits a claim such as `shop.example/api` into its host and its path prefix. The prefix has no trailing slash, so it
-/// is empty for a whole host.
+/// Splits a listener's host entry, such as `shop.example/api`, into its host name and its path prefix. The prefix has
+/// no trailing slash, so it is empty for a whole host.
 pub fn split_claim(claim: &str) -> (&str, &str) {
     let (host, prefix) = claim.split_at(claim.find('/').unwrap_or(claim.len()));
     (host, prefix.strip_suffix('/').unwrap_or(prefix))
 }
 
-/// Whether a path prefix may follow a host: segments of unreserved characters (RFC 3986 §2.3), which have only one
-/// normalised form. The empty prefix is valid.
+/// Whether a path prefix is valid after a listener's host name, as in `shop.example/api`. It must consist of segments
+/// of unreserved characters (RFC 3986 §2.3), which have only one normalised form. The empty prefix is valid.
 pub fn is_claim_prefix(prefix: &str) -> bool {
     let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let is_segment =
@@ -96,7 +98,8 @@ pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     (!is_same).then_some("they differ in `proxy_protocol` or `trusted_proxies`")
 }
 
-/// Whether no node can match both placements: they have no region in common, or require different values for a label.
+/// Whether no node can satisfy the placement rules of both apps: they have no region in common, or require different
+/// values for a node label.
 pub(crate) fn are_disjoint(one: &Placement, other: &Placement) -> bool {
     let is_anywhere = one.regions.is_empty() || other.regions.is_empty();
     let share_region = is_anywhere || one.regions.iter().any(|region| other.regions.contains(region));

@@ -1,6 +1,6 @@
 //! The spec reference for users: all fields with their defaults.
 
-/// A spec in TOML with all fields. Optional ones are commented out.
+/// The reference app spec in TOML, which lists every field. Optional fields are commented out.
 pub const REFERENCE: &str = include_str!("reference.toml");
 
 #[cfg(test)]
@@ -110,7 +110,8 @@ mod tests {
         assert!(checked > 100, "{checked} defaults");
     }
 
-    /// Returns the alternative values that a comment lists for a field, as in `or "v1", "v2": reason`.
+    /// Returns the alternative values that a comment in the reference spec lists for a field, as in `or "v1", "v2":
+    /// reason`.
     fn alternative_values(comment: &str) -> Vec<&str> {
         let list = comment.strip_prefix("or ").or_else(|| Some(comment.split_once("; or ")?.1));
         let Some(mut rest) = list else { return Vec::new() };

@@ -9,12 +9,12 @@ use crate::{
     document::{Node, Value, resolve_plain},
 };
 
-/// Renders a TOML file with one app. Parsing it returns the same spec.
+/// Renders one app spec as a TOML file. Parsing the file returns the same spec.
 pub fn to_toml(spec: &AppSpec) -> String {
     file_to_toml(slice::from_ref(spec))
 }
 
-/// Renders a TOML file: `version`, and an `[[app]]` for each app.
+/// Renders app specs as a TOML file with a `version` key and an `[[app]]` table for each app.
 pub fn file_to_toml(app: &[AppSpec]) -> String {
     #[derive(Serialize)]
     struct File<'a> {
@@ -25,7 +25,7 @@ pub fn file_to_toml(app: &[AppSpec]) -> String {
         .expect("every value of a spec can be represented in TOML")
 }
 
-/// Renders a YAML file with one app.
+/// Renders one app spec as a YAML file.
 pub fn to_yaml(spec: &AppSpec) -> String {
     file_to_yaml(slice::from_ref(spec))
 }
@@ -41,7 +41,7 @@ pub fn file_to_yaml(apps: &[AppSpec]) -> String {
     text
 }
 
-/// Renders a JSON file with one line per app.
+/// Renders app specs as a JSON file, with one line per app.
 pub fn file_to_json(apps: &[AppSpec]) -> String {
     let app = |spec: &AppSpec| String::from_utf8(spec.to_json()).expect("JSON is UTF-8");
     let apps: Vec<String> = apps.iter().map(app).collect();

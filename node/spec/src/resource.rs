@@ -28,15 +28,16 @@ pub struct Reference<'a> {
 pub enum Resource<'a> {
     /// A fixed listener port that an app uses. Ports that the fleet assigns are not listed as resources.
     Port(u16),
-    /// A host name or wildcard in lower case, with its path prefix if it has one.
+    /// A host name or wildcard that an app uses, in lower case, with its path prefix if it has one.
     Host(String),
-    /// The default host of a fixed port: all host names that no other app on the port serves.
+    /// The app is the catch-all on this fixed port: it serves all host names that no other app on the port serves.
     DefaultHost(u16),
-    /// Any certificate of the fleet or the node, selected by the client's SNI.
+    /// The app may serve any certificate stored in the cluster or on the node, selected by the client's SNI.
     AnyCertificate,
     /// The fleet or node certificates that cover the given host names, with any other certificate as the fallback.
     CertificateOfHosts(Vec<String>),
-    /// A certificate of the fleet, or else of the node's certificate directory.
+    /// A named certificate that an app uses, taken from the cluster's store, or else from the node's certificate
+    /// directory.
     Certificate(&'a str, Usage),
     /// A CA bundle or CRL in the node's certificate directory.
     CaBundle(&'a str),
@@ -47,9 +48,9 @@ pub enum Resource<'a> {
     UnixSocket(&'a str),
     /// The containers that are selected as targets by having all of the given labels.
     Containers(Vec<&'a str>),
-    /// A program in the node's directory of probe commands.
+    /// A program that an app's probe runs, from the node's directory of probe commands.
     Command(&'a str),
-    /// A log file or syslog server, as written in the spec.
+    /// The log file or syslog server that an app's access log is written to, as given in the spec.
     LogOutput(String),
     Module(ModuleDigest),
     /// An extension that is compiled into the nodes: a middleware layer, request signer or target discovery source.
@@ -65,7 +66,7 @@ pub enum Usage {
     TrustAnchor,
     /// The app uses the file or secret to verify passwords or tokens.
     Credentials,
-    /// The app presents the certificate to clients of the hosts that the listener names.
+    /// The app presents the certificate to TLS clients only for the host names that its listener lists.
     ServeHosts,
     /// The app presents the certificate to clients of any host.
     ServeAnyHost,
@@ -86,7 +87,8 @@ impl Usage {
     ];
 }
 
-/// Returns all resources that a spec refers to. One that several fields name is listed for each of them.
+/// Returns all resources, such as ports, certificates and secrets, that an app spec refers to. A resource that several
+/// fields name is listed once per field.
 pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
     let AppSpec {
         name: _,
@@ -522,7 +524,7 @@ fn without_port(text: &str) -> &str {
     text.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(text, |(rest, _)| rest)
 }
 
-/// The host of `host`, `host:port` or `[address]:port`.
+/// Returns the host part of a server address of the form `host`, `host:port` or `[address]:port`.
 fn host_of(server: &str) -> &str {
     without_port(server).trim_matches(['[', ']'])
 }

@@ -19,7 +19,7 @@ pub use references::{header_secrets, secrets};
 const PRIVATE_KEY: &str = r"(?s:BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:END [A-Z0-9 ]*PRIVATE KEY|\z))|M(?:II[\w+/]{2}[AQgw]IBA[A-D]|I[E-H][\w+/]AgE[AB]|[A-H][\w+/]CAQ[AE])(?:[\w+/=]|\s|\\[nr]){16,}";
 /// Matches a password hash as crypt(3), `htpasswd` and LDAP write it.
 const HASH: &str = r#"\$(?:2[abxy]|apr1|[1567y]|argon2\w*)\$[^\s"',:]{8,}|\{S?SHA\}[\w+/=]{20,}"#;
-/// Names of free-text fields, which may contain certificates and signatures.
+/// Names of the free-text fields of an app spec, in which PEM certificates and signatures are allowed.
 const FREE_TEXT_FIELDS: [&str; 3] = ["body", "description", "labels"];
 
 static PRIVATE_KEY_REGEX: LazyLock<Regex> =

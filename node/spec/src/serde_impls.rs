@@ -287,7 +287,7 @@ impl<'de> Deserialize<'de> for Listen {
     }
 }
 
-/// A list that is written as its only item if it has just one.
+/// A wrapper that serializes a list of one item as that item alone, and any other list as a list.
 pub(crate) struct OneOrMany<'a, T>(&'a [T]);
 
 impl<T: Serialize> Serialize for OneOrMany<'_, T> {

@@ -53,7 +53,7 @@ pub struct AppSpec {
     /// Name of the app: a DNS label, unique in the fleet.
     #[serde(alias = "Name")]
     pub name: AppName,
-    /// Free-form description.
+    /// Free-form description of the app.
     #[serde(default)]
     pub description: String,
     /// Free-form labels for the user; they have no effect on traffic.
@@ -66,7 +66,8 @@ pub struct AppSpec {
     /// them into `listen`.
     #[serde(default)]
     pub hosts: Vec<String>,
-    /// Default settings for all TLS listeners that do not set their own. Only in spec files, like `hosts`.
+    /// Default TLS settings for all of the app's TLS listeners that do not set their own. Only in spec files: parsing
+    /// moves them into the listeners.
     #[serde(default)]
     pub tls: Option<Tls>,
     /// Targets of the default pool; at least one unless every route names a pool.
@@ -109,7 +110,8 @@ pub struct AppSpec {
     /// Whether paths are matched, rewritten and forwarded exactly as the client sent them, without normalisation.
     #[serde(default)]
     pub raw_paths: bool,
-    /// Default HTTPS redirect for all plain HTTP listeners that do not set their own. Only in spec files, like `hosts`.
+    /// Default HTTPS redirect for all of the app's plain HTTP listeners that do not set their own. Only in spec files:
+    /// parsing moves it into the listeners.
     #[serde(default)]
     pub redirect_https: RedirectHttps,
     /// Header changes that apply to all requests to targets. A route's own changes are applied after these.
@@ -127,10 +129,10 @@ pub struct AppSpec {
     /// Compression of responses; `None` = off.
     #[serde(default)]
     pub compression: Option<Compression>,
-    /// Custom error pages.
+    /// Custom error pages that replace the proxy's default error bodies for this app.
     #[serde(default)]
     pub error_page: Vec<ErrorPage>,
-    /// WebAssembly filters that requests and responses pass through, in order, before the middleware in `layers`.
+    /// WebAssembly filters that requests and responses pass through, in order, before the app's middleware layers.
     #[serde(default)]
     pub filter: Vec<Filter>,
     /// Access log; `None` = off.

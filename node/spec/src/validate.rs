@@ -35,7 +35,7 @@ use crate::{
 /// A validation error in a spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Path of the field within the app's table, such as `listen[0].port`.
+    /// Path of the invalid field within the app's table in the spec, such as `listen[0].port`.
     pub path: String,
     pub code: &'static str,
     pub message: String,
@@ -64,12 +64,14 @@ const MAX_WEIGHT: u32 = 65_535;
 /// Smallest and largest limit for a request head, in bytes. The HTTP/1 parser needs space for a request line and some
 /// headers.
 const HEADER_BYTES: (u64, u64) = (8 << 10, 1 << 20);
-/// Smallest and largest limit for a request line, in bytes. The parser does not support longer lines.
+/// Smallest and largest configurable limit for an HTTP request line, in bytes. The HTTP parser does not support longer
+/// lines.
 const REQUEST_LINE_BYTES: (u64, u64) = (1 << 10, 16 << 10);
 /// Largest request body that may be buffered, in bytes. Buffers are in memory.
 const MAX_BUFFERED_BODY_BYTES: u64 = 64 << 20;
 const MAX_HEADER_FIELDS: u32 = 100;
-/// Longest keepalive time. Linux counts these times in seconds up to 32,767, and probes up to 127 (tcp(7)).
+/// Maximum TCP keepalive idle time and probe interval. Linux accepts up to 32,767 seconds for these, and up to 127
+/// probes (tcp(7)).
 const MAX_KEEPALIVE: Duration = Duration::from_secs(9 * 3600);
 const MAX_KEEPALIVE_PROBES: u32 = 127;
 
@@ -210,7 +212,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     findings.into()
 }
 
-/// Checks the targets and pools. Returns how many targets there are.
+/// Validates the upstream targets and pools of an app spec, and returns the total number of targets.
 fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
     let AppSpec { listen, targets, pool, route, .. } = spec;
     validate_targets("targets", targets, findings);

@@ -32,7 +32,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         .collect()
 }
 
-/// Warns about the routes to which the app's `access` does not apply.
+/// Warns about the routes that are exempt from the app's access control settings (`access`).
 fn exempt_routes(spec: &AppSpec) -> impl Iterator<Item = String> {
     let routes = spec.route.iter().enumerate();
     routes.filter(|(_, route)| !route.access.inherit && spec.access != Access::default()).map(

@@ -8,8 +8,8 @@ use sha2::{Digest as _, Sha256};
 /// Maximum size of a WebAssembly module, in bytes. Every node stores and compiles it.
 pub const MODULE_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum size of one chunk of a module upload, in bytes. Raft heartbeats wait behind the log entry that is being
-/// written and the message that is in flight, so both must be small.
+/// Maximum size of one chunk of a WebAssembly module upload, in bytes. Raft heartbeats wait behind the log entry that
+/// is being written and the message that is in flight, so both must be small.
 pub const MODULE_PART_BYTES_MAX: usize = 128 << 10;
 
 /// The prefix that distinguishes the digest of a WebAssembly module from a file name.

@@ -45,7 +45,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(300);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Activation {
     state: ActivationState,
-    /// Number of times that the node crashed while the generation was activating.
+    /// Number of times that the node crashed while the config generation was activating.
     crashes: u32,
     /// Whether the host rebooted during the config generation's last activation, which was not counted as a crash.
     host_rebooted: bool,
@@ -79,12 +79,12 @@ struct JournalWriter {
 /// One line of the crash journal, which records an event in the activation of a config generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JournalRecord {
-    /// `activating`: the node is about to prepare the config generation.
+    /// The crash journal record `activating`: the node is about to prepare the config generation.
     Activating,
     /// The crash journal record `survived`: the config generation served for `rollout.min_healthy` without crashing the
     /// node.
     Survived,
-    /// `stopped`: the node shut down cleanly while the config generation was activating.
+    /// The crash journal record `stopped`: the node shut down cleanly while the config generation was activating.
     Stopped,
     /// The crash journal record `crashed n`: how many times the config generation had crashed the node when the journal
     /// was last compacted.
@@ -95,8 +95,8 @@ enum JournalRecord {
 }
 
 impl CrashJournal {
-    /// Reads the previous process's journal, and counts a crash for each generation that was activating when that
-    /// process died. If the disk is not writable, this process's records are not persisted.
+    /// Reads the previous process's crash journal, and counts a crash for each config generation that was activating
+    /// when that process died. If the disk is not writable, this process's records are not persisted.
     pub(crate) fn open(directory: &Path) -> Self {
         let boot = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
         Self::open_with_boot_id(boot.trim(), directory)
@@ -227,8 +227,9 @@ impl Drop for CrashJournal {
     }
 }
 
-/// Returns why a crashed generation may not be retried now; `None` if it may. `rollout` is the state of its rollout, or
-/// `None` if that has been pruned; `uptime` is how long this process has been running. Performs no I/O.
+/// Returns why a config generation that crashed the node may not be retried now; `None` if it may. `rollout` is the
+/// state of its rollout, or `None` if that has been pruned; `uptime` is how long this process has been running.
+/// Performs no I/O.
 pub(crate) fn rejection_reason(
     crashes: u32,
     rollout: Option<RolloutState>,
@@ -302,7 +303,8 @@ fn attribute_crashes(
     activations
 }
 
-/// Rewrites the journal with only the records that still matter, so that the file does not grow without bound.
+/// Compacts the crash journal by rewriting it with only the records that are still needed, so that the file does not
+/// grow without bound.
 fn rewrite(
     path: &PathBuf,
     boot: &str,
@@ -370,7 +372,8 @@ mod tests {
         crash_journal.crashed_generations().map(|(key, crashes)| (key.1.0, crashes)).collect()
     }
 
-    /// Simulates a process crash, in which no `stopped` records are written.
+    /// Simulates a process crash by discarding the crash journal without writing the `stopped` records of a clean
+    /// shutdown.
     fn crash(crash_journal: CrashJournal) {
         std::mem::forget(crash_journal);
     }
@@ -421,8 +424,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_reboot_counts_as_a_crash_only_the_second_time_in_a_row() {
-        /// Simulates a crash during a generation's activation under each boot id in turn. `crashes` lists the expected
-        /// generations and crash counts at the last boot.
+        /// Simulates a crash during a config generation's activation under each kernel boot id in turn. `crashes` lists
+        /// the generations and crash counts expected at the last boot.
         fn check(boots: &[&str], crashes: &[(u64, u32)]) {
             let directory = tempfile::tempdir().unwrap();
             let mut crashed = Vec::new();

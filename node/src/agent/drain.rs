@@ -13,7 +13,8 @@ const SPREAD_MAX: Duration = Duration::from_secs(10);
 pub(super) enum DrainMode {
     #[default]
     Off,
-    /// Connections are closed after their next response, staggered over `spread`.
+    /// The drain mode in which each connection is closed after its next response, with the closes staggered over the
+    /// duration `spread`.
     Graceful { spread: Duration },
     /// The drain mode in which remaining connections are closed immediately. The timestamp `since` distinguishes one
     /// drain from the next.

@@ -11,12 +11,13 @@ use flotilla_spec::{AppSpec, Policy, Target};
 
 use crate::agent::docker::DockerSource;
 
-/// Name of the built-in discovery source.
+/// Name of the built-in service discovery source for Docker containers.
 const DOCKER: &str = "docker";
 
 static REGISTERED: OnceLock<Extensions> = OnceLock::new();
 
-/// The names of this process's extensions, in the format returned by [`required_by`].
+/// The names of the extensions (such as custom layers and discovery sources) registered in this process, in the format
+/// returned by [`required_by`].
 static NAMES: LazyLock<Arc<BTreeSet<String>>> = LazyLock::new(|| Arc::new(names_of(&registered())));
 
 /// Registers extensions that specs can refer to, for all nodes of this process. Call it before the first node starts;
@@ -63,7 +64,8 @@ fn source(name: &str) -> String {
     format!("source of targets `{name}`")
 }
 
-/// Returns the extensions that a node needs to serve an app, excluding the built-in ones. Performs no I/O.
+/// Returns the names of the extensions (such as custom layers and discovery sources) that a node needs to serve an app,
+/// excluding the built-in ones. Performs no I/O.
 pub(crate) fn required_by(spec: &AppSpec) -> Vec<String> {
     let own_balances = spec.pool.values().filter_map(|pool| pool.balance.as_ref());
     let custom_strategies =

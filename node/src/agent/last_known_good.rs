@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use crate::{agent::RunningState, raft::replica::Replica};
 
-/// Minimum time between two writes of the last known good state.
+/// Minimum time between two writes of the node's last known good cluster state to disk.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum ratio of the pause after writing the last known good state to the duration of that write, so that thousands
 /// of frequently changing apps do not keep the disk busy.
@@ -28,7 +28,7 @@ pub(crate) struct ServingState {
 }
 
 impl ServingState {
-    /// Whether the agent has applied the state that the node started with.
+    /// Whether the node's agent has applied the initial desired state to the proxy after start-up.
     pub(crate) fn has_started(&self) -> bool {
         self.running.borrow().applied > 0
     }

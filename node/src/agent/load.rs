@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use crate::cluster::observed::{AppLoad, Baseline, NodeLoad};
 
-/// Minimum length of the window over which rates are measured; shorter ones are too noisy.
+/// Minimum length of the window over which the node measures its load; rates from shorter windows are too noisy.
 const WINDOW: Duration = Duration::from_secs(1);
-/// How much load history is kept as the baseline for a rollout.
+/// How much history of each app's load is kept, as the baseline against which traffic during a rollout is compared.
 const BASELINE_PERIOD: Duration = Duration::from_secs(10);
 /// How long an app must have had continuous requests before its traffic counts as steady.
 const STEADY_PERIOD: Duration = Duration::from_secs(2);
@@ -25,10 +25,10 @@ const STEADY_PERIOD: Duration = Duration::from_secs(2);
 pub(crate) struct LoadMeter {
     /// When the current load measurement window started.
     window_start: Instant,
-    /// Each app's total number of started sessions at the start of the current window.
+    /// Each app's total number of started sessions at the start of the current load measurement window.
     started: BTreeMap<AppName, u64>,
     cpu_time: Duration,
-    /// New sessions per second of each app in the last full window.
+    /// New sessions per second for each app in the last complete load measurement window.
     rates: BTreeMap<AppName, u64>,
     cpu_percent: u32,
     total_started: u64,

@@ -28,7 +28,8 @@ pub(crate) enum Action {
     Serve {
         key: GenerationKey,
     },
-    /// Sends `percent` of the app's clients to this config generation and the others to the generation `rest`.
+    /// Sends `percent` percent of the app's clients to this config generation, and the remaining clients to the
+    /// generation given in `rest`.
     Share {
         key: GenerationKey,
         percent: u8,
@@ -69,9 +70,9 @@ pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<GenerationKey, Ge
     status.iter().filter_map(|status| Some((key(status)?, (status.phase, status.percent)))).collect()
 }
 
-/// Returns the actions that move the running state towards the assignments. The order is prepare, shift, drain, remove,
-/// so that an app never stops serving. If `is_rejected` is true for a generation, its traffic goes to the next one that
-/// is assigned to serve.
+/// Returns the actions that bring the config generations running on this node in line with those assigned to it. The
+/// order is prepare, shift traffic, drain, remove, so that an app never stops serving. If `is_rejected` is true for a
+/// generation, its traffic goes to the next one that is assigned to serve.
 pub(crate) fn plan(
     assigned: &Assignments,
     running: &BTreeMap<GenerationKey, GenerationPhase>,
@@ -129,10 +130,11 @@ pub(crate) fn plan(
     actions
 }
 
-/// Returns the generation that should serve the app on this node, if any of its ports is not being served. `running`
-/// contains the generations of the app.  An app that is only being prepared is not expected to serve yet, unless it was
-/// already reported as not served (`was_unserved`): the leader may restart its assignment, which does not open any
-/// port.
+/// Returns the config generation that should serve the app on this node, if any of its ports is not being served.
+/// `running` contains the app's running generations.
+///
+/// An app that is only being prepared is not expected to serve yet, unless it was already reported as not served
+/// (`was_unserved`): the leader may reset its assignment to the prepare phase, which does not open any port.
 pub(crate) fn unserved<'a>(
     assigned: &Assignments,
     app: &AppName,
@@ -155,7 +157,7 @@ fn should_run(desired: Desired) -> bool {
     }
 }
 
-/// The agent's own inputs to its report on a config generation, in addition to the proxy's status.
+/// The data that the node's agent adds to the proxy's status when it reports on a config generation to the leader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReportInputs<'a> {
     /// Why the proxy rejected the config generation; `None` if it did not.
@@ -176,8 +178,9 @@ pub(crate) struct CompiledDigests {
     pub(crate) proxy: [u8; 32],
 }
 
-/// Builds the node's report on one generation. The report has the spec's digest only while the proxy serves exactly
-/// what that spec compiles to on this node; otherwise it has the proxy's digest.
+/// Builds the node's report to the leader on one config generation. The report has the spec's digest only while the
+/// proxy serves exactly what that spec compiles to on this node; otherwise it has the digest of the configuration that
+/// the proxy does serve.
 pub(crate) fn report(
     generation: &Generation,
     desired: Option<Desired>,
@@ -239,9 +242,9 @@ fn describe_blocking_probes(probes: &[ProbeReport], phase: Phase) -> String {
     descriptions.join("; ")
 }
 
-/// Returns the probes to run, keyed by generation and index in the spec: those of generations that are being prepared
-/// or are serving. A superseded generation that is only kept warm is not probed, and the coordinator does not wait for
-/// it.
+/// Returns the health probes to run, keyed by config generation and index in the spec: those of generations that are
+/// being prepared or are serving. A superseded generation that merely stays loaded is not probed, and the rollout
+/// coordinator does not wait for it.
 pub(crate) fn probes<'a>(
     assigned: &Assignments,
     running: &BTreeMap<GenerationKey, Phase>,

@@ -28,10 +28,10 @@ use crate::{
 
 mod run;
 
-/// Maximum number of probes that run concurrently; the others wait for a permit.
+/// Maximum number of health probes that run concurrently on a node; the others wait for a permit.
 const CONCURRENT_PROBES_MAX: usize = 64;
 
-/// Settings for probes from the node's own configuration, and the node's name.
+/// The node's local settings for running readiness and liveness probes, and the node's name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProbeSettings {
     /// Directory of the programs that `command` probes may run; `None` disables command probes.
@@ -79,7 +79,7 @@ impl ProbeHistory {
     }
 }
 
-/// All probes that run on this node.
+/// All readiness and liveness probes that run on this node.
 pub(super) struct Probes {
     proxy: Proxy,
     settings: Arc<ProbeSettings>,
@@ -119,7 +119,8 @@ impl Probes {
         std::mem::take(&mut self.results().changed)
     }
 
-    /// Starts and stops probes so that exactly the `wanted` ones run for these apps. Running probes keep their state.
+    /// Starts and stops health probes so that exactly those in `wanted` run for the given apps. Probes that keep
+    /// running keep their state.
     pub(super) fn reconcile(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -136,7 +137,7 @@ impl Probes {
         }
     }
 
-    /// The reports on a generation's probes, in the order of the spec.
+    /// Returns the results of a config generation's health probes, in the order in which the spec lists them.
     pub(super) fn reports_for(&self, key: &GenerationKey) -> Vec<ProbeReport> {
         let range = (key.clone(), 0)..=(key.clone(), usize::MAX);
         self.results().reports.range(range).map(|(_, report)| report.clone()).collect()

@@ -28,7 +28,7 @@ use crate::{
     },
 };
 
-/// Sends a report to the leader at every heartbeat, and immediately after a change.
+/// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
 pub(crate) async fn report(
     replica: Arc<Replica>,
     reports: Arc<Reports>,
@@ -106,7 +106,7 @@ pub(crate) async fn report(
     }
 }
 
-/// The last report that a leader acknowledged.
+/// The last status report of this node that a leader acknowledged.
 struct AckedReport {
     acked_by: NodeId,
     sequence: u64,
@@ -132,7 +132,8 @@ struct RolloutComparisons {
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
     /// When this process first observed each config generation that serves or should serve.
     first_seen: BTreeMap<GenerationKey, Instant>,
-    /// Each new config generation's traffic share on this node, and the app's load before it received that share.
+    /// Each new config generation's traffic share on this node, and the app's load before the generation received that
+    /// share.
     baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
 }
 
@@ -205,12 +206,13 @@ async fn leader_changed<N: openraft::Node>(
     Ok(())
 }
 
-/// The leader's acknowledgement that it has stored the whole content of a report.
+/// The leader's acknowledgement that it has stored the whole content of a node's status report.
 struct ReportAck {
     accepts_deltas: bool,
 }
 
-/// Sends a report to the leader; `None` if it was not acknowledged. An error means that this process must exit.
+/// Sends this node's status report to the leader and returns the acknowledgement, or `None` if there was none. An error
+/// means that this process must exit.
 async fn send(
     replica: &Replica,
     reports: &Reports,

@@ -14,7 +14,8 @@ use flotilla_spec::AppName;
 pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
 
 impl SharedPorts {
-    /// Finds the shared ports in `assigned`, which has the app and the ports of every config generation.
+    /// Finds the ports that several apps share. `assigned` yields the app and the ports of every config generation
+    /// assigned to this node.
     pub(super) fn new<'a>(assigned: impl IntoIterator<Item = (&'a AppName, &'a [u16])>) -> Self {
         let mut apps = BTreeMap::<u16, BTreeSet<&AppName>>::new();
         for (app, ports) in assigned {
@@ -26,8 +27,8 @@ impl SharedPorts {
         Self(shared.filter_map(|(port, mut apps)| Some((port, apps.pop_last()?.clone()))).collect())
     }
 
-    /// Allows a shared port to open once none of its apps is `pending` reconciliation, whether they are serving or were
-    /// rejected.
+    /// Allows a port shared by several apps to open once all of those apps have been reconciled, whether they are
+    /// serving or were rejected. `pending` holds the apps not yet reconciled.
     pub(super) fn release(&mut self, pending: &BTreeSet<AppName>) {
         self.0.retain(|_, last| pending.contains(last));
     }

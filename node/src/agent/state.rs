@@ -34,7 +34,8 @@ pub(super) struct RuntimeInfo {
     /// When the config generation will have served long enough without a crash to be considered stable; `None` if it is
     /// not in that observation period.
     pub(super) bake_end: Option<Instant>,
-    /// Number of times that the agent found the proxy serving something else than the app's spec, and corrected it.
+    /// Number of times that the node's agent found the proxy's running configuration to differ from the app's spec, and
+    /// corrected it.
     pub(super) repairs: u64,
 }
 
@@ -46,7 +47,7 @@ pub(super) struct GenerationRejection {
     pub(super) is_permanent: bool,
     /// Log index of the rejected assignment. If the assignment changes, the config generation is retried immediately.
     pub(super) index: u64,
-    /// Ports that are in use by other processes.
+    /// Ports that the rejected config generation could not bind because other processes are using them.
     pub(super) taken_ports: Vec<u16>,
 }
 
@@ -86,12 +87,14 @@ impl GenerationRecords {
         self.0.iter_mut()
     }
 
-    /// Returns the earliest time at which a new config generation's crash observation period ends.
+    /// Returns the earliest time at which a new config generation will have served long enough without a crash to be
+    /// considered stable.
     pub(super) fn next_bake_end(&self) -> Option<Instant> {
         self.0.values().filter_map(|record| record.runtime.bake_end).min()
     }
 
-    /// Applies `change` to the records of these apps, and removes records that are empty afterwards.
+    /// Applies `change` to the agent's record of each config generation of the given apps, and removes records that are
+    /// empty afterwards.
     pub(super) fn update(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -104,7 +107,7 @@ impl GenerationRecords {
     }
 }
 
-/// Removes the entries of these apps for which `is_kept` is false.
+/// Removes, from a map keyed by config generation, the given apps' entries for which `is_kept` returns false.
 pub(super) fn retain_for_apps<T>(
     map: &mut BTreeMap<GenerationKey, T>,
     apps: &BTreeSet<AppName>,

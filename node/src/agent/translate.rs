@@ -28,17 +28,18 @@ mod route;
 /// Name of the pool built from the spec's `targets`. It receives all traffic that matches no route.
 const DEFAULT_POOL: &str = "default";
 
-/// Settings that differ from node to node.
+/// The node-specific settings used to translate an app spec into the proxy's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeSettings {
     /// Bind address that replaces the wildcard address of listeners; `None` keeps the wildcard.
     pub(crate) traffic_address: Option<IpAddr>,
-    /// Directory of the certificates that specs refer to by name. A fleet certificate of the same name takes precedence.
+    /// Directory of the certificates that specs refer to by name. A certificate of the same name stored in the cluster
+    /// takes precedence.
     pub(crate) certificates: PathBuf,
-    /// The certificates of the fleet.
+    /// The TLS certificates stored in the cluster.
     pub(crate) store: Store,
     pub(crate) sticky_key: proxy::StickyKey,
-    /// Directory from which the fleet's secrets can be read.
+    /// Local directory from which the cluster's secrets can be read as files.
     pub(crate) secrets: PathBuf,
     /// Directory for the access log files that specs name.
     pub(crate) logs: PathBuf,
@@ -59,7 +60,8 @@ impl NodeSettings {
         }
     }
 
-    /// Returns the settings for a configuration that is only inspected and never served. `secrets` is their directory.
+    /// Returns placeholder node settings for a proxy configuration that is only inspected and never served. `secrets`
+    /// is the directory that holds the secret files.
     pub(crate) fn offline(secrets: &Path) -> Self {
         Self {
             traffic_address: None,

@@ -46,7 +46,7 @@ pub(crate) fn decompress(digest: ModuleDigest, module: &Module) -> Result<Bytes,
 pub(crate) struct ModuleCache(FilterModules);
 
 impl ModuleCache {
-    /// Returns the modules for the filters of a spec. Fails if one is missing or corrupt.
+    /// Returns the WebAssembly modules for the filters of an app spec. Fails if one is missing or corrupt.
     pub(crate) async fn load(&mut self, fleet: &Fleet, spec: &AppSpec) -> Result<FilterModules, String> {
         // Evict the modules that no generation uses any more.
         self.0.retain(|_, module| !module.is_unique());

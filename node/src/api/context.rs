@@ -107,12 +107,13 @@ impl NodeContext {
         Ok(self.control_plane()?.replica.clone())
     }
 
-    /// Whether the node was a cluster member before it started.
+    /// Whether the node was already a cluster member when this process started.
     pub(crate) fn was_member(&self) -> bool {
         self.membership.was_member.load(Ordering::Relaxed)
     }
 
-    /// The newest cluster state on this node. While the log is being replayed, that is the last known good state.
+    /// Returns the newest cluster state on this node. While the Raft log is being replayed, that is the last known good
+    /// state that the node is serving.
     pub(crate) fn fleet(&self) -> Option<Arc<Fleet>> {
         let applied = self.membership.replica.borrow().as_ref().map(|replica| replica.fleet());
         let served = self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().fleet.clone());
@@ -151,7 +152,7 @@ impl NodeContext {
         }
     }
 
-    /// The counters of the running config generations that have had requests.
+    /// Returns the traffic counters of each running config generation that has received requests.
     pub(crate) fn generation_stats(&self) -> StatsByGeneration {
         let Some(serving) = self.serving.borrow().clone() else { return StatsByGeneration::new() };
         let running = serving.running.borrow().clone();

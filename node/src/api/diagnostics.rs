@@ -38,7 +38,7 @@ const FAILING_ORDERS_MAX: usize = 20;
 pub struct Finding {
     /// Whether the diagnostic finding is a problem that causes harm now, rather than a warning.
     pub is_problem: bool,
-    /// Code for `flotilla explain`.
+    /// The code of the diagnostic finding, which can be looked up with `flotilla explain`.
     pub code: &'static str,
     pub message: String,
     /// Advice on how to resolve the diagnostic finding.
@@ -159,7 +159,8 @@ fn order_finding(
     }
 }
 
-/// Dangerous settings in the spec of an app, and placeholders that an earlier version accepted.
+/// Returns diagnostic warnings for risky settings in an app's spec, and for invalid placeholders that an earlier
+/// release accepted.
 fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
     let name = &spec.name;
     let placeholders = flotilla_spec::unknown_placeholders(spec).into_iter().map(move |found| Finding {

@@ -59,7 +59,8 @@ mod sse;
 const STREAMS_MAX: usize = 256;
 /// Maximum number of paths in one `/v1/watch` request.
 const WATCH_PATHS_MAX: usize = 16;
-/// Maximum body size in bytes, except for requests that apply or plan apps. The largest such body is a secret.
+/// Maximum body size of an HTTP API request, in bytes, except for requests that apply or plan apps. The largest body
+/// under this limit is the upload of a secret.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone)]

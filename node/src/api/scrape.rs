@@ -10,7 +10,7 @@ use crate::{
     telemetry::metrics::{Exporter, ScrapedMember},
 };
 
-/// Updates the gauges, and returns the exporter that has their current values.
+/// Updates the node's gauges for a Prometheus scrape, and returns the metrics exporter that holds their current values.
 pub(crate) fn scrape(node: &NodeContext) -> &Exporter {
     let Ok(control) = node.control_plane() else {
         node.exporter.refresh(&node.proxy, None);

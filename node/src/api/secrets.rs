@@ -27,7 +27,8 @@ use crate::{
 /// Maximum size of a secret, in bytes. A certificate chain with its key has a few KiB, a password file rarely more.
 const SECRET_BYTES_MAX: usize = 256 << 10;
 
-/// Prepares a new secret, or new content for one. Fails if something that uses the secret cannot load the content.
+/// Builds the cluster state change that creates a secret or replaces its content. Fails if anything that uses the
+/// secret cannot load the new content.
 pub(crate) async fn put_secret(
     credentials: Arc<Credentials>,
     fleet: Arc<Fleet>,

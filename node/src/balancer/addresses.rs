@@ -58,7 +58,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the host names or addresses, with or without a port, from which load balancers may connect to the node `me`.
+/// Returns the host names or addresses, with or without a port, from which load balancers may connect to this node.
 fn hosts(fleet: &Fleet, me: NodeId) -> BTreeSet<String> {
     let node_address = |node: &NodeId| match *node == me {
         true => Some("127.0.0.1".to_owned()),

@@ -54,8 +54,9 @@ pub(crate) fn evaluate_app_health(
     app_health
 }
 
-/// Returns the apps that are in [`AppHealth::Challenge`] on this node, unless they serve here. Apps that serve on other
-/// nodes are excluded: challenges reach those nodes, and clients would fail on this one.
+/// Returns the apps that are in [`AppHealth::Challenge`] on this node: they need traffic for the ACME challenges of
+/// their first certificate. Apps that already serve on any node are excluded: challenges reach the serving nodes, and
+/// clients sent to a waiting node would fail.
 pub(crate) fn awaiting_challenges(
     fleet: &Fleet,
     me: NodeId,

@@ -39,16 +39,17 @@ const FULL_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const CHECKS_MAX: usize = 256;
 /// Timeout for serving one load balancer health check, from accepting the connection to sending the response.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum length of the app name that an agent check may send, in bytes.
+/// Maximum length of the app name that an HAProxy agent check may send, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 /// Idle time after which an app name that an HAProxy agent check sent without a trailing newline is considered
 /// complete.
 const NAME_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long to wait, after responding to a health check, for the load balancer to close the connection first.
 const LINGER: Duration = Duration::from_millis(500);
-/// How long a balancer counts as active after its last agent check.
+/// How long a load balancer counts as active after its last HAProxy agent check.
 const SOURCE_TTL: Duration = Duration::from_secs(10);
-/// Maximum number of agent check sources tracked per app; further sources share one entry.
+/// Maximum number of source addresses of HAProxy agent checks that are tracked per app; further addresses share one
+/// entry.
 const SOURCES_MAX: usize = 64;
 
 pub(crate) async fn run(
@@ -310,10 +311,11 @@ fn weight(state: &Balancers) -> u32 {
         .map_or(100, |member| member.weight.clamp(1, 100))
 }
 
-/// For each source address, the time of its last agent check for an app and the health that it received.
+/// For each source address, the time of its last HAProxy agent check for an app, and the health status that was sent in
+/// response.
 type Sources = BTreeMap<IpAddr, (Instant, Option<AppHealth>)>;
 
-/// The balancers that send agent checks to this node, and the last response that each received.
+/// The load balancers that send HAProxy agent checks to this node, and the last response that each received.
 #[derive(Default)]
 pub(crate) struct AgentCheckClients {
     by_app: Mutex<BTreeMap<AppName, Sources>>,
@@ -365,8 +367,8 @@ impl AgentCheckClients {
     }
 }
 
-/// Returns the `(node, app)` pairs to which balancers with agent checks may still route new sessions: all except those
-/// whose drain every balancer has received.
+/// Returns the `(node, app)` pairs to which load balancers that use HAProxy agent checks may still route new sessions:
+/// all except those for which every load balancer has received a `drain` response.
 pub(super) fn routed_pairs<'a>(
     services: impl Iterator<Item = &'a super::desired::Service>,
     confirmed_drains: impl Fn(NodeId) -> BTreeSet<AppName>,

@@ -46,7 +46,8 @@ pub(crate) fn balancer_to_pb(fleet: &Fleet, name: &str, balancer: &Balancer) -> 
     }
 }
 
-/// Parses the settings of a load balancer. The message refers to nodes by name; their ids are looked up in `fleet`.
+/// Parses the settings of a load balancer from a protobuf message. The message refers to nodes by name; their ids are
+/// looked up in the cluster state.
 pub(crate) fn balancer(
     fleet: &Fleet,
     balancer: v1::Balancer,

@@ -24,7 +24,8 @@ const WEIGHT_MAX: u32 = 256;
 /// The desired services and endpoints for all external load balancers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Services {
-    /// Log index of the cluster state that the services were computed from; 0 before the first computation.
+    /// Raft log index of the cluster state from which the load balancer services were computed; 0 before the first
+    /// computation.
     pub(crate) index: u64,
     /// The load balancer services, sorted by name.
     pub(crate) services: Vec<Service>,
@@ -37,7 +38,8 @@ pub(crate) struct Services {
 /// A load balancer service: one listener of an app, with the nodes that serve it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Service {
-    /// Name of the service: `app` for the first entry of `listen`, `app-PORT` or `app-udp-PORT` for the others.
+    /// Name of the load balancer service: `app` (the app's name) for the app's first listener, `app-PORT` or
+    /// `app-udp-PORT` for the others.
     pub(crate) name: String,
     pub(crate) app: AppName,
     /// The listener's port in the app spec; 0 if the cluster chooses one on each node.
@@ -45,7 +47,7 @@ pub(crate) struct Service {
     pub(crate) protocol: Protocol,
     /// The strictest PROXY protocol mode that all of the service's nodes support.
     pub(crate) proxy_protocol: ProxyMode,
-    /// The endpoints in the order of their nodes' ids, at most one per node.
+    /// The load balancer service's endpoints, at most one per node, sorted by node id.
     pub(crate) endpoints: Vec<Endpoint>,
 }
 
@@ -54,7 +56,8 @@ pub(crate) struct Endpoint {
     pub(crate) node: NodeId,
     pub(crate) node_name: String,
     pub(crate) address: SocketAddr,
-    /// Weight from 1 to 256; a normal node has 100, so that a share in percent is a whole number.
+    /// The endpoint's load balancing weight, from 1 to 256. A node with the default weight has 100, so that a share in
+    /// percent is a whole number.
     pub(crate) weight: u32,
     pub(crate) state: EndpointState,
     pub(crate) generation: GenerationId,
@@ -69,7 +72,8 @@ pub(crate) enum EndpointState {
     Drain,
     /// The endpoint is unusable: its node has stopped reporting, or none of the app's targets is available from it.
     Down,
-    /// The leader is new and has no report from the node yet, so the balancer keeps its current state.
+    /// The endpoint's state is unknown because the newly elected leader has no report from its node yet, so the load
+    /// balancer keeps the current state.
     Unknown,
 }
 
@@ -88,7 +92,7 @@ impl Service {
 }
 
 impl Services {
-    /// Returns the services of `apps`, or all services if `apps` is empty.
+    /// Returns the load balancer services of the given apps, or all services if `apps` is empty.
     pub(crate) fn for_apps(&self, apps: &BTreeSet<AppName>) -> Vec<Service> {
         let is_included = |service: &&Service| apps.is_empty() || apps.contains(&service.app);
         self.services.iter().filter(is_included).cloned().collect()
@@ -151,8 +155,8 @@ fn challenge_endpoints<'a>(
     endpoints
 }
 
-/// Returns the service name for an entry of `listen`. The first entry always has the app's name, so that adding a port
-/// to an app does not rename it. Entries without a fixed port are numbered.
+/// Returns the load balancer service name for one of an app's listeners. The first listener always has the app's name,
+/// so that adding a port to an app does not rename its service. Listeners without a fixed port are numbered.
 fn service_name(app: &AppName, entry: usize, listen: &Listen, entries: usize) -> String {
     debug_assert!(entry < entries);
     match (entry, listen.port) {
@@ -318,8 +322,8 @@ fn common_proxy_mode(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode
 }
 
 impl AppOnNode<'_> {
-    /// Returns the `listen` entry at index `entry` and its port on the node. The index refers to the app's newest spec;
-    /// an older generation may not have that entry.
+    /// Returns the app's listener at index `entry`, and its port on the node. The index refers to the app's newest
+    /// spec; an older config generation may not have that listener.
     fn listen<'a>(&self, fleet: &'a Fleet, app: &AppName, entry: usize) -> Option<(&'a Listen, u16)> {
         let spec = &fleet.generations.get(&(app.clone(), self.generation))?.spec;
         spec.listen.iter().zip(self.assignment.ports.iter().copied()).nth(entry)

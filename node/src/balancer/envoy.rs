@@ -27,7 +27,8 @@ mod session;
 pub(crate) struct Subscriber {
     pub(crate) balancer: String,
     pub(crate) client: Client,
-    /// The last acknowledged version of each service that the stream subscribes to; `None` if there is none yet.
+    /// For each service that the xDS stream subscribes to, the last version that Envoy acknowledged; `None` if there is
+    /// none yet.
     pub(crate) acked: BTreeMap<String, Option<Arc<Service>>>,
 }
 
@@ -112,7 +113,8 @@ pub(super) async fn observe(
     }
 }
 
-/// Returns the state of each subscribed endpoint, as acknowledged by the stream that is furthest behind.
+/// Returns the state of each endpoint that Envoy instances subscribe to, as acknowledged on the xDS stream that is
+/// furthest behind.
 fn servers(subscribers: &[Subscriber], services: &[Service]) -> Vec<Server> {
     let mut servers = Vec::new();
     for service in services {

@@ -20,21 +20,23 @@ mod prometheus;
 
 pub(crate) use prometheus::prometheus_sd;
 
-/// An exported configuration, with notes for the user.
+/// A configuration exported for an external system such as a load balancer, with notes for the user.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Export {
     pub(crate) text: String,
     pub(crate) notes: Vec<String>,
 }
 
-/// Notes about services whose apps do not see the client's address, for formats that have no comments.
+/// Returns a note for each load balancer service whose app does not see the client's address, for export formats that
+/// do not support comments.
 pub(crate) fn client_address_notes(services: &[Service]) -> Vec<String> {
     let hidden = services.iter().filter(|service| !service.accepts_proxy_protocol());
     hidden.map(|service| client_address_note(service).join(" ")).collect()
 }
 
-/// Explains that an app does not receive client addresses, and how to change that. The steps drop no connections,
-/// because they start with `accept`, which allows connections both with and without a PROXY header.
+/// Returns a note that explains that an app behind a load balancer does not see client addresses, and how to enable the
+/// PROXY protocol. Its steps drop no connections, because they start with the mode `accept`, which allows connections
+/// both with and without a PROXY header.
 fn client_address_note(service: &Service) -> Vec<String> {
     if service.is_udp() {
         return vec![format!("`{}` is UDP: it sees the balancer's address, not the client's.", service.name)];
@@ -50,7 +52,8 @@ fn client_address_note(service: &Service) -> Vec<String> {
     ]
 }
 
-/// Writes the note about client addresses as a comment, if the service does not accept PROXY headers.
+/// If a service does not accept PROXY protocol headers, writes a comment into the exported configuration that says that
+/// its app does not see client addresses.
 fn write_client_address_comment(service: &Service, indent: &str, text: &mut String) {
     if !service.accepts_proxy_protocol() {
         for line in client_address_note(service) {

@@ -23,11 +23,12 @@ mod table;
 use errors::CommandError;
 use plan::{WeightSource, plan};
 
-/// How long to remember that a backend rejects weight changes; a reload may change its algorithm.
+/// How long to remember that an HAProxy backend rejects weight changes; a reload may change its balancing algorithm.
 const STATIC_BACKEND_TTL: Duration = Duration::from_secs(60);
 
-/// Backends that rejected a weight change (`balance source`, `static-rr`), and when. There is no other way to detect
-/// them, because `hash-type consistent` makes the same algorithm dynamic.
+/// HAProxy backends that rejected a weight change because their algorithm is static (`balance source`, `static-rr`),
+/// each with the time of the rejection. There is no other way to detect them, because `hash-type consistent` makes the
+/// same algorithm dynamic.
 #[derive(Debug, Default)]
 pub(crate) struct StaticBackends(BTreeMap<String, Instant>);
 

@@ -26,16 +26,16 @@ use super::{
 };
 use crate::config::NginxConfig;
 
-/// Hint that is appended to permission errors, for nodes that do not run as root.
+/// Hint that is appended to permission errors from managing nginx, for nodes that do not run as root.
 const PERMISSIONS_HINT: &str =
     "see deploy/load-balancer/nginx-beside-node.conf for the permissions that the node needs";
 /// Timeout for `nginx -t`, which resolves host names.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for new workers after SIGHUP.
+/// How long to wait for nginx to start new workers after SIGHUP.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The configuration that the running workers were loaded with.
+/// The configuration that the running nginx workers have loaded.
 #[derive(Debug, Default)]
 pub(crate) struct LoadedConfig {
     text: String,
@@ -152,8 +152,7 @@ fn describe_test_failure(stderr: &str) -> String {
     }
 }
 
-/// Waits until all nginx workers in `before`, those from before the reload, are shutting down and new ones have
-/// started.
+/// Waits until all nginx workers from before the reload (`before`) are shutting down and new ones have started.
 async fn wait_for_new_workers(master: i32, before: &BTreeSet<i32>) -> Result<BTreeSet<i32>, String> {
     let deadline = Instant::now() + RELOAD_TIMEOUT;
     loop {
@@ -170,7 +169,8 @@ async fn wait_for_new_workers(master: i32, before: &BTreeSet<i32>) -> Result<BTr
     }
 }
 
-/// Returns the process ids of the workers that accept connections. A draining worker has "shutting down" in its title.
+/// Returns the process ids of the nginx workers that accept connections. A draining worker has "shutting down" in its
+/// process title.
 fn workers(master: i32) -> BTreeSet<i32> {
     let children =
         std::fs::read_to_string(format!("/proc/{master}/task/{master}/children")).unwrap_or_default();

@@ -31,7 +31,7 @@ pub(crate) struct Balancers {
     pub(crate) observed: watch::Sender<Arc<Vec<ObservedBalancer>>>,
     /// The status of each balancer, as shown to users.
     pub(crate) statuses: BalancerStatuses,
-    /// The desired state of the balancers. Computed only on the leader, and only on demand.
+    /// The desired state of the external load balancers. It is computed only on the leader, and only on demand.
     pub(crate) services: watch::Sender<Arc<Services>>,
     /// Applies the desired state to the load balancers that this node connects to directly.
     pub(crate) local_syncer: LocalSyncer,

@@ -39,11 +39,11 @@ pub(crate) enum Health {
     InSync,
     /// The balancer's observed state differs from the desired state.
     Drifting,
-    /// The last sync failed, so the balancer's state is unknown.
+    /// The last attempt to sync the external load balancer failed, so its state is unknown.
     Failing,
     /// No xDS client of the balancer is connected.
     Waiting,
-    /// The balancer polls the nodes itself; nothing is pushed to it.
+    /// The load balancer polls the nodes with health checks; the cluster pushes no configuration to it.
     Polling,
 }
 
@@ -66,7 +66,7 @@ pub(crate) enum ObservedState {
     Drain,
     /// The server is administratively disabled (in maintenance) in the load balancer.
     Maint,
-    /// Out of service because the balancer's own health check fails; recovers automatically.
+    /// The server is out of service because the load balancer's own health check fails; it recovers automatically.
     Failing,
     Absent,
     Unknown,
@@ -83,7 +83,7 @@ pub(crate) struct Client {
     pub(crate) error: String,
 }
 
-/// Result of one sync of a balancer.
+/// The result of one attempt to bring an external load balancer to its desired state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SyncOutcome {
     /// Number of changes that one sync made to the load balancer.
@@ -105,7 +105,8 @@ impl Server {
         }
     }
 
-    /// Whether the server receives new sessions, or may start to without further commands.
+    /// Whether the load balancer sends new sessions to the server, or may start to without further commands from the
+    /// cluster.
     pub(crate) fn receives_traffic(&self) -> bool {
         match self.observed {
             ObservedState::Ready | ObservedState::Failing | ObservedState::Unknown => true,
@@ -122,7 +123,7 @@ impl Server {
     }
 }
 
-/// Returns the `(node, app)` pairs of the servers that receive new sessions.
+/// Returns the `(node, app)` pairs of the backend servers to which the load balancer sends new sessions.
 pub(crate) fn routed_pairs(servers: &[Server]) -> BTreeSet<(NodeId, AppName)> {
     let active = servers.iter().filter(|server| server.receives_traffic());
     active.map(|server| (server.node, server.app.clone())).collect()

@@ -77,7 +77,7 @@ impl LocalSyncer {
     }
 }
 
-/// Rejects a sync request from a leader if this node knows of a later term.
+/// Rejects a leader's request to sync a load balancer if this node knows of a later Raft term.
 pub(crate) fn check_term(fleet: &Fleet, term: u64) -> Result<(), SyncError> {
     let known = fleet.cluster.controller.term;
     match term < known {

@@ -34,7 +34,8 @@ pub(crate) fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
     }
 }
 
-/// Returns the node setting that already uses `port` on the address where this kind of balancer would open it.
+/// Returns the name of the node setting, such as `[admin] listen`, that already uses `port` on the address where the
+/// node would listen for this kind of load balancer.
 fn conflicting_setting(member: &Member, kind: &BalancerKind, port: u16) -> Option<&'static str> {
     let cluster = host_of(&member.cluster_address);
     let bind_host = match kind {

@@ -16,14 +16,15 @@ use flotilla_spec::{Acme, AppName, AppSpec, ChallengeKind, Listen, Protocol, Pro
 use super::desired;
 use crate::security::app_certificates;
 
-/// How long a challenge port is open before validation is requested, so that health checks can mark the nodes up.
-/// HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass in time for the next order.
+/// How long an ACME challenge port is open before validation is requested, so that load balancer health checks can mark
+/// the nodes up. HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass in time for the next
+/// order.
 const HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// How long an ACME order waits for load balancers to forward the challenge port. Validation is then requested anyway,
 /// since the CA may not connect through them.
 pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A `listen` entry on a challenge port, belonging to a config generation that is waiting on one node for an ACME
+/// An app's listener on an ACME challenge port. It belongs to a config generation that is waiting on one node for its
 /// certificate.
 pub(crate) struct WaitingListener<'a> {
     pub(crate) app: &'a AppName,
@@ -60,8 +61,8 @@ pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListe
     listeners
 }
 
-/// Returns the listeners that `node` opens for challenges of one type. The result is empty if an app already listens on
-/// the port, because the proxy responds to challenges on the ports of all apps.
+/// Returns the listeners that `node` opens for ACME challenges of one type. The result is empty if an app already
+/// listens on the port, because the proxy responds to challenges on the ports of all apps.
 pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
     let Some(port) = fleet.issuer.as_ref().and_then(|issuer| port_of(&issuer.settings, kind)) else {
         return Vec::new();
@@ -123,8 +124,8 @@ fn is_port_in_use(fleet: &Fleet, node: NodeId, port: u16) -> bool {
     })
 }
 
-/// Returns the allowed challenge types in the order in which they are tried. Load balancers forward only the ports of
-/// apps, so behind a load balancer a type is tried last if no app listens on its port.
+/// Returns the allowed ACME challenge types in the order in which they are tried. Load balancers forward only the ports
+/// of apps, so behind a load balancer a type is tried last if no app listens on its port.
 pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind> {
     let mut kinds = settings.challenges.clone();
     let trusts_balancer = |listen: &Listen| uses_acme(listen) && !listen.trusted_proxies.is_empty();
@@ -152,8 +153,8 @@ pub(super) fn apps_to_route(fleet: &Fleet, host: &str, port: u16) -> Vec<AppName
     waiting.map(|(name, _)| name.clone()).collect()
 }
 
-/// Whether balancers can be expected to forward challenges for a waiting app. `is_ready_at` returns whether the named
-/// balancer was observed to have a ready server on the challenge port.
+/// Whether load balancers can be expected to forward ACME challenges for an app that is waiting for a certificate.
+/// `is_ready_at` returns whether the named load balancer was observed to have a ready server on the challenge port.
 pub(super) fn is_routed(
     fleet: &Fleet,
     app: &AppName,

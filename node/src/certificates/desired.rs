@@ -29,7 +29,8 @@ pub(crate) fn request_of(origin: Origin) -> Request {
     }
 }
 
-/// Returns the stored certificates of any kind for a host, each with its name and whether it matches as a wildcard.
+/// Returns the stored certificates for a host, whether from ACME, the internal CA or an import, each with its name and
+/// whether it matches as a wildcard.
 fn stored_certificates<'a>(
     fleet: &'a Fleet,
     host: &str,
@@ -45,7 +46,7 @@ fn stored_certificates<'a>(
 }
 
 /// Returns the stored certificates that could serve a host, ignoring validity dates, each with its name and how well it
-/// matches the requested kind.
+/// matches the requested origin (ACME, internal CA or import).
 pub(super) fn candidates<'a>(
     fleet: &'a Fleet,
     host: &str,
@@ -58,7 +59,7 @@ pub(super) fn candidates<'a>(
     })
 }
 
-/// Returns a certificate of the requested kind for the host.
+/// Returns a stored certificate for the host that fits the requested origin (ACME, internal CA or import).
 pub(super) fn certificate<'a>(fleet: &'a Fleet, host: &str, origin: Origin) -> Option<&'a Arc<Certificate>> {
     candidates(fleet, host, origin)
         .find(|(_, _, fit)| *fit == Fit::Requested)
@@ -100,9 +101,9 @@ pub(crate) fn blocking_host(
     if has_served && can_resume(fleet, spec) { None } else { first_missing(fleet, spec) }
 }
 
-/// Whether each listener of an app has a certificate of any kind. That is enough to restart a version that has already
-/// served, because version 0.2 served with any kind. Hosts that lack the requested kind wait, while the other hosts and
-/// ports serve.
+/// Whether each TLS listener of an app has a certificate, regardless of its issuer. That is enough to restart an app
+/// version that has already served, because Flotilla 0.2 served with any certificate. Hosts that lack one from the
+/// requested issuer wait, while the other hosts and ports serve.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))

@@ -10,11 +10,11 @@ use flotilla_raft_store::Fleet;
 
 use super::{desired, usage::Catalog};
 
-/// Maximum number of hosts listed in a message.
+/// Maximum number of host names listed in a warning or error about a certificate import.
 const HOSTS_LISTED_MAX: usize = 3;
 
-/// Validates an import, and returns a warning for each way in which it may not have the expected effect. `now` is in
-/// seconds since the Unix epoch.
+/// Validates a certificate import, and returns a warning for each way in which it may not have the expected effect.
+/// `now` is in seconds since the Unix epoch.
 ///
 /// # Errors
 ///

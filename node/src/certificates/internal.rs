@@ -27,7 +27,7 @@ const BATCH_SIZE: usize = 256;
 /// Maximum length of a common name (RFC 5280 appendix A). Clients match the subject alternative name anyway.
 const COMMON_NAME_BYTES_MAX: usize = 64;
 
-/// Signs certificates and stores them in the cluster. The first call creates the CA.
+/// Signs certificates with the cluster's internal CA, and stores them in the cluster. The first call creates the CA.
 pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Result<()> {
     if replica.fleet().root.is_none() {
         propose(replica, CertificateChange::Found(create_root(&replica.credentials, &replica.fleet())?))
@@ -86,7 +86,8 @@ fn issue(
     batch.into_iter().map(issue).collect()
 }
 
-/// Returns the common name of the root certificate. After a restore it may not match the cluster's name.
+/// Returns the common name of the internal CA's root certificate. After a restore from a backup it may not match the
+/// cluster's name.
 fn common_name(root: &Root) -> anyhow::Result<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(root.certificate.as_bytes())?;
     let certificate = pem.parse_x509()?;

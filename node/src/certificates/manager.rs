@@ -41,9 +41,11 @@ const ACTIVE_TASKS_MAX: usize = 24;
 /// An ACME task older than this is assumed to be waiting for the CA's validation, and no longer counts against the
 /// limit on active tasks.
 const SLOW_TASK_AGE: Duration = Duration::from_secs(10);
-/// Maximum number of tasks, including slow ones. Let's Encrypt allows 300 pending authorizations.
+/// Maximum number of concurrent ACME tasks, including those that are waiting for the CA's validation. Let's Encrypt
+/// allows 300 pending authorizations.
 const ALL_TASKS_MAX: usize = 250;
-/// Minimum and maximum delay before a failed contact update is retried. The CA's `Retry-After` is clamped to this range.
+/// Minimum and maximum delay before a failed update of the ACME account's contact is retried. The CA's `Retry-After` is
+/// clamped to this range.
 const CONTACT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 /// Runs the certificate manager. The task runs on every node, but is active only on the leader.
@@ -229,8 +231,8 @@ impl Manager {
         due.into_iter().for_each(|name| self.start(Task::RequestRenewalInfo(name)));
     }
 
-    /// Starts a task, unless the concurrency limit is reached or a task with the same key is running. A skipped task is
-    /// planned again in the next pass.
+    /// Starts a certificate task, unless the concurrency limit is reached or a task for the same work is already
+    /// running. A skipped task is planned again in the next planning pass.
     fn start(&mut self, task: Task) {
         let key = match &task {
             Task::Order(name) | Task::Forget(name) | Task::Remove(name) | Task::RequestRenewalInfo(name) => {
@@ -286,7 +288,7 @@ impl Manager {
     }
 }
 
-/// Returns how many more tasks may start, given the ages of the running ones. Performs no I/O.
+/// Returns how many more certificate tasks may start, given the ages of the running ones. Performs no I/O.
 fn free_slots(ages: impl ExactSizeIterator<Item = Duration>) -> usize {
     let all = ages.len();
     let active = ages.filter(|age| *age < SLOW_TASK_AGE).count();

@@ -19,9 +19,9 @@ const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS]
 /// An imported or wildcard certificate stops counting as covering a host in the last tenth of its lifetime, but at most
 /// this long before it expires. The host then gets its own certificate.
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
-/// Retry delay after a failure that did not use up a validation attempt at the CA.
+/// Retry delay after an ACME order failure that did not count against the CA's limit on failed validations.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// An order that has had temporary failures for this long is abandoned and replaced by a new one.
+/// An ACME order that has had temporary failures for this long is abandoned and replaced by a new one.
 const STUCK_ORDER_MS: u64 = HOUR_MS;
 /// Maximum `Retry-After` that is honored. Let's Encrypt's rate limits last up to a week.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -54,7 +54,7 @@ pub(super) enum Step {
     /// Order a certificate for this host, or resume its open order.
     Order(String),
     Sign(SigningJob),
-    /// Discard this host's order, which no app needs any more.
+    /// Discard this host's ACME order, because no app needs the certificate any more.
     Forget(String),
     /// Remove this certificate, which no app needs any more.
     Remove(String),
@@ -72,11 +72,12 @@ pub(super) struct SigningJob {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Retry {
     pub(super) after: Duration,
-    /// Whether the next attempt is a new order, with the next challenge type.
+    /// Whether the failed ACME order is abandoned, so that the next attempt creates a new order with the next challenge
+    /// type.
     pub(super) ends_order: bool,
 }
 
-/// The inputs of certificate planning.
+/// The inputs for deciding which certificates to order, renew or remove.
 #[derive(Clone, Copy)]
 pub(super) struct PlanInputs<'a> {
     pub(super) fleet: &'a Fleet,
@@ -160,10 +161,10 @@ impl PlanInputs<'_> {
             && !self.fleet.certificates.contains_key(&self.storage_name(host, Origin::Internal))
     }
 
-    /// Whether a host needs no certificate of its own, because it is covered by an import or a wildcard that is not
-    /// close to expiry.
+    /// Whether a host needs no certificate of its own, because it is covered by an imported or wildcard certificate
+    /// that is not close to expiry.
     ///
-    /// A wildcard counts only while the fleet renews it, and only for a host that has no certificate of its own. One
+    /// A wildcard counts only while the cluster renews it, and only for a host that has no certificate of its own. One
     /// app's wildcard therefore does not affect the existing certificates of another app.
     fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
         desired::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
@@ -247,7 +248,7 @@ fn renewal_time(host: &str, validity: &CertificateValidity) -> Timestamp {
     }
 }
 
-/// Returns a deterministic number below 1000 for a host (FNV-1a).
+/// Returns a deterministic number below 1000 for a host (FNV-1a), used as jitter for its certificate's renewal time.
 fn jitter(host: &str) -> u64 {
     let hash = host.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -255,7 +256,8 @@ fn jitter(host: &str) -> u64 {
     (hash >> 32) % 1000
 }
 
-/// Decides how to retry after a failure. `order` is the host's order state before the failure is recorded.
+/// Decides how to retry after an ACME order has failed. `order` is the host's order state before the failure is
+/// recorded.
 pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     let backoff = backoff(order.failures.saturating_add(1));
     let is_stuck =
@@ -278,14 +280,16 @@ pub(super) fn ends_resumed_order(failure: &Failure, before: &Order) -> bool {
     is_resumed && failure.cause == Cause::Temporary
 }
 
-/// How long to wait after `failures` orders in a row have failed. Let's Encrypt allows five failures per host and hour.
+/// Returns how long to wait after `failures` consecutive ACME orders have failed. Let's Encrypt allows five failures
+/// per host and hour.
 fn backoff(failures: u32) -> Duration {
     const MINUTES: [u64; 8] = [1, 5, 15, 30, 60, 120, 240, 360];
     let index = usize::try_from(failures.saturating_sub(1)).unwrap_or(usize::MAX);
     Duration::from_secs(60 * MINUTES[index.min(MINUTES.len() - 1)])
 }
 
-/// Chooses among the `available` challenge types, which are in the order of preference. Each failure moves on to the next.
+/// Chooses an ACME challenge type from `available`, which is in order of preference. Each failed order moves on to the
+/// next type.
 pub(super) fn challenge_type(
     available: &[ChallengeKind],
     host: &str,

@@ -14,7 +14,8 @@ use serde_json::Value;
 use super::desired;
 use crate::security::{PREFIX, app_certificates};
 
-/// The cluster's certificates at one point in time, indexed for selection as on the nodes.
+/// A snapshot of the cluster's certificates, indexed so that a host's certificate is selected in the same way as on the
+/// nodes.
 pub(super) struct Catalog<'a> {
     fleet: &'a Fleet,
     /// The cluster's certificates without their private keys, indexed for selection by host.
@@ -155,7 +156,7 @@ impl<'a> Catalog<'a> {
         all
     }
 
-    /// Selects among the certificates that a listener lists explicitly.
+    /// Selects the certificate for a host among those that a listener lists explicitly.
     fn select_from_listed(&self, app: &'a str, host: String, listed: &[Certificate]) -> HostSelection<'a> {
         let stored = |certificate: &Certificate| match certificate {
             Certificate::Named(name) if !name.starts_with(PREFIX) => self.store.get(name),
@@ -223,10 +224,10 @@ pub(super) mod tests {
     use super::*;
     use crate::certificates::desired::tests::add_app;
 
-    /// 1 July 2025, in seconds since the Unix epoch.
+    /// The fixed current time in certificate tests: 1 July 2025, in seconds since the Unix epoch.
     pub(in crate::certificates) const NOW: i64 = 1_751_328_000;
 
-    /// A certificate that is valid for one year.
+    /// Builds a self-signed PEM test certificate for `host` that is valid for one year from 1 January of `year`.
     pub(in crate::certificates) fn chain(host: &str, year: i32) -> String {
         let mut params = CertificateParams::new([host.to_owned()]).unwrap();
         (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year + 1, 1, 1));

@@ -25,9 +25,10 @@ use crate::{
     },
 };
 
-/// How long a node that has removed itself may rejoin under a new id.
+/// How long a node that has removed itself from the cluster may rejoin under a new node id.
 const REJOIN_TTL: Duration = Duration::from_secs(24 * 3600);
-/// Timeout for the DNS lookup of an invited host name. A name that is not resolved in time matches no address.
+/// Timeout for the DNS lookup of a host name from which nodes are authorized to join the cluster. A name that is not
+/// resolved in time matches no address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The Raft state change that adds a node to the cluster, and the public key for which the node gets a certificate.
@@ -36,7 +37,7 @@ pub(crate) struct Admission {
     key: Option<PublicKey>,
 }
 
-/// Prepares the change that adds `member` to the cluster, secured or not. `principal` is the caller, usually the
+/// Prepares the change that adds `member` to the cluster, with or without mTLS. `principal` is the caller, usually the
 /// joining node.
 pub(crate) async fn prepare_admission(
     replica: &Replica,
@@ -92,7 +93,7 @@ pub(crate) async fn prepare_admission(
     Ok(Admission { change, key: Some(public) })
 }
 
-/// Builds the change that adds `member` to an insecure cluster. Performs no I/O.
+/// Builds the state change that adds `member` to a cluster that does not use mTLS. Performs no I/O.
 pub(crate) fn insecure_admission(fleet: &Fleet, member: Member, rejoining: Option<v1::Rejoining>) -> Change {
     match rejoin::replaced_id(fleet, &member.name, None, rejoining.as_ref()) {
         Some(former) => replacement(former, (member, rejoining), None, None),
@@ -178,7 +179,8 @@ async fn matches_any_host(from: IpAddr, hosts: &[String]) -> bool {
 }
 
 impl Admission {
-    /// Builds the reply to the admitted node, with its certificate if the cluster is secured.
+    /// Builds the reply to a node that was admitted to the cluster, with the node's certificate if the cluster uses
+    /// mTLS.
     pub(crate) fn reply(&self, replica: &Replica, node: NodeId) -> Result<v1::AdmitReply, Status> {
         let fleet = replica.fleet();
         let mut reply = v1::AdmitReply {

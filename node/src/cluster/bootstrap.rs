@@ -28,21 +28,21 @@ use crate::{
     security::{BootstrapAdmin, BootstrapResult},
 };
 
-/// How long a node may take to reply before it counts as unreachable.
+/// How long a node may take to reply to a query during cluster bootstrap before it counts as unreachable.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum duration of a round of bootstrap election queries for its replies to allow this node to create the cluster.
-/// During a longer round the process may have been suspended.
+/// Maximum duration of one round of queries in the election that decides which node creates the cluster. After a longer
+/// round this node does not create it, because the process may have been suspended and the replies may be stale.
 const ROUND_MAX: Duration = Duration::from_secs(3);
 /// How long a node's ticket (its random tie-breaker in the bootstrap election) stays valid after the node last sent it.
 /// That node may be about to create a cluster, or have created one, even if it does not respond now.
 const TICKET_TTL: Duration = Duration::from_secs(12);
-/// How long after deciding to create the cluster a node still replies that it is doing so, if the `cluster init` client
-/// has disconnected. The Raft store of the new cluster is created within this time.
+/// How long after deciding to create the cluster a node keeps reporting that decision to other nodes, if the `cluster
+/// init` client has disconnected. The Raft store of the new cluster is created within this time.
 const DECISION_TTL: Duration = Duration::from_secs(10);
 /// How long after `cluster init` on another node the same command on this node still counts as concurrent.
 const CONCURRENT_INIT_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of other nodes whose bootstrap election tie-breakers are stored. Further nodes get a reply, but are
-/// not recorded.
+/// Maximum number of other candidates whose random tie-breakers are stored during the election of the node that creates
+/// the cluster. Further candidates get a reply, but are not recorded.
 const RECEIVED_MAX: usize = 256;
 /// Delay between two rounds of bootstrap election queries while this node waits for another node to create the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,7 +50,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// fails, and the node joins in the background when it can.
 const INIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The random tie-breaker of a node that wants to create a cluster.
+/// A node's random tie-breaker in the election that decides which node creates the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootstrapTicket {
     /// A random tie-breaker for the bootstrap election. The node with the lowest number creates the cluster.
@@ -62,7 +62,8 @@ pub(crate) struct BootstrapTicket {
 /// A node's reply to a bootstrap election query from another node that wants to create a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapReply {
-    /// Whether the node's cluster has the requested name; `None` if the node belongs to no cluster.
+    /// Whether the replying node's cluster has the name given in the bootstrap query; `None` if that node belongs to no
+    /// cluster.
     pub(crate) name_matches: Option<bool>,
     /// Whether the replying node has already decided to create a cluster, regardless of other candidates in the
     /// bootstrap election.
@@ -76,9 +77,9 @@ type Replies = BTreeMap<String, Option<BootstrapReply>>;
 
 #[derive(Debug, PartialEq, Eq)]
 enum NextStep {
-    /// No other node is creating a cluster, so this one does.
+    /// This node creates the cluster, because no other node is creating one.
     Create,
-    /// The node at `address` already belongs to a cluster.
+    /// This node joins the existing cluster to which the node at `address` belongs.
     Join {
         address: String,
         name_matches: bool,
@@ -197,7 +198,8 @@ impl Drop for TicketGuard<'_> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// This node creates the cluster. `unreachable` has the addresses that did not reply.
+    /// This node creates the cluster. `unreachable` has the addresses of the nodes that did not reply during the
+    /// bootstrap election.
     Create {
         unreachable: Vec<String>,
     },
@@ -234,7 +236,8 @@ async fn run_rounds<F: Future<Output = Option<BootstrapReply>>>(
 
 /// The result of a successful `cluster init`.
 pub(crate) enum InitOutcome {
-    /// This node created the cluster. `unreachable` has the addresses in `[join]` that did not reply.
+    /// This node created the cluster. `unreachable` has the addresses from the `[join]` config section that did not
+    /// reply.
     Created { identity: Identity, credentials: BootstrapResult, unreachable: Vec<String> },
     /// Another node created the cluster, and this node joined it.
     Joined(Identity),

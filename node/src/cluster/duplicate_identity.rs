@@ -30,15 +30,15 @@ impl DuplicateDetector {
         Self { report_timeout, processes: Mutex::default() }
     }
 
-    /// Whether another process reported first under this node id and may still be running.
+    /// Whether another process reported to the leader first under this node id and may still be running.
     pub(crate) fn is_taken(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let first = tracked.get(&node).into_iter().flatten().find(|tracked| self.is_fresh(tracked, now));
         first.is_some_and(|first| first.incarnation != incarnation)
     }
 
-    /// Records a report, and returns whether its sender is a duplicate: an earlier process with the same node id has
-    /// reported since the sender's first report.
+    /// Records a node's report to the leader, and returns whether the sending process is a duplicate: an earlier
+    /// process with the same node id has reported since the sender's first report.
     pub(crate) fn is_duplicate(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let mut tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let tracked = tracked.entry(node).or_default();
@@ -62,8 +62,9 @@ impl DuplicateDetector {
 mod tests {
     use super::*;
 
-    /// Each letter of `reports` is a report from that process, one millisecond after the previous one; `.` is a long
-    /// pause. `expected` lists the reports that are flagged as duplicates.
+    /// Tests the detection of processes that share a node id. Each letter of `reports` is a report from the process
+    /// with that letter, one millisecond after the previous one; `.` is a long pause. `expected` lists the reports that
+    /// are flagged as duplicates.
     #[track_caller]
     fn check(reports: &str, expected: &str) {
         let detector = DuplicateDetector::new(Duration::from_millis(100));

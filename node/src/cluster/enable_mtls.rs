@@ -43,7 +43,8 @@ fn current_members(fleet: &Fleet) -> impl Iterator<Item = (NodeId, &Member)> {
     members.filter(|(_, member)| member.availability != Availability::Left)
 }
 
-/// Prepares the first step of enabling mTLS, after which every member has a certificate. No caller is rejected yet.
+/// Prepares the first step of enabling mTLS in a running cluster, after which every member has a certificate. Callers
+/// without a certificate are not rejected yet.
 pub(crate) async fn begin_mtls(
     replica: &Replica,
     config: &Config,
@@ -100,7 +101,7 @@ async fn fetch_public_key(
     }
 }
 
-/// Returns a line for each member that is not reachable over TLS, with the reason.
+/// Returns a message for each cluster member that is not reachable over TLS, with the reason.
 pub(crate) async fn unreachable_over_tls(replica: &Replica) -> Result<Vec<String>, Status> {
     let fleet = replica.fleet();
     match &fleet.trust {
@@ -129,7 +130,8 @@ pub(crate) async fn unreachable_over_tls(replica: &Replica) -> Result<Vec<String
     Ok(join_all(attempts).await.into_iter().flatten().collect())
 }
 
-/// Waits up to `PEER_TIMEOUT` for all members to reach this node's applied index, and returns a line for each that has not.
+/// Waits up to `PEER_TIMEOUT` for all members to reach this node's applied Raft log index, and returns a message for
+/// each member that has not.
 pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
     let index = replica.fleet().index;
     let deadline = Instant::now() + PEER_TIMEOUT;
@@ -166,8 +168,8 @@ fn failed_precondition(reason: &str) -> Status {
     )
 }
 
-/// Prepares a CA rotation: generates a new CA and a new data key or, with `finish`, stops trusting the previous CA. In
-/// both cases the members reissue their certificates.
+/// Prepares a CA rotation: generates a new CA and a new data encryption key or, if `finish` is set, stops trusting the
+/// previous CA. In both cases the members reissue their certificates.
 pub(crate) fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> {
     let fleet = replica.fleet();
     let trust = require_mtls(fleet.trust.as_deref())?;

@@ -22,13 +22,14 @@ pub(crate) struct MembershipHandle {
     pub(crate) requests: mpsc::Sender<MembershipRequest>,
     /// The election that decides which node creates the cluster, while there is none.
     pub(crate) bootstrap: Arc<BootstrapElection>,
-    /// Whether the node was a cluster member before it started. If so, it counts as starting until it has a replica.
+    /// Whether the node was already a cluster member when this process started. If so, its status is "starting" until
+    /// its Raft replica is open.
     pub(crate) was_member: Arc<AtomicBool>,
 }
 
 /// A request to make this node a cluster member. The node's main loop handles one at a time.
 pub(crate) enum MembershipRequest {
-    /// Create a cluster. Without an `admin`, the cluster does not use mTLS.
+    /// A request to create a cluster. If no `admin` user is given, the cluster does not use mTLS.
     Init {
         name: String,
         admin: Option<BootstrapAdmin>,
@@ -49,7 +50,8 @@ pub(crate) enum MembershipRequest {
 }
 
 impl MembershipHandle {
-    /// Sends a request to the node's main loop, which handles one at a time, and waits for the result.
+    /// Sends a cluster membership request to the node's main loop, which handles one at a time, and waits for the
+    /// result.
     pub(crate) async fn request<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> MembershipRequest,

@@ -72,7 +72,7 @@ pub(crate) async fn until_joined(
     Ok(())
 }
 
-/// Requests admission from each address in turn. The error lists the failure of every address.
+/// Sends this node's request to join the cluster to each address in turn. The error lists the failure of every address.
 pub(crate) async fn request_admission(
     MembershipHandle { config, connector, .. }: &MembershipHandle,
     addresses: &[String],
@@ -125,7 +125,8 @@ pub(crate) async fn request_admission(
     }))
 }
 
-/// Whether the cluster itself rejected the node, so that no earlier attempt can have made it a member.
+/// Whether a join attempt was definitively rejected by the cluster, which means that no earlier attempt can have made
+/// this node a member.
 fn is_final_rejection(status: &Status) -> bool {
     let is_untrusted = || status.metadata().get("flotilla-code").is_some_and(|code| code == "E0607");
     match status.code() {
@@ -135,7 +136,8 @@ fn is_final_rejection(status: &Status) -> bool {
     }
 }
 
-/// Sends an `Admit` request. A join token is sent only to a server whose certificate chains to the CA that the token pins.
+/// Sends an `Admit` request to join the cluster. A join token is sent only to a server whose certificate chains to the
+/// CA that the token pins.
 async fn send_admit(
     connector: &Connector,
     address: &str,
@@ -170,7 +172,8 @@ fn is_unknown_ca(status: &Status) -> bool {
     })
 }
 
-/// Removes the stored request id, so that the next join is not deduplicated against an earlier one.
+/// Removes the stored id of the join request, so that the next attempt to join a cluster is not deduplicated against an
+/// earlier one.
 pub(crate) fn remove_request_id(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(REQUEST_FILE);
     match std::fs::remove_file(&path) {

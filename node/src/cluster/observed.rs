@@ -28,7 +28,8 @@ pub(crate) struct ObservedState {
     /// How long a node may go without reporting before it counts as down: three heartbeats. This is also the grace
     /// period of a new leader, during which no node counts as down because its report may still be in flight.
     pub(crate) report_timeout: Duration,
-    /// How long a node may go without reporting before it counts as lost and its replicas are replaced; `None` means never.
+    /// How long a node may go without reporting to the leader before it counts as lost and its app replicas are moved
+    /// to other nodes; `None` means never.
     pub(crate) lost_after: Option<Duration>,
     /// Traffic of the old and the new generation since the current rollout step began, for each app and node whose step
     /// is in its observation period.
@@ -45,10 +46,12 @@ pub(crate) struct BakeWindow {
     pub(crate) age: Duration,
     pub(crate) new: GenerationStats,
     pub(crate) old: GenerationStats,
-    /// Number of requests for the app, across both generations, on the node whose rollout step is being observed.
+    /// Number of requests for the app, to the old and the new config generation together, on the node whose rollout
+    /// step is being observed.
     pub(crate) node_requests: u64,
     pub(crate) baseline: Baseline,
-    /// Whether traffic has also stopped on the nodes that serve only the old config generation.
+    /// Whether the app's traffic has stopped not only on the node being updated, but also on the nodes that serve only
+    /// the old config generation.
     pub(crate) others_silent: bool,
 }
 
@@ -56,9 +59,9 @@ pub(crate) struct BakeWindow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Baseline {
     pub(crate) requests: u64,
-    /// Lowest recent request rate, per minute; 0 if traffic is bursty.
+    /// The app's lowest request rate shortly before the rollout step, per minute; 0 if traffic is bursty.
     pub(crate) min_rate: u64,
-    /// Connections that were refused before a request or session began.
+    /// Number of connections per minute that were refused before a request or session began.
     pub(crate) rejected: u64,
 }
 
@@ -95,7 +98,7 @@ pub(crate) enum BalancerDrainStatus {
     Confirmed,
 }
 
-/// The last report of a node, with its age.
+/// A node's last status report to the leader, with its age.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ObservedNode {
     /// Time since the leader received the node's last report.
@@ -103,7 +106,7 @@ pub(crate) struct ObservedNode {
     /// How long the node has been reporting to this leader without interruption. Deadlines for a node that was down
     /// count from its return.
     pub(crate) live_for: Duration,
-    /// Log index that the node had applied when it sent the report.
+    /// Raft log index that the node had applied when it sent its status report to the leader.
     pub(crate) applied_index: u64,
     pub(crate) connections: u64,
     pub(crate) load: Arc<NodeLoad>,
@@ -111,9 +114,9 @@ pub(crate) struct ObservedNode {
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
     pub(crate) generations: Generations,
-    /// Cumulative counters of the generations that a rollout compares.
+    /// Cumulative traffic counters of the old and new config generations that a rollout compares.
     pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
-    /// Load before each rollout, keyed by the rollout's target generation.
+    /// Each app's load on the node before its rollout, keyed by the config generation being rolled out.
     pub(crate) baselines: BTreeMap<(AppName, GenerationId), Baseline>,
 }
 
@@ -133,13 +136,13 @@ pub(crate) struct NodeLoad {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AppLoad {
-    /// Number of open connections.
+    /// Number of open connections to the app on the node.
     pub(crate) connections: u64,
     /// Rate of new HTTP requests, plus new TCP sessions in which the client sent data.
     pub(crate) requests_per_second: u64,
 }
 
-/// A node's report on one config generation.
+/// A node's status report to the leader on one config generation of an app.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GenerationReport {
     pub(crate) readiness: Readiness,
@@ -156,7 +159,7 @@ pub(crate) struct GenerationReport {
     pub(crate) targets: Vec<TargetReport>,
     /// Ports that another process on the node has bound, which caused the config generation to be rejected.
     pub(crate) taken_ports: Vec<u16>,
-    /// Results of the probes that are currently running, in spec order.
+    /// Results of the config generation's running health probes, in the order in which the spec lists them.
     pub(crate) probes: Vec<ProbeReport>,
     /// How many times drift from the desired state was detected and repaired since the node started.
     pub(crate) repairs: u64,
@@ -190,7 +193,7 @@ pub(crate) struct ProbeReport {
     pub(crate) name: String,
     pub(crate) kind: ProbeKind,
     pub(crate) state: ProbeState,
-    /// Why the probe does not pass; empty if it does.
+    /// Why the health probe is not passing; empty if it is.
     pub(crate) detail: String,
 }
 
@@ -221,8 +224,8 @@ impl ObservedState {
         self.reports.get(&node).filter(|report| report.age <= self.report_timeout)
     }
 
-    /// Returns the report of a node that is up and applies changes. `None` if the node is down or its disk is not
-    /// writable; such a node catches up later, and rollouts do not wait for it.
+    /// Returns the last report of a node that is up and applying Raft log entries. Returns `None` if the node is down
+    /// or its disk is not writable; such a node catches up later, and rollouts do not wait for it.
     pub(crate) fn live(&self, node: NodeId) -> Option<&ObservedNode> {
         self.recent_report(node).filter(|report| !report.disk.is_unwritable)
     }
@@ -277,7 +280,7 @@ pub(crate) fn drain_status(
 }
 
 impl GenerationReport {
-    /// Whether the config generation has targets, none of which is available from its node.
+    /// Whether the config generation has upstream targets, but none of them is available from the reporting node.
     pub(crate) fn has_no_target(&self) -> bool {
         !self.targets.is_empty() && self.targets.iter().all(|target| target.available == 0)
     }

@@ -39,7 +39,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::fro
 /// The persisted state of a node that is rejoining a cluster under a new node id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rejoin {
-    /// Id of the cluster to join.
+    /// Id of the cluster that the node is rejoining.
     pub(crate) cluster: String,
     pub(crate) cluster_name: String,
     /// Id of the cluster that the node leaves, if it differs from the one to join.
@@ -49,7 +49,7 @@ pub(crate) struct Rejoin {
     node: u64,
     /// Addresses of possible members of the cluster to join.
     addresses: Vec<String>,
-    /// Whether the store has committed entries that the cluster lacks.
+    /// Whether the rejoining node's old Raft store has committed entries that the cluster lacks.
     #[serde(default)]
     has_diverged: bool,
 }
@@ -92,8 +92,8 @@ impl Rejoin {
         self.former.as_ref().unwrap_or(&self.cluster)
     }
 
-    /// Moves the old store aside, unless that is already done. Returns the node's new identity if it already has one,
-    /// because the process exited between creating the new store and finishing the rejoin.
+    /// Archives a rejoining node's old Raft store, unless that is already done. Returns the node's new identity if it
+    /// already has one, because the process exited between creating the new store and finishing the rejoin.
     pub(crate) fn set_store_aside(&self, data_dir: &Path) -> anyhow::Result<Option<Identity>> {
         let is_old =
             |identity: &Identity| identity.cluster.0 == self.former_cluster() && identity.node.0 == self.node;
@@ -118,8 +118,8 @@ impl Rejoin {
     }
 }
 
-/// On the leader, returns the id that a joining node replaces, if any. `key` is the node's key if the cluster uses
-/// mTLS. Performs no I/O.
+/// On the leader, returns the old node id that a rejoining node replaces, if any. `key` is the digest of the node's
+/// public key if the cluster uses mTLS. Performs no I/O.
 pub(crate) fn replaced_id(
     fleet: &Fleet,
     name: &str,
@@ -143,7 +143,7 @@ pub(crate) fn replaced_id(
     current.or(expected).or_else(|| fleet.expected_member(name))
 }
 
-/// Joins under a new id, and retries until that succeeds.
+/// Rejoins the cluster under a new node id, and retries until that succeeds.
 pub(crate) async fn until_rejoined(
     membership: MembershipHandle,
     rejoin: Rejoin,
@@ -269,8 +269,8 @@ async fn remove_old_member(connector: &Connector, address: &str, old: v1::Node) 
     }
 }
 
-/// Whether one of the addresses belongs to a member of the same cluster that has a leader. Without one the node could
-/// not be readmitted, and its store, however damaged, may be the best remaining copy.
+/// Whether any of the addresses belongs to a member of this node's cluster that currently has a leader. Without a
+/// leader this node could not be readmitted, and its Raft store, however damaged, may be the best remaining copy.
 pub(crate) async fn has_live_cluster(
     connector: &Connector,
     identity: &Identity,
@@ -283,8 +283,8 @@ pub(crate) async fn has_live_cluster(
         .any(|status| status.id == identity.cluster.0 && status.health != "no quorum")
 }
 
-/// Runs the periodic consistency checks. Stops the node if it was removed from the cluster, and triggers a rejoin if
-/// its store must be set aside.
+/// Periodically checks that this node's state is consistent with the cluster's. Stops the node if it was removed from
+/// the cluster, and triggers a rejoin if its Raft store must be archived and replaced.
 pub(crate) async fn watch_consistency(
     replica: Arc<Replica>,
     membership: MembershipHandle,

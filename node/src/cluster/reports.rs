@@ -28,13 +28,14 @@ mod events;
 
 use events::EventDetector;
 
-/// A report of one node, as it is sent to the leader.
+/// A node's periodic status report, as it is sent to the leader.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Report {
     /// Sequence number that increases with each report that a node's process sends to the leader. A report that arrives
     /// out of order is dropped.
     pub(crate) sequence: u64,
-    /// A random id that the process chooses at startup.
+    /// A random id that the node's process chooses at startup, so that the leader can distinguish processes with the
+    /// same node id.
     pub(crate) incarnation: u64,
     pub(crate) applied: u64,
     pub(crate) connections: u64,
@@ -53,9 +54,9 @@ pub(crate) struct Report {
 /// The state of a node's config generations in a report, either in full or as a delta.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum GenerationReports {
-    /// Nothing has changed since the previous report.
+    /// The state of the node's config generations has not changed since its previous report to the leader.
     Unchanged,
-    /// The differences from the report with this `sequence`.
+    /// The changes to the node's config generations since its earlier report with the sequence number `sequence`.
     Delta {
         sequence: u64,
         changed: Generations,
@@ -65,7 +66,8 @@ pub(crate) enum GenerationReports {
 }
 
 impl GenerationReports {
-    /// Computes the delta between two reports. `sequence` is that of the report that contained `previous`.
+    /// Computes the changes in a node's config generations between two of its reports. `sequence` is the sequence
+    /// number of the earlier report, which contained `previous`.
     pub(crate) fn diff(sequence: u64, previous: &Generations, current: &Generations) -> Self {
         let (mut changed, mut removed) = (Generations::new(), Vec::new());
         for difference in previous.diff(current) {
@@ -113,8 +115,8 @@ impl Reports {
         }
     }
 
-    /// Stores a report. Returns false if it is a delta against a report that is unknown here, in which case the node
-    /// must send a full one.
+    /// Stores a node's status report on the leader. Returns false if it is a delta against a report that the leader
+    /// does not have, in which case the node must send a full one.
     pub(crate) fn insert(&self, node: NodeId, mut report: Report, now: Instant) -> bool {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = latest.get(&node).filter(|previous| previous.report.incarnation == report.incarnation);
@@ -156,7 +158,8 @@ impl Reports {
         self.changed.subscribe()
     }
 
-    /// Takes the events that were derived from reports since the last call, for the event log.
+    /// Removes and returns the events derived from node reports since the last call, to be written to the cluster's
+    /// event log.
     pub(crate) fn take_events(&self) -> Vec<Transition> {
         std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner).pending)
     }
@@ -193,7 +196,8 @@ impl Reports {
         serving.map(|((app, _), _)| app.clone()).collect()
     }
 
-    /// Returns the apps that are draining on a node and whose drain it has reported to every balancer's agent check.
+    /// Returns the apps that are draining on a node and for which the node has sent `drain` in response to every load
+    /// balancer's agent check.
     pub(crate) fn confirmed_drains(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.liveness.timeout);
@@ -212,7 +216,7 @@ impl Reports {
         since.map(|since| self.observed(since.elapsed()))
     }
 
-    /// Returns a snapshot of the reports for the planner.
+    /// Returns a snapshot of the nodes' status reports, as input for the rollout planner.
     pub(crate) fn observed(&self, leader_for: Duration) -> ObservedState {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let reports = latest.iter().map(|(&node, received)| {
@@ -241,7 +245,8 @@ impl Reports {
     }
 }
 
-/// Returns a node's config generations after applying `update`; `None` if it is based on a report that is unknown here.
+/// Returns the state of a node's config generations after applying the full or delta report `update`; `None` if it is a
+/// delta against a report that the leader does not have.
 fn apply_update(previous: Option<&ReceivedReport>, update: GenerationReports) -> Option<Generations> {
     match update {
         GenerationReports::Full(generations) => Some(generations),

@@ -133,11 +133,12 @@ pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Stat
     Ok(invitation.map(to_pb).collect())
 }
 
-/// A verified request for a user certificate, and the change that must be committed before it is issued.
+/// A verified request for a user's client certificate, and the Raft state change that must be committed before the
+/// certificate is issued.
 pub(crate) struct Enrolment {
     user: String,
     key: PublicKey,
-    /// The change that adds the user's key; `None` if the key is already registered.
+    /// The Raft state change that registers the user's public key; `None` if the key is already registered.
     pub(crate) change: Option<Change>,
 }
 

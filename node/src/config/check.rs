@@ -21,11 +21,11 @@ const PARSE_ERRORS_MAX: usize = 50;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckReport {
-    /// One-line summary of the main settings; empty if the file cannot be read.
+    /// One-line summary of the node's main settings; empty if the config file cannot be read.
     pub summary: String,
     /// Errors that prevent the node from starting or from running as intended.
     pub problems: Vec<String>,
-    /// Informational findings that are not errors.
+    /// Informational findings of the node config check that are not errors.
     pub notes: Vec<String>,
 }
 

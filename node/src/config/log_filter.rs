@@ -4,7 +4,7 @@ use tracing_subscriber::EnvFilter;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// Prefixes of the log targets that a filter may name without a level.
+/// Module name prefixes, such as `hyper`, that a log filter may name as a log target without giving a level.
 const KNOWN_TARGETS: [&str; 11] =
     ["flotilla", "cel", "h2", "hickory", "hyper", "openraft", "rustls", "sled", "tokio", "tonic", "tower"];
 

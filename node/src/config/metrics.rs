@@ -2,15 +2,15 @@
 
 use serde::Deserialize;
 
-/// Default series limit. A scrape of this many series is about 20 MiB and takes about 100 ms.
+/// Default limit on the number of metric series. A scrape of this many series is about 20 MiB and takes about 100 ms.
 const SERIES_MAX: usize = 200_000;
 
 /// `[metrics]`: limits on the number of series in `/metrics`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetricsSection {
-    /// Number of series at which further routes and targets of apps with detailed metrics are aggregated as
-    /// `__other__`. Default: 200,000.
+    /// Number of metric series at which further per-route and per-target series of apps with detailed metrics are
+    /// aggregated under the label value `__other__`. Default: 200,000.
     pub series_max: Option<usize>,
 }
 

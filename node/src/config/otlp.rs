@@ -33,7 +33,7 @@ pub struct OtlpSection {
 pub enum OtlpProtocol {
     #[default]
     Grpc,
-    /// Protobuf over HTTP/1.1.
+    /// OTLP export as protobuf over HTTP/1.1.
     Http,
 }
 

@@ -15,7 +15,7 @@ use flotilla_spec::{AppName, AppSpec, Autoscale, Replicas};
 use super::placement;
 use crate::cluster::observed::ObservedState;
 
-/// How far a load may exceed the targets before replicas are added, in percent.
+/// How far an app's load may exceed its autoscaling targets before replicas are added, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
 /// Headroom that must remain after scaling down, in percent, so that the next spike does not scale the app up again.
 const HEADROOM_PERCENT: u64 = 20;
@@ -50,7 +50,8 @@ pub(crate) struct Decision {
     pub(crate) reason: String,
 }
 
-/// Returns the new replica count, or `None` to keep the current one. `since_change` is the time since it last changed.
+/// Returns the replica count to which the autoscaler should scale an app, or `None` to keep the current one.
+/// `since_change` is the time since the count last changed.
 pub(crate) fn decide(
     rules: &Autoscale,
     current: u32,
@@ -153,7 +154,7 @@ impl DemandHistory {
     }
 }
 
-/// Returns the autoscaled apps with their rules.
+/// Returns the apps that use autoscaling, each with its autoscaling settings.
 fn autoscaled_apps(fleet: &Fleet) -> impl Iterator<Item = (&AppName, &App, &Autoscale)> {
     let apps = fleet.apps.iter().filter(|(_, app)| !app.deleted);
     apps.filter_map(|(name, app)| Some((name, &**app, app.spec.placement.autoscale.as_ref()?)))

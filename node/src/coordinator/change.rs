@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use flotilla_raft_store::{AppChanged, Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::Listen;
 
-/// What a node must do to apply an app change. `flotilla app plan` explains the codes.
+/// The kind of action that a node must take to apply an app change. `flotilla app plan` prints and explains a code for
+/// each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeClass {
     /// The change adds the app to a node that did not run it before.

@@ -20,7 +20,8 @@ pub(crate) struct DirtySet {
     resync_cursor: Option<AppName>,
 }
 
-/// The inputs of one planning round, and the apps that must be planned again in the next round even if nothing changes.
+/// The inputs of one rollout planning round, and the apps that must be planned again in the next round even if nothing
+/// changes.
 struct Round {
     fleet: Arc<Fleet>,
     reports: BTreeMap<NodeId, Generations>,
@@ -28,7 +29,8 @@ struct Round {
     active: BTreeSet<AppName>,
 }
 
-/// Which nodes are live or lost. Any change marks all apps as dirty.
+/// Which nodes are live, and which have been down long enough to count as lost. Any change causes all apps to be
+/// planned again.
 #[derive(PartialEq)]
 struct Liveness {
     grace_period_elapsed: bool,
@@ -69,7 +71,7 @@ impl Round {
 }
 
 impl DirtySet {
-    /// Starts a round and returns the apps that it must plan; `None` means all apps.
+    /// Starts a rollout planning round, and returns the apps that it must plan; `None` means all apps.
     pub(crate) fn dirty_apps(
         &mut self,
         fleet: &Arc<Fleet>,
@@ -81,7 +83,7 @@ impl DirtySet {
         names
     }
 
-    /// Records the apps that are still `active` after planning, so that the next round plans them again.
+    /// Records the apps that the next rollout planning round must plan again even if nothing about them changes.
     pub(crate) fn set_active(&mut self, active: BTreeSet<AppName>) {
         if let Some(round) = &mut self.previous {
             round.active = active;

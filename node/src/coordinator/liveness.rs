@@ -9,8 +9,8 @@ use flotilla_raft_store::{Availability, Fleet, Member, NodeId, Presence, Transit
 
 use crate::cluster::observed::ObservedState;
 
-/// Returns transitions for nodes that went down or came back up. `since` is the log index at which this leader took
-/// control: a member added after that is still starting if it has not reported yet.
+/// Returns the state transitions that record which nodes went down or came back up. `since` is the Raft log index at
+/// which this leader took control: a member added after that counts as still starting if it has not reported yet.
 pub(super) fn transitions(fleet: &Fleet, observed: &ObservedState, since: u64) -> Vec<Transition> {
     if !observed.grace_period_elapsed() {
         return Vec::new();

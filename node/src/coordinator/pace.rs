@@ -45,14 +45,14 @@ pub(crate) fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId
 }
 
 /// Whether the rollout to `generation` waits only for readiness, without canary steps, observation periods or manual
-/// promotion. That holds for a rollback and after a full promotion.
+/// promotion. That holds for a rollback, and after an operator has promoted the rollout in full.
 pub(crate) fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
     let rollout = fleet.rollouts.get(&(app.clone(), generation));
     rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
 }
 
-/// Returns the full promotion, which skips canary steps and observation periods, for the rollout of an app change;
-/// `None` if the rollout already skips them, has finished, or has no stable version to compare with.
+/// Returns the command that promotes a changed app's rollout in full, so that it skips canary steps and observation
+/// periods; `None` if the rollout already skips them, has finished, or has no stable version to compare with.
 pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let AppChanged { app, version, generation, outcome: _ } = changed;
     let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;

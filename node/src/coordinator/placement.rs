@@ -21,7 +21,8 @@ pub(crate) use rebalance::rebalance;
 /// The live nodes and the lost nodes. A node in neither set is temporarily down.
 #[derive(Clone, Copy)]
 pub(crate) struct LivenessSets<'a> {
-    /// Nodes that are reporting. Any other node keeps its apps, but gets new ones only as a last resort.
+    /// Nodes that are currently reporting to the leader. Any other node keeps its apps, but gets new ones only as a
+    /// last resort.
     pub(crate) live: &'a BTreeSet<NodeId>,
     /// Nodes that have been down long enough for their replicas to be replaced.
     pub(crate) lost: &'a BTreeSet<NodeId>,
@@ -49,7 +50,8 @@ impl PortLoads {
         *load = load.saturating_sub(port_count(spec));
     }
 
-    /// Load of a node relative to its weight, with `extra_ports` added.
+    /// Returns a node's load for app placement: its number of assigned ports plus `extra_ports`, relative to its
+    /// weight.
     fn relative(&self, node: NodeId, extra_ports: u64, weight: u32) -> u64 {
         let load = self.0.get(&node).copied().unwrap_or(0) + extra_ports;
         load.saturating_mul(10_000) / u64::from(weight.max(1))
@@ -135,7 +137,8 @@ struct NodeRanker<'a> {
 type Cost = (bool, usize, u64, NodeId);
 
 impl NodeRanker<'_> {
-    /// Adds the best nodes or removes the worst until `chosen` has `count` nodes.
+    /// Adds the lowest-cost nodes to an app's placement `chosen`, or removes the highest-cost ones, until it has
+    /// `count` nodes.
     fn resize(&self, chosen: &mut BTreeSet<NodeId>, count: usize) {
         while chosen.len() > count {
             let Some(worst) = self.worst(chosen) else { return };
@@ -156,8 +159,8 @@ impl NodeRanker<'_> {
         chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
     }
 
-    /// Returns the cost of a node. A candidate's load includes the app, so that it is comparable with the nodes that
-    /// already run it.
+    /// Returns the cost of placing the app on a node. The load of a node that is not chosen yet includes the app's
+    /// ports, so that it is comparable with the nodes that already run the app.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
         let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);

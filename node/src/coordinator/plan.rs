@@ -32,23 +32,23 @@ mod waiting;
 pub(crate) use drain::stranded_apps;
 pub(crate) use waiting::{WaitReason, WaitStatus};
 
-/// Maximum number of apps that shift traffic at the same time; the others wait. This bounds the load on the nodes and
-/// on the Raft log when thousands of apps change at once.
+/// Maximum number of apps whose rollouts shift traffic to a new config generation at the same time; the others wait.
+/// This bounds the load on the nodes and on the Raft log when thousands of apps change at once.
 const APPS_SHIFTING_MAX: usize = 1_024;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Plan {
     pub(crate) commands: Vec<Transition>,
-    /// What the apps are waiting for, in app order; shown to the user.
+    /// What each app's rollout or placement is waiting for, sorted by app; shown to the user.
     pub(crate) waiting: Vec<WaitStatus>,
     /// Apps that must be planned again in the next round, even if neither their state nor any node report changes.
     pub(crate) active: BTreeSet<AppName>,
-    /// What each draining node is waiting for.
+    /// What each draining node is waiting for before its drain can finish.
     pub(crate) drains: BTreeMap<NodeId, Vec<String>>,
 }
 
-/// Plans all apps in a single pass, iterating in step over the apps and each node's assignments, which are sorted in
-/// the same order.
+/// Plans the next rollout and placement steps for all apps in a single pass. It iterates over the apps and each node's
+/// assignments together, since both are sorted by app.
 pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> Plan {
     let mut planner = Planner::new(fleet, observed, now, fleet.apps.keys());
     let mut nodes: Vec<_> =
@@ -64,8 +64,9 @@ pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> P
     planner.finish()
 }
 
-/// Produces the same plan as `plan` from a subset of the apps. `names` must include every app that was `active` in the
-/// previous plan, and every app whose cluster state or observed state has changed since.
+/// Produces the same rollout plan as planning all apps, but examines only the apps in `names`. These must include every
+/// app that the previous plan marked for replanning, and every app whose cluster state or observed state has changed
+/// since.
 pub(crate) fn plan_apps(
     fleet: &Fleet,
     observed: &ObservedState,
@@ -89,7 +90,7 @@ pub(crate) fn plan_apps(
     planner.finish()
 }
 
-/// Builds a `Plan` one app at a time.
+/// Builds the rollout coordinator's plan, one app at a time.
 struct Planner<'a> {
     fleet: &'a Fleet,
     observed: &'a ObservedState,
@@ -127,7 +128,8 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Number of additional apps that may start shifting traffic in this round.
+/// Number of additional apps whose rollouts may start shifting traffic to a new config generation in this planning
+/// round.
 struct ShiftBudget(usize);
 
 impl ShiftBudget {
@@ -191,7 +193,7 @@ struct DesiredState<'a> {
     assignment: &'a Assignment,
 }
 
-/// Everything that the plan of one app depends on.
+/// The cluster state and node reports needed to plan one app's next rollout and placement steps.
 struct AppView<'a> {
     fleet: &'a Fleet,
     observed: &'a ObservedState,
@@ -202,7 +204,8 @@ struct AppView<'a> {
     placement_inputs: &'a OnceCell<PlacementInputs>,
 }
 
-/// Inputs of placement that are the same for all apps in a plan. Computed lazily, because they are rarely needed.
+/// The inputs for choosing an app's nodes that are the same for all apps in a planning round. They are computed lazily,
+/// because they are rarely needed.
 struct PlacementInputs {
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
@@ -256,7 +259,8 @@ impl<'a> AppView<'a> {
         is_rolling_out || self.assigned.iter().any(is_pending)
     }
 
-    /// Whether the node is live and had applied the assignment when it sent its last report.
+    /// Whether the node is live and, according to its last report, has applied the Raft log entry that contains the
+    /// given assignment.
     fn has_applied(&self, node: NodeId, assignment: &Assignment) -> bool {
         self.observed.live(node).is_some_and(|report| report.applied_index >= assignment.index)
     }
@@ -273,8 +277,8 @@ impl<'a> AppView<'a> {
         self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
     }
 
-    /// Whether the node keeps its assignments but does not count as a replica: it is lost, or it is draining and still
-    /// serving.
+    /// Whether the node keeps its assigned apps but does not count toward their replicas: it has been down long enough
+    /// to count as lost, or it is draining and still serving.
     fn is_excluded(&self, node: NodeId) -> bool {
         let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
         (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)

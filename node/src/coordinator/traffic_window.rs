@@ -28,8 +28,8 @@ struct OpenWindow {
     /// Traffic counters of the old generation on every node when observation of the rollout step began. If the new
     /// generation has all of a node's traffic, it is compared with the old generation on the other nodes.
     old: BTreeMap<NodeId, GenerationStats>,
-    /// Baseline minimum request rate of the app on each node that the rollout had not reached when observation of the
-    /// current step began.
+    /// The app's minimum request rate on each node that the rollout had not reached yet, recorded as a baseline when
+    /// observation of the current rollout step began.
     untouched: BTreeMap<NodeId, u64>,
 }
 
@@ -108,7 +108,8 @@ fn stats_of(reports: &NodeReports, node: NodeId, app: &AppName, generation: Gene
     report.cloned().unwrap_or_default()
 }
 
-/// Returns the increase of cumulative counters. If they decreased, the node has restarted and counts from 0.
+/// Returns the increase in a config generation's cumulative traffic counters between two reports. If they decreased,
+/// the node has restarted and counts from 0.
 fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
     if now.requests < earlier.requests {
         return now.clone();

@@ -2,7 +2,8 @@
 
 use mimalloc::MiMalloc;
 
-/// glibc's allocator retains the memory of a connection burst; mimalloc returns it to the kernel.
+/// The global allocator, mimalloc. It returns the memory of a connection burst to the kernel, whereas glibc's allocator
+/// retains it.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -11,7 +11,8 @@ use std::{
 use flotilla_raft_store::{Timestamp, WallClockOffset};
 use tokio::time::Instant;
 
-/// Maximum wall-clock skew between two leaders for which the stored offset is not corrected.
+/// Maximum wall-clock skew between successive leaders that is tolerated without correcting the stored offset from the
+/// monotonic cluster clock to wall-clock time.
 const WALL_CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Returns this machine's wall-clock time, which may jump or be wrong. Use `Replica::now` to measure durations.
@@ -21,7 +22,8 @@ pub(crate) fn now() -> Timestamp {
     Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether the stored wall-clock offset `current` differs from the measured one, `actual`, by more than the tolerance.
+/// Whether the stored offset from cluster time to wall-clock time (`current`) differs from the measured one (`actual`)
+/// by more than the tolerated clock skew.
 pub(crate) fn needs_correction(current: WallClockOffset, actual: WallClockOffset) -> bool {
     u128::from(current.0.abs_diff(actual.0)) > WALL_CLOCK_TOLERANCE.as_millis()
 }
@@ -51,13 +53,13 @@ impl Anchor {
 }
 
 impl FleetClock {
-    /// Creates a clock. `wall` returns the wall-clock time.
+    /// Creates this node's view of the monotonic cluster clock. `wall` is the function that reads the wall-clock time.
     pub(crate) fn new(wall: impl Fn() -> Timestamp + Send + Sync + 'static) -> Self {
         Self { anchor: Mutex::default(), wall: Box::new(wall) }
     }
 
-    /// Advances the clock to `time`, the timestamp of the last applied state (zero if there is none yet). Never moves
-    /// it backwards.
+    /// Advances the monotonic cluster clock to `time`, the timestamp of the last applied Raft log entry (zero if there
+    /// is none yet). Never moves it backwards.
     pub(crate) fn advance_to(&self, time: Timestamp) {
         let mut anchor = self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
         if time > anchor.map_or(Timestamp(0), Anchor::now) {
@@ -65,7 +67,7 @@ impl FleetClock {
         }
     }
 
-    /// Returns the monotonic cluster time, or the wall-clock time until a state has been applied.
+    /// Returns the monotonic cluster time, or the wall-clock time if this node has not applied any cluster state yet.
     pub(crate) fn now(&self) -> Timestamp {
         let anchor = *self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
         anchor.map_or_else(&self.wall, Anchor::now)

@@ -21,7 +21,7 @@ use tokio_util::either::Either;
 pub struct Remote {
     pub host: String,
     pub port: u16,
-    /// The prefix of every request path; either empty or starting with `/`.
+    /// The path prefix of every request to the remote HTTP server; either empty or starting with `/`.
     pub path: String,
     /// The CAs that are trusted for the server's certificate; `None` for plain HTTP.
     pub tls: Option<Roots>,
@@ -39,7 +39,8 @@ pub enum Roots {
 type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 impl Remote {
-    /// Parses a URL. `default_port` applies if the URL has no port; `None` means the scheme's default.
+    /// Parses the URL of a remote HTTP server. `default_port` applies if the URL has no port; `None` means the scheme's
+    /// default.
     pub(crate) fn parse(url: &str, ca: Option<PathBuf>, default_port: Option<u16>) -> anyhow::Result<Self> {
         let invalid = || format!("\"{url}\" is not http://HOST:PORT or https://HOST:PORT");
         let uri: Uri = url.parse().with_context(invalid)?;
@@ -69,7 +70,7 @@ impl Remote {
         format!("http{}://{}{}", if self.tls.is_some() { "s" } else { "" }, self.authority(), self.path)
     }
 
-    /// Opens a connection. `protocol` is the ALPN protocol to offer over TLS.
+    /// Opens a connection to the remote HTTP server. `protocol` is the ALPN protocol to offer over TLS.
     pub(crate) async fn connect(&self, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
         let stream = flotilla_proxy::upstream::connect(&self.host, self.port).await?;
         stream.set_nodelay(true)?;
@@ -97,8 +98,8 @@ impl Remote {
 }
 
 impl Roots {
-    /// Loads the CAs into a TLS client configuration. This runs for each connection, so changes to the file apply to
-    /// the next one.
+    /// Loads the trusted root CAs into a TLS client configuration. This runs for each connection, so changes to the CA
+    /// file apply to the next connection.
     fn client_config(&self) -> Result<Arc<ClientConfig>, String> {
         let Self::File(file) = self else { return flotilla_proxy::certificate::client(None) };
         let pem = std::fs::read(file).map_err(|err| format!("failed to read {}: {err}", file.display()))?;

@@ -69,7 +69,8 @@ pub(crate) fn duplicate_all() -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
     sockets.open.iter().map(|(address, socket)| Ok((*address, socket.try_clone()?))).collect()
 }
 
-/// Stores inherited sockets until `listen` is called for their addresses.
+/// Stores the listening sockets inherited from the previous process in a hot restart, until a listener is opened on
+/// their addresses.
 pub(crate) fn inherit(from: Vec<(SocketAddr, OwnedFd)>) {
     sockets().inherited = from.into_iter().collect();
 }

@@ -23,15 +23,16 @@ use crate::{
     },
 };
 
-/// Delay between two attempts to open the store.
+/// Delay between two attempts to open the Raft store.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 /// How long Raft may take to shut down and release a failed store.
 const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of an attempt to open the store.
+/// The result of an attempt to open the node's Raft store.
 pub(super) enum StoreOpenResult {
     Open(Box<OpenedStore>),
-    /// The store has lost data, but the node can rejoin under a new id through the members at these addresses.
+    /// The Raft store has lost data, but the node can rejoin the cluster under a new id through the members at these
+    /// addresses.
     NeedsRejoin(OpenError, Vec<String>),
     Failed(OpenError),
 }
@@ -118,12 +119,12 @@ impl Node {
         }
     }
 
-    /// Returns the identity of this node, as far as it knows without its store.
+    /// Returns this node's id and cluster id, as far as they are known without opening its Raft store.
     pub(super) fn identity(&self) -> Option<Identity> {
         self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().identity.clone())
     }
 
-    /// Keeps serving without the store, which cannot be opened now, and schedules another attempt.
+    /// Keeps serving traffic while the Raft store cannot be opened, and schedules another attempt to open it.
     async fn run_without_store(&mut self, err: OpenError) -> anyhow::Result<()> {
         let is_recoverable = match &err {
             OpenError::Io(_) | OpenError::NoSpace { .. } | OpenError::Lost { .. } => {
@@ -164,8 +165,8 @@ impl Node {
         self.start_member_tasks(replica, proposer).await
     }
 
-    /// Handles the exit of a task that uses the replica. If the store has failed, the node keeps serving without it;
-    /// any other error is returned.
+    /// Handles the exit of a task that uses the Raft replica. If the Raft store has failed, the node keeps serving
+    /// traffic without it; any other error is returned.
     pub(super) async fn handle_member_task_exit(&mut self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
         let Err(err) = ended else { return Ok(()) };
         let replica = self.replica.borrow().clone();
@@ -230,7 +231,7 @@ impl Node {
         Ok(elected.map(|()| identity.clone()).ok_or(ApiError::NoLeader))
     }
 
-    /// Ends the membership of a running node, and joins `destination` under a new id.
+    /// Ends a running node's cluster membership, and joins the cluster `destination` under a new node id.
     pub(super) async fn rejoin(&mut self, destination: Destination) -> anyhow::Result<()> {
         match self.end_membership().await? {
             Some(replica) => self.abandon_store(replica, destination).await,
@@ -265,7 +266,8 @@ impl Node {
         }
     }
 
-    /// Ends the membership, and returns the replica once its store is closed; `None` if the node was not a member.
+    /// Ends this node's cluster membership, and returns its Raft replica once the store is closed; `None` if the node
+    /// was not a member.
     async fn end_membership(&mut self) -> anyhow::Result<Option<Arc<Replica>>> {
         if self.member_tasks.is_none() {
             return Ok(None);
@@ -279,7 +281,7 @@ impl Node {
     }
 }
 
-/// Addresses of other members, as far as this node knows without its store.
+/// The addresses of other cluster members that this node knows without reading its Raft store.
 fn peer_addresses(config: &Config, serving: Option<&ServingState>) -> Vec<String> {
     let known = serving.map(|serving| serving.desired.borrow().fleet.clone());
     let members = known.iter().flat_map(|fleet| fleet.members.values());

@@ -32,7 +32,7 @@ use crate::{
 
 /// Interval between disk checks while the disk is too full or otherwise unable to hold a new Raft store.
 const DISK_RETRY: Duration = Duration::from_secs(2);
-/// Free space that creating a store needs.
+/// Free disk space needed to create a Raft store, in bytes.
 const NEW_STORE_BYTES: u64 = 4 << 20;
 
 /// The local state that a node can read without opening its Raft store.
@@ -41,14 +41,15 @@ struct LocalState {
     identity: Option<Identity>,
     /// The node's attempt to rejoin a cluster under a new id, if one was started and has not finished.
     rejoin: Option<Rejoin>,
-    /// The last known good state; `None` if there is none for the node's cluster.
+    /// The cluster state that this node last served (its last known good state); `None` if none is saved for the node's
+    /// cluster.
     last_known_good: Option<LastKnownGood>,
     last_known_good_file: LastKnownGoodFile,
 }
 
 impl LocalState {
-    /// Reads the data directory without changing it. `handed_over` is the state from an upgrade, which is newer than
-    /// the state in the file.
+    /// Reads the node's local state from the data directory without changing it. `handed_over` is the last known good
+    /// state from the old process of a binary upgrade, which is newer than the one on disk.
     fn read(config: &Config, handed_over: Option<LastKnownGood>) -> anyhow::Result<Self> {
         let (last_known_good_file, stored) = LastKnownGoodFile::open(&config.data_dir);
         let last_known_good = handed_over.or(stored);
@@ -99,7 +100,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Prepares the apps while the previous process still serves them, then starts with its sockets and its state.
+    /// Takes over from the old process of a binary upgrade: prepares the apps while that process still serves them,
+    /// then starts the node with its sockets and cluster state.
     async fn take_over(&mut self, old_process: &mut OldProcess) -> anyhow::Result<()> {
         self.restore(old_process.last_known_good(&self.shared.config))?;
         let served = old_process.prepare(&self.shared).await?;
@@ -109,8 +111,8 @@ impl Node {
         Ok(())
     }
 
-    /// Starts with the state that an upgrade hands over, and waits for the first attempt to open the store. Further
-    /// attempts run in the background: a disk may stay full for a long time.
+    /// Starts the node with the cluster state that a binary upgrade hands over, and waits for the first attempt to open
+    /// the Raft store. Further attempts run in the background: a disk may stay full for a long time.
     pub(super) async fn resume(&mut self, served: Option<LastKnownGood>) -> anyhow::Result<()> {
         self.open(served).await?;
         match self.opening.join_next().await {
@@ -139,8 +141,8 @@ impl Node {
         Ok(state)
     }
 
-    /// Continues a rejoin that a restart has interrupted. It needs a new store, so on a full or read-only disk the node
-    /// serves and waits.
+    /// Continues rejoining the cluster after a restart interrupted it. Rejoining needs a new Raft store, so on a full
+    /// or read-only disk the node keeps serving traffic and retries later.
     async fn continue_rejoin(&mut self, rejoin: Rejoin) -> anyhow::Result<()> {
         let config = self.shared.config.clone();
         let Err(err) = check_disk(&config) else { return self.rejoin_with_new_id(rejoin).await };
@@ -235,7 +237,7 @@ impl Node {
     }
 }
 
-/// Fails if no store can be created in the data directory now.
+/// Fails if a Raft store cannot currently be created in the data directory.
 fn check_disk(config: &Config) -> anyhow::Result<()> {
     data_dir::prepare(&config.data_dir)?;
     let has_space =

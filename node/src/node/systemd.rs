@@ -17,10 +17,10 @@ use tracing::warn;
 
 use crate::api::context::NodeContext;
 
-/// How long the readiness notification waits for the apps that this node served before. A slow app must not block the
-/// machine's boot; `/readyz` still reports it to balancers.
+/// How long the systemd readiness notification waits for the apps that this node served before it restarted. A slow app
+/// must not block the machine's boot; `/readyz` still reports it to load balancers.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of watchdog pings per watchdog timeout.
+/// Number of pings sent to the systemd watchdog per watchdog timeout.
 const PINGS_PER_TIMEOUT: u32 = 3;
 
 /// Whether systemd expects notifications, because the unit has `Type=notify` or `NotifyAccess=`.

@@ -49,14 +49,15 @@ pub(crate) mod supervisor;
 /// The flag that makes a binary take over a running node. A binary that does not support it prints an error and exits.
 pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
-/// How long the new process may take to confirm that it can take over.
+/// How long the new process of a binary upgrade may take to confirm that it can take over.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the new process may take to prepare the config generations that this one serves.
+/// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much longer the old process of a binary upgrade waits than the new process's own timeout for preparing the apps,
 /// so that the new process can report why it timed out.
 const PREPARE_GRACE: Duration = Duration::from_secs(5);
-/// How long the new process may take to open the store and start serving. The node is not a Raft member meanwhile.
+/// How long the new process of a binary upgrade may take to open the Raft store and start serving. The node is not a
+/// Raft member meanwhile.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long connections to peers and API clients may take to close.
 const STOP_TASKS_TIMEOUT: Duration = Duration::from_millis(250);
@@ -72,7 +73,8 @@ pub(super) struct UpgradeState {
     /// which process serves traffic.
     supervisor: Pid,
     is_in_progress: bool,
-    /// Whether this process is taking over from another one, which reopens the store if this one cannot use it.
+    /// Whether this process is taking over from the old process of a binary upgrade, which reopens the Raft store if
+    /// this process cannot use it.
     pub(super) is_taking_over: bool,
     events: mpsc::Sender<UpgradeEvent>,
     incoming: mpsc::Receiver<UpgradeEvent>,
@@ -80,7 +82,7 @@ pub(super) struct UpgradeState {
 
 pub(super) enum UpgradeEvent {
     Requested(control_socket::UpgradeRequest),
-    /// The new process is ready to take over, or has failed with this error.
+    /// The new process of a binary upgrade is ready to take over, or has failed with this error.
     Prepared(control_socket::UpgradeRequest, Result<NewProcess, String>),
 }
 
@@ -124,8 +126,8 @@ impl UpgradeState {
 }
 
 impl Node {
-    /// Completes a takeover: once this process serves everything that the old one did, it reports that, and the old
-    /// process stops accepting.
+    /// Completes a binary upgrade: once this process serves everything that the old process did, it notifies the old
+    /// process, which stops accepting connections.
     pub(super) fn confirm_take_over(&mut self, mut old_process: OldProcess) {
         let shared = self.shared.clone();
         self.spawn("takeover", async move {
@@ -194,8 +196,9 @@ impl Node {
         }
     }
 
-    /// Spawns the new process. This must happen on the main thread, because the child is killed when the thread that
-    /// spawned it exits. Returns the rest of the preparation as a closure, which blocks until the new process is ready.
+    /// Spawns the new process of a binary upgrade. This must happen on the main thread, because the child is killed
+    /// when the thread that spawned it exits. Returns the rest of the preparation as a closure, which blocks until the
+    /// new process is ready.
     fn spawn_new_process(
         &self,
         binary: Option<&Path>,
@@ -262,8 +265,8 @@ impl Node {
         }
     }
 
-    /// Stops this node's tasks for the upgrade, so that it no longer applies, reports or decides anything. Traffic
-    /// continues unchanged. Returns the state that the node serves.
+    /// Stops this node's control plane tasks for a binary upgrade, so that it no longer applies changes, sends reports
+    /// or makes decisions. Traffic continues unchanged. Returns the cluster state that the node serves.
     async fn stop_tasks(&mut self) -> Option<LastKnownGood> {
         self.opening.shutdown().await;
         self.postponed_rejoin.shutdown().await;
@@ -290,8 +293,8 @@ impl Node {
         timeout(HANDOFF_TIMEOUT, store.closed()).await.context("failed to close the store")
     }
 
-    /// Drains the remaining sessions while the new process accepts all new ones. Stop signals apply to both processes.
-    /// Returns the signal streams if this process must stay as the supervisor.
+    /// Drains the old process's sessions after a binary upgrade, while the new process accepts all new ones. Stop
+    /// signals apply to both processes. Returns the signal streams if the old process must stay as the supervisor.
     pub(super) async fn drain_after_upgrade(
         self,
         mut signals: StopSignals,
@@ -326,7 +329,8 @@ impl Node {
 }
 
 impl NewProcess {
-    /// Sends the new process the state to prepare, and waits until it is ready.
+    /// Sends the cluster state to the new process of a binary upgrade, and waits until that process has prepared its
+    /// apps.
     fn prepare(mut self, hello: &Hello, fleet: &[u8]) -> Result<Self, String> {
         let handshake = self
             .channel
@@ -358,7 +362,8 @@ impl NewProcess {
         }
     }
 
-    /// Sends the new process the sockets and the final state, and waits until it is serving.
+    /// Sends the listening sockets and the final cluster state to the new process of a binary upgrade, and waits until
+    /// it is serving.
     fn hand_off(
         mut self,
         served: Option<&LastKnownGood>,

@@ -31,7 +31,8 @@ pub(crate) use decide::{Action, Destination};
 use decide::{Decision, Difference, Participation};
 use poll::Transport;
 
-/// Interval between consistency checks on a voter or a stale node, in heartbeats.
+/// Interval between consistency checks on a voter or on a node whose Raft store has lost acknowledged entries, in
+/// heartbeat intervals.
 const VOTER_INTERVAL_HEARTBEATS: u32 = 4;
 /// Interval between consistency checks on a learner, in heartbeats. It is longer because there may be many learners,
 /// and each calls every voter.
@@ -39,10 +40,12 @@ const LEARNER_INTERVAL_HEARTBEATS: u32 = 20;
 /// If another process still reports under this node's identity this many heartbeats after startup, it is a duplicate
 /// and not the previous process.
 const DUPLICATE_HEARTBEATS: u32 = 20;
-/// After computing a state digest, the next one is delayed by this multiple of the time that it took.
+/// The pause before the next digest of the cluster state is computed, as a multiple of the time that the last digest
+/// took.
 const DIGEST_PAUSE_FACTOR: u32 = 20;
 
-/// The results of the consistency checks. This is soft state, which a node rebuilds after a restart.
+/// The results of the consistency checks between this Raft replica and the others. This is soft state, which a node
+/// rebuilds after a restart.
 #[derive(Default)]
 pub(crate) struct Consistency {
     state: Mutex<State>,
@@ -53,7 +56,8 @@ pub(crate) struct Consistency {
 #[derive(Default)]
 struct State {
     participation: Participation,
-    /// Members whose state differs from this node's. An entry is removed when the digests are equal again.
+    /// Members whose replicated state differs from this node's. An entry is removed when the two state digests are
+    /// equal again.
     differences: BTreeMap<NodeId, Difference>,
     digest: Option<v1::StateDigest>,
     next_digest: Option<Instant>,
@@ -129,7 +133,7 @@ impl Consistency {
     }
 }
 
-/// Checks a store that has just been opened, before it takes part in Raft.
+/// Runs a consistency check against the other nodes for a newly opened Raft store, before this node takes part in Raft.
 pub(crate) async fn check_at_start(replica: &Replica, transport: &impl Transport) -> Action {
     let started = Instant::now();
     loop {

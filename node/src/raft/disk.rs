@@ -27,7 +27,7 @@ pub(crate) struct DiskStatus {
 }
 
 impl DiskStatus {
-    /// Describes the disk of an open store.
+    /// Builds the disk status of a node whose Raft store is open.
     pub(crate) fn from_store(store: &StoreStatus) -> Self {
         let free = || store.free_bytes().map_or("unknown space".to_owned(), megabytes);
         let dir = store.dir().display();
@@ -45,7 +45,7 @@ impl DiskStatus {
         Self::default()
     }
 
-    /// Describes the disk of a store that is not open.
+    /// Builds the disk status of a node whose Raft store is not open.
     pub(crate) fn failed(reason: &str) -> Self {
         let problem =
             format!("the store is closed; the node keeps serving but cannot apply changes: {reason}");

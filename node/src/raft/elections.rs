@@ -100,13 +100,15 @@ impl LeadershipState {
         self.since_leader_contact().is_some_and(|idle| idle < 2 * self.timings.election_max)
     }
 
-    /// Whether the last leader contact was within `election_max`, so that an unresponsive leader may just be busy.
+    /// Whether the last leader contact was within the maximum election timeout (`election_max`), so that an
+    /// unresponsive leader may just be busy.
     fn is_in_grace_period(&self) -> bool {
         self.since_leader_contact().is_some_and(|idle| idle < self.timings.election_max)
     }
 
     /// Returns how long after the last leader contact this node is willing to vote for another candidate. It is less
-    /// than `election_min`, because the voters receive the leader's last message at slightly different times.
+    /// than the minimum election timeout (`election_min`), because the voters receive the leader's last message at
+    /// slightly different times.
     fn leader_timeout(&self) -> Duration {
         self.timings.election_min.saturating_sub(self.timings.heartbeat / 2)
     }
@@ -131,8 +133,8 @@ impl Replica {
         }
     }
 
-    /// Whether this node is the leader and a quorum has acknowledged it within `election_max`, for which other voters
-    /// wait in any case.
+    /// Whether this node is the leader and a quorum has acknowledged it within the maximum election timeout
+    /// (`election_max`), which other voters wait out in any case.
     pub(crate) fn leads_with_quorum(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -325,9 +327,9 @@ fn has_joint_quorum(voters: &[BTreeSet<NodeId>], granted: &BTreeSet<NodeId>) -> 
 /// The result of a pre-vote request to another voter.
 enum PreVoteResult {
     Reply(v1::CanvassReply),
-    /// The voter did not respond in time.
+    /// The voter did not respond to the pre-vote request in time.
     TimedOut,
-    /// The call failed, for example because the connection was refused.
+    /// The pre-vote request failed, for example because the connection was refused.
     Unreachable,
 }
 

@@ -16,7 +16,7 @@ use crate::raft::replica::Replica;
 pub(crate) struct LeaderStatus {
     /// The leader that responds to this node and has a quorum, which may be the node itself; `None` if there is none.
     pub(crate) leader: Option<NodeId>,
-    /// When the node observed the last change of `leader`, or when it started.
+    /// When this node last observed a change of leader, or when it started if there has been none.
     pub(crate) since: Instant,
 }
 

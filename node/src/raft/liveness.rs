@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::Instant};
 /// Heartbeats a node may miss before it counts as down.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 
-/// The part of a node's report that elections and membership changes depend on.
+/// The part of a node's periodic status report that Raft elections and membership changes depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Heartbeat {
     pub(crate) received_at: Instant,

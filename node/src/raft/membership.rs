@@ -33,14 +33,15 @@ pub(crate) enum MembershipChange {
         address: String,
     },
     SetVoters(BTreeSet<NodeId>),
-    /// Marks a drained non-voter as having left the cluster. The entry is still replicated to that node.
+    /// Marks a drained non-voter as having left the cluster. The log entry that records this is still replicated to
+    /// that node.
     MarkLeft(NodeId),
     /// Stops replicating to a node that has left and no longer reports.
     RemoveLearner(NodeId),
 }
 
 impl MembershipChange {
-    /// Describes the change for the log, with node names instead of ids.
+    /// Describes the Raft membership change for a log message, with node names instead of ids.
     fn describe(&self, fleet: &Fleet) -> String {
         match self {
             Self::AddLearner { node, address } => {
@@ -61,7 +62,7 @@ impl MembershipChange {
 pub(crate) struct VoterCandidate {
     pub(crate) zone: String,
     pub(crate) address: String,
-    /// Whether the member reports to the leader.
+    /// Whether the member is live, that is, still sends status reports to the leader.
     pub(crate) live: bool,
     /// Whether the member is live and has nearly all of the leader's log.
     pub(crate) promotable: bool,
@@ -85,7 +86,7 @@ pub(crate) struct RaftMembership {
     pub(crate) joint: bool,
 }
 
-/// Returns the next membership change; `None` if none is needed. The result is deterministic.
+/// Returns the next Raft membership change to make; `None` if none is needed. The result is deterministic.
 pub(crate) fn plan(
     candidates: &BTreeMap<NodeId, VoterCandidate>,
     current: &RaftMembership,
@@ -312,7 +313,8 @@ fn candidates(
 mod tests {
     use super::*;
 
-    /// Each of `members` is an id, a zone and whether it is promotable. `voters` and `learners` are ids.
+    /// Checks which Raft membership change is planned for a test cluster. Each of `members` is a node id, a zone and
+    /// whether the node can be promoted to voter. `voters` and `learners` are node ids.
     fn check(
         members: &[(u64, &str, bool)],
         voters: &[u64],
@@ -396,8 +398,9 @@ mod tests {
         assert_eq!(plan(&candidates, &current), set_voters(&[1]));
     }
 
-    /// Applies planned changes until none is left, and returns them. Each member is `id zone`, optionally followed by
-    /// `down`, `lost`, `slow`, `leaves`, `promoted` or `demoted`. The first voter is the leader.
+    /// Applies planned Raft membership changes to a test cluster until none is left, and returns them. Each member is
+    /// `id zone`, optionally followed by `down`, `lost`, `slow`, `leaves`, `promoted` or `demoted`. The first voter is
+    /// the leader.
     fn simulate(members: &[&str], voters: &[u64]) -> Vec<String> {
         let mut candidates = BTreeMap::new();
         for line in members {

@@ -38,7 +38,7 @@ use crate::{
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of heartbeat intervals without contact after which a voter no longer counts toward the quorum.
 const QUORUM_TIMEOUT_HEARTBEATS: u32 = 10;
-/// How long the store may take to flush and close.
+/// How long the Raft store may take to flush and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The handle with which control plane tasks read the replicated state and propose changes. Each controller owns its
@@ -46,7 +46,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Replica {
     pub(crate) identity: Identity,
     pub(crate) raft: Raft<TypeConfig>,
-    /// The applied state, published after every log entry.
+    /// The replicated cluster state, published after every applied log entry.
     pub(crate) fleet: watch::Receiver<Arc<Fleet>>,
     /// The cluster clock. Every node tracks it, so that a new leader continues from the previous leader's time.
     pub(crate) clock: FleetClock,
@@ -64,7 +64,7 @@ pub(crate) struct Replica {
     /// When the leader last acknowledged a report from this node. Needed because Raft on a learner keeps reporting a
     /// leader that is down.
     last_report_ack: Mutex<Option<Instant>>,
-    /// The most recently computed leader status.
+    /// The most recently computed leader status: this node's current leader, if any, and when that last changed.
     pub(crate) leader_status: Mutex<LeaderStatus>,
     /// Whether this node was the leader when its store was last written.
     pub(crate) was_leader: bool,
@@ -180,7 +180,8 @@ impl Replica {
         (replica, proposer_task)
     }
 
-    /// Stops Raft, and returns when the store is closed. The proposer must have been dropped.
+    /// Stops Raft, and returns when the Raft store is closed. The handle for proposing commands must have been dropped
+    /// first.
     pub(crate) async fn close(self: Arc<Self>) -> anyhow::Result<()> {
         self.store.close();
         self.raft.shutdown().await.context("failed to stop Raft")?;
@@ -282,7 +283,7 @@ impl Replica {
     }
 }
 
-/// The parts of a replica that come from its store, or their substitutes if there is no store.
+/// The parts of a Raft replica that come from its on-disk store, or their substitutes if the store cannot be opened.
 pub(crate) struct StoreParts {
     pub(crate) identity: Identity,
     pub(crate) fleet: watch::Receiver<Arc<Fleet>>,

@@ -11,7 +11,7 @@ use flotilla_spec::{AppName, AppSpec, Listen, split_claim};
 /// the host name. The suffix is not allowed in names of imported certificates.
 pub(crate) const INTERNAL_SUFFIX: &str = "~internal";
 
-/// The host of a certificate that the cluster stores under this name.
+/// Returns the host name that a certificate is for, given the name under which the cluster stores it.
 pub(crate) fn host_of_name(name: &str) -> &str {
     name.strip_suffix(INTERNAL_SUFFIX).unwrap_or(name)
 }

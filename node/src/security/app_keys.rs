@@ -8,7 +8,8 @@ use flotilla_raft_store::Trust;
 
 use super::identity::digest;
 
-/// Fails if the app would use the key of a node or user of the cluster. Reads files.
+/// Fails if an app would use a certificate whose key identifies a node or user of the cluster. Reads the certificate
+/// files from disk.
 pub(crate) fn check_app_keys(trust: &Trust, config: &AppConfig) -> Result<(), String> {
     for (file, key) in files::public_keys(config) {
         let key = digest(&key);

@@ -37,11 +37,12 @@ pub(crate) struct BootstrapAdmin {
 pub(crate) struct BootstrapResult {
     pub(crate) ca_certificate: Vec<u8>,
     pub(crate) certificate: Vec<u8>,
-    /// The addresses that may join without a token.
+    /// The addresses from which nodes may join the new cluster without a token.
     pub(crate) invited: Vec<String>,
 }
 
-/// Creates the security state for these nodes with a new CA, and issues a certificate to the first admin.
+/// Creates a cluster's initial security state, with a new CA and the given nodes' keys, and issues a certificate to the
+/// first admin.
 pub(crate) fn initial_trust(
     cluster: &ClusterId,
     data_key: &DataKey,

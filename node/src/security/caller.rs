@@ -75,7 +75,8 @@ impl fmt::Display for Principal {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Caller {
-    /// Any caller of an insecure cluster, or of a node without a cluster. Callers are not authenticated then.
+    /// Any caller of a cluster without mTLS, or of a node that belongs to no cluster. Such callers are not
+    /// authenticated.
     Anyone,
     /// A local caller, identified by uid, that is root or the user that the node runs as. Both could read the node's
     /// private key anyway.
@@ -89,9 +90,9 @@ pub(crate) enum Caller {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         team: Option<String>,
     },
-    /// A node that has left and may rejoin under a new id.
+    /// The caller is a node that has left the cluster and may rejoin under a new id.
     Returning(NodeId),
-    /// A node that was removed from the cluster.
+    /// The caller is a node that was removed from the cluster.
     Left(NodeId),
     /// An unauthenticated caller, with the reason why authentication failed.
     Nobody(AuthError),

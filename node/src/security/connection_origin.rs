@@ -58,7 +58,7 @@ impl Origin {
         }
     }
 
-    /// The user of this machine on whose behalf the connection was opened.
+    /// The uid of the local user on whose behalf the connection was opened, if known.
     pub(crate) fn user(self) -> Option<u32> {
         match self {
             Self::Program(uid) | Self::Peer(uid) => Some(uid),

@@ -40,7 +40,7 @@ pub(crate) struct Credentials {
 
 /// The TLS settings of this node's connections to other nodes.
 pub(crate) struct ClientTls {
-    /// The client configuration; `None` means plaintext.
+    /// The TLS client configuration for connections to other nodes; `None` means plaintext.
     pub(crate) tls: Option<Arc<ClientConfig>>,
     /// Whether to fall back to plaintext for a peer that has no certificate yet, because mTLS is still being enabled.
     pub(crate) plaintext_fallback: bool,
@@ -80,7 +80,8 @@ impl Credentials {
         }
     }
 
-    /// Makes this node authenticate peers against `fleet`, and renews its certificate, if due, before it connects to them.
+    /// Makes this node authenticate peers against the cluster state `fleet`, and renews the node's certificate, if due,
+    /// before it connects to them.
     pub(crate) fn track_fleet(&self, fleet: &watch::Receiver<Arc<Fleet>>, config: &Config) {
         self.members.track(fleet.clone());
         let current = fleet.borrow().clone();
@@ -169,7 +170,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// Encrypts content that only nodes may read. `what` names the content in the error that an insecure cluster returns.
+    /// Encrypts content with the cluster's data key, so that only nodes can read it. `what` names the content in the
+    /// error that a cluster without mTLS returns.
     pub(crate) fn seal(&self, fleet: &Fleet, content: &[u8], what: &str) -> Result<Blob, Status> {
         if fleet.trust.as_ref().is_none_or(|trust| trust.is_open) {
             return Err(status(

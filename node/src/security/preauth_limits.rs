@@ -46,7 +46,8 @@ impl Permit {
         Self::acquire(source(from), &HANDSHAKES, (HANDSHAKES_PER_SOURCE_MAX, usize::MAX))
     }
 
-    /// Acquires a permit for a connection that did not authenticate. Returns `None` if there are too many of those.
+    /// Acquires a permit for a connection that did not authenticate. Returns `None` if too many unauthenticated
+    /// connections are open.
     pub(crate) fn acquire_unauthenticated(&self) -> Option<Self> {
         Self::acquire(self.source, &UNAUTHENTICATED, (UNAUTHENTICATED_PER_SOURCE_MAX, UNAUTHENTICATED_MAX))
     }

@@ -15,11 +15,11 @@ pub(crate) const CONTROL_THREAD: &str = "flotilla-control";
 /// The kernel keeps this many bytes of a thread's name.
 const THREAD_NAME_BYTES: usize = 15;
 
-/// The fields of `/proc/PID/stat` that are needed here (proc(5)).
+/// The fields of `/proc/PID/stat` that are needed to recognize node processes and their descendants (proc(5)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stat {
     parent: u32,
-    /// Start time, in clock ticks since boot.
+    /// Start time of the process or thread, in clock ticks since boot.
     started: u64,
     is_zombie: bool,
 }
@@ -32,7 +32,8 @@ struct Processes {
     control_planes: BTreeMap<u32, Option<u64>>,
 }
 
-/// Whether a node holds the socket with this owner and inode. The caller must treat an error as "yes".
+/// Whether a node process, or a program that a node has started, holds the socket with this owner uid and inode. The
+/// caller must treat an error as "yes".
 pub(super) fn is_held_by_node(uid: u32, inode: u32) -> io::Result<bool> {
     let own_uid = rustix::process::geteuid().as_raw();
     if own_uid != 0 && own_uid != uid {
@@ -138,8 +139,8 @@ fn parse_stat(text: &str) -> Option<Stat> {
     Some(Stat { parent, started: fields.nth(17)?.parse().ok()?, is_zombie: state == "Z" })
 }
 
-/// Maps the error for an exited or inaccessible process to `None`. Other errors, such as running out of descriptors,
-/// must not hide a node.
+/// Maps the I/O error for an exited or inaccessible process to `None`. Other errors, such as running out of file
+/// descriptors, are returned, so that a node process is not overlooked.
 fn visible<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if has_exited(&error) || error.kind() == io::ErrorKind::PermissionDenied => Ok(None),

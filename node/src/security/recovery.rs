@@ -22,7 +22,7 @@ pub(crate) fn recipient(fleet: &Fleet) -> Result<Option<&str>, Status> {
     Ok(require_secured(fleet)?.recovery_recipient.as_deref())
 }
 
-/// Prepares the change that sets the recovery key.
+/// Builds the change that sets the cluster's recovery key, the public key to which backups are encrypted.
 pub(crate) fn set_recipient(fleet: &Fleet, text: &str) -> Result<Change, Status> {
     require_secured(fleet)?;
     // The error does not quote the text, which may be the private key.
@@ -75,9 +75,9 @@ fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
 /// The data encryption keys that are available when a backup is restored.
 #[derive(Default)]
 pub(crate) struct Keyring {
-    /// The data key of this cluster; `None` if it is insecure.
+    /// The data encryption key of this cluster; `None` if the cluster has no mTLS.
     cluster: Option<DataKey>,
-    /// The data key of the backup; `None` without a recovery key.
+    /// The data encryption key of the backup being restored; `None` if no recovery key was given to decrypt it.
     backup: Option<DataKey>,
 }
 

@@ -7,13 +7,14 @@ use super::caller::{AuthError, Caller};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission {
-    /// Anyone may make the call. Its handler checks the caller where necessary.
+    /// Anyone may make the API call. Its handler checks the caller where necessary.
     Public,
     /// The caller must have at least this role.
     Role(Role),
     /// Only members of the cluster may make the call.
     Member,
-    /// Members may make the call, and so may former members, which must be able to learn that they were removed.
+    /// Cluster members may make the API call, and so may former members, which must be able to learn that they were
+    /// removed.
     MemberOrFormer,
 }
 
@@ -179,7 +180,7 @@ pub(crate) fn permission_for_caller(
     found.map(|(role, _)| Permission::Role(*role)).ok_or(DenyReason::ConfinedToTeam)
 }
 
-/// Why a caller may not make a call.
+/// Why a caller is denied an API call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DenyReason {
     Unauthenticated(AuthError),

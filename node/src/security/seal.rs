@@ -17,7 +17,7 @@ const NONCE_BYTES: usize = 24;
 pub(crate) struct DataKey {
     /// The current data encryption key, which encrypts all new values.
     newest: [u8; 32],
-    /// Earlier keys, newest first. They are kept to decrypt older values.
+    /// The cluster's earlier data encryption keys, newest first. They are kept to decrypt older values.
     former: Vec<[u8; 32]>,
 }
 
@@ -43,7 +43,7 @@ impl DataKey {
         (next, sealed_previous)
     }
 
-    /// Encrypts the current key for the node that has the private key of `exchange`.
+    /// Wraps the current data encryption key for the node whose X25519 public key is `exchange`.
     pub(crate) fn wrap(&self, exchange: &Blob) -> Result<Blob, DecryptError> {
         let recipient = PublicKey::from_slice(&exchange.0).map_err(|_| DecryptError)?;
         recipient.seal(&mut OsRng, &self.newest).map(Blob).map_err(|_| DecryptError)
@@ -55,12 +55,12 @@ impl DataKey {
         Self::with_former(key_from_bytes(secret.unseal(&wrapped.0).map_err(|_| DecryptError)?)?, former)
     }
 
-    /// The current key, from which [`Self::with_former`] derives all earlier ones.
+    /// The current data encryption key, from which [`Self::with_former`] derives all earlier ones.
     pub(super) fn newest(&self) -> [u8; 32] {
         self.newest
     }
 
-    /// The cluster's first key, for deriving secrets that must not change when the key is rotated.
+    /// The cluster's first data encryption key, for deriving secrets that must not change when the key is rotated.
     pub(super) fn oldest(&self) -> &[u8; 32] {
         self.former.last().unwrap_or(&self.newest)
     }

@@ -45,7 +45,7 @@ struct DecryptedState {
     certificates: Certificates,
 }
 
-/// Decrypted files by name, each with the encrypted value that it came from.
+/// An in-memory directory of decrypted secrets by name, each with the encrypted value that it came from.
 struct Directory {
     files: MemoryDirectory,
     sources: BTreeMap<String, Blob>,
@@ -55,7 +55,8 @@ struct Directory {
 pub(crate) struct StagingDir(MemoryDirectory);
 
 impl DecryptedSecrets {
-    /// Creates the in-memory `directory`, whose path nothing else in this process may use.
+    /// Creates the holder of the cluster's decrypted secrets, with an in-memory directory at the path `directory`,
+    /// which nothing else in this process may use.
     pub(crate) fn new(credentials: Arc<Credentials>, directory: PathBuf) -> Self {
         let state = DecryptedState {
             source: None,
@@ -126,8 +127,8 @@ impl DecryptedSecrets {
     }
 }
 
-/// Updates `store` from the `stored` certificates to the `desired` ones. Those that fail are retried with the next
-/// change.
+/// Updates the data plane's certificate store from the `stored` certificates to the `desired` ones. Certificates that
+/// fail to load are retried with the next change.
 fn update_store(
     store: &Store,
     stored: &mut Certificates,
@@ -191,7 +192,7 @@ impl Directory {
         Self { files, sources: BTreeMap::new() }
     }
 
-    /// Makes the directory hold exactly the files in `desired`, and decrypts those that have changed.
+    /// Makes the in-memory secrets directory hold exactly the files in `desired`, and decrypts those that have changed.
     fn update(
         &mut self,
         desired: BTreeMap<String, &Blob>,
@@ -245,7 +246,8 @@ impl StagingDir {
         self.0.write(name, content)
     }
 
-    /// Rewrites the staged paths in a message to the form used in specs: `secret:NAME`.
+    /// Rewrites the paths of secrets in the staging directory, where they appear in a message, to the form used in app
+    /// specs: `secret:NAME`.
     pub(crate) fn describe(&self, message: &str) -> String {
         message.replace(&format!("{}/", self.path().display()), PREFIX)
     }

@@ -60,7 +60,7 @@ fn granted_hosts(team: &Team) -> impl Iterator<Item = &str> {
         .filter_map(|grant| if let Grant::Host(pattern) = grant { Some(pattern.as_str()) } else { None })
 }
 
-/// Whether the fleet has a certificate for one of the hosts.
+/// Whether the cluster stores a certificate that covers one of the given hosts.
 fn has_certificate_for(fleet: &Fleet, hosts: &[String]) -> bool {
     let imports = fleet.certificates.values().filter(|certificate| certificate.origin == Origin::Imported);
     let by_name = hosts.iter().filter_map(|host| fleet.certificate_for(host));

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::{add_duration, caller::Clocks, identity::digest, preauth_limits::RateLimiter};
 use crate::error::status;
 
-/// Limits the invalid tokens per second and address. Above the limit, invalid tokens get a rate limit error.
+/// Rate limits invalid tokens per second and client address. Above the limit, invalid tokens get a rate limit error.
 static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
 const UNTIL: &str = " (until ";
 const PIN: &str = ", CA ";
@@ -69,12 +69,12 @@ pub(crate) fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
     invitation.uses > 0 && now.fleet < invitation.until && is_unexpired
 }
 
-/// The invitations that can be used now, by id.
+/// The invitations for nodes and users to join the cluster that can be used now, by id.
 pub(crate) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Item = (&str, &Invitation)> {
     trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
 }
 
-/// Whether any valid token may pin a CA other than the newest.
+/// Whether any valid invitation token may pin a cluster CA other than the newest.
 pub(crate) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {

@@ -110,8 +110,8 @@ impl ChainVerifier {
         Ok(Self { webpki: WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()? })
     }
 
-    /// Verifies that this is an unexpired node certificate signed by a cluster CA. `intermediates` is the rest of the
-    /// presented chain. A node that was down during a CA rotation finds the cross-signed new CA there.
+    /// Verifies that a peer's certificate is an unexpired node certificate signed by a cluster CA. `intermediates` is
+    /// the rest of the presented chain. A node that was down during a CA rotation finds the cross-signed new CA there.
     pub(crate) fn verify_chain(
         &self,
         certificate: &CertificateDer<'_>,

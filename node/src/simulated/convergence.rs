@@ -6,7 +6,8 @@ use flotilla_spec::AppName;
 use super::fake_proxy::FakeProxy;
 use crate::coordinator::pace;
 
-/// Whether a rollout is blocked until a user promotes or resumes it, or waits for another app's rollout that is.
+/// Whether a rollout is blocked until a user promotes or resumes it, or waits for another app's rollout that is blocked
+/// in this way.
 fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
     let Some((generation, rollout)) = fleet.newest_rollout(name) else { return false };
     let policy = &fleet.generations[&(name.clone(), generation)].spec.rollout;
@@ -28,7 +29,8 @@ fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
             && fleet.next_host_owners(name).keys().any(|next_owner| waits_for_a_user(fleet, next_owner)))
 }
 
-/// Describes the first thing that has not converged yet; `None` if everything has.
+/// Describes the first part of the simulated cluster that has not converged to its desired state; `None` if everything
+/// has.
 pub(crate) fn convergence_error<'a>(
     fleet: &Fleet,
     nodes: impl Iterator<Item = (NodeId, &'a FakeProxy)> + Clone,

@@ -61,8 +61,8 @@ impl FakeProxy {
         serving.map(|((_, generation), _)| *generation).max()
     }
 
-    /// Reconciles with the assignments as the agent does. Panics if an app stops serving although it should still take
-    /// traffic here.
+    /// Reconciles the fake proxy with the config generations assigned to its node, as a real node does. Panics if an
+    /// app stops serving although it should still take traffic on that node.
     pub(crate) fn reconcile(&mut self, fleet: &Fleet, id: NodeId, pins: u64) {
         let assigned = fleet.assignments.get(&id).cloned().unwrap_or_default();
         let serving = self.running.iter().filter(|(_, state)| state.0 == Phase::Serving);

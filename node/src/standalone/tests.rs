@@ -62,7 +62,8 @@ async fn http_get(port: u16, host: &str) -> (String, String) {
     request_after("", port, host).await
 }
 
-/// Like `http_get`, but sends `preamble` before the request.
+/// Sends `preamble` and then an HTTP request on a new connection. Like `http_get`, returns the response status and the
+/// one-byte body.
 async fn request_after(preamble: &str, port: u16, host: &str) -> (String, String) {
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();

@@ -32,7 +32,7 @@ struct RecentLines {
     bytes: usize,
 }
 
-/// A writer that stores each write as one line in `RECENT`.
+/// A log writer that stores each write as one line in `RECENT`, the in-memory buffer of recent log lines.
 struct RecentLinesWriter;
 
 impl io::Write for RecentLinesWriter {

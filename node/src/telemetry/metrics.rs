@@ -94,7 +94,8 @@ impl Exporter {
         self.0.remove_stale("", |key| gc::is_live(fleet, is_leader, key) && key.labels().all(is_served));
     }
 
-    /// Removes stale series of apps for as long as the node runs. `fleet` returns the applied state, if there is one.
+    /// Removes the stale metric series of apps for as long as the node runs. `fleet` returns the applied cluster state,
+    /// if there is one.
     pub(crate) async fn run_gc(
         self,
         proxy: Proxy,
@@ -164,7 +165,7 @@ fn observe_fleet(fleet: &Fleet, me: NodeId) {
     gauge!("flotilla_fleet_nodes_recommended").set(f64::from(nodes_short));
 }
 
-/// Records the duration of an fsync of the store.
+/// Records the duration of an fsync of the Raft store.
 pub(crate) fn record_fsync(elapsed: Duration) {
     histogram!("flotilla_raft_fsync_duration_seconds").record(elapsed.as_secs_f64());
 }

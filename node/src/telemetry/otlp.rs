@@ -24,9 +24,9 @@ mod span;
 
 use client::{CollectorClient, ExportError, OtlpRequest, PartialSuccess};
 
-/// Timeout for one export request.
+/// Timeout for one OTLP export request.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for an export request once the node is stopping.
+/// Timeout for an OTLP export request once the node is stopping.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before each retry of a failed OTLP export request.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
@@ -110,7 +110,7 @@ struct OtlpExporter {
 }
 
 impl OtlpExporter {
-    /// Sends an export request, and retries after retryable errors.
+    /// Sends an OTLP export request, and retries after retryable errors.
     async fn send(&self, message: &OtlpRequest) -> Result<PartialSuccess, String> {
         let mut delays = RETRY_DELAYS.into_iter();
         loop {

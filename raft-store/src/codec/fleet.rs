@@ -53,7 +53,7 @@ pub(super) mod wire {
         /// none.
         #[prost(bytes = "vec", optional, tag = "42")]
         pub(crate) recovery: Option<Vec<u8>>,
-        /// Teams and what they own as JSON; absent if there are none.
+        /// The cluster's teams and the resources that they own, as JSON; absent if there are no teams.
         #[prost(bytes = "vec", optional, tag = "46")]
         pub(crate) teams: Option<Vec<u8>>,
         #[prost(uint64, tag = "70")]
@@ -549,7 +549,8 @@ pub(super) fn write_history(entry: &HistoryEntry) -> wire::HistoryEntry {
     }
 }
 
-/// Decodes a history entry. `spec_of` looks up a generation's spec for entries that do not embed one.
+/// Decodes an entry of an app's version history. `spec_of` looks up a config generation's spec for entries that do not
+/// embed one.
 pub(super) fn read_history(
     entry: wire::HistoryEntry,
     spec_of: impl Fn(u64) -> Result<Arc<AppSpec>, DecodeError>,

@@ -95,7 +95,8 @@ pub(super) mod wire {
         pub(crate) first: u64,
         #[prost(uint64, tag = "4")]
         pub(crate) second: u64,
-        /// Additional strings, for rejections that need more than `text`.
+        /// Additional strings in an encoded command rejection, for rejections that need more than the single `text`
+        /// field.
         #[prost(string, repeated, tag = "5")]
         pub(crate) more: Vec<String>,
     }

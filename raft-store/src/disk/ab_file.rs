@@ -29,7 +29,7 @@ const HEADER_BYTES: usize = 4 + 1 + 4 + 4 + 8;
 pub(super) struct AbFile<R> {
     files: [File; 2],
     sequence: u64,
-    /// Index of the file, of the two that store the record, that `put` writes to.
+    /// Which of a record's two redundant files the next write (`put`) goes to.
     write_slot: usize,
     format: u8,
     record: PhantomData<R>,
@@ -37,7 +37,7 @@ pub(super) struct AbFile<R> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SlotError {
-    /// Neither of the two files that store the record exists.
+    /// Neither of the two redundant files that store a record, such as the Raft vote, exists.
     #[error("neither {0} nor its second copy exists")]
     Absent(PathBuf),
     #[error("neither {0} nor its second copy contains a valid record")]
@@ -104,7 +104,7 @@ impl<R: Message + Default> AbFile<R> {
         self.write(self.write_slot, record)
     }
 
-    /// Fsyncs the record that was last written with `put`, making it durable.
+    /// Fsyncs the record that was last written to the page cache with `put`, making it durable.
     pub(super) fn sync(&mut self) -> Result<(), SlotError> {
         self.files[self.write_slot].sync_data()?;
         self.write_slot = 1 - self.write_slot;

@@ -7,16 +7,16 @@ use std::ops::Range;
 
 pub(super) const CHUNK_BYTES_MAX: usize = 4_096;
 
-/// First byte of every log entry key. No other key in the tree starts with it.
+/// First byte of the key of every Raft log entry. No other key in the sled tree starts with it.
 const ENTRY_PREFIX: u8 = b'e';
 const FORMAT: u8 = 1;
-/// Size of a chunk's header in bytes: format byte, CRC, number of parts.
+/// Size in bytes of the header of a log entry chunk: format byte, CRC, number of parts.
 const HEADER_BYTES: usize = 1 + 4 + 2;
 const KEY_BYTES: usize = 1 + 8 + 2;
 
 type Key = [u8; KEY_BYTES];
 
-/// Why a chunk, or an entry reassembled from chunks, is invalid.
+/// Why a stored chunk of a Raft log entry, or an entry reassembled from chunks, is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ChunkError {
     #[error("the key of a log chunk is malformed")]
@@ -31,7 +31,8 @@ pub(crate) enum ChunkError {
     MissingPart { index: u64 },
 }
 
-/// Key of one part of an entry. The numbers are big-endian, so that sled's byte order matches log order.
+/// The database key of one chunk of a Raft log entry. The log index and chunk number are big-endian, so that sled's
+/// byte order matches log order.
 pub(super) fn key(index: u64, part: u16) -> Key {
     let mut key = [ENTRY_PREFIX; KEY_BYTES];
     key[1..9].copy_from_slice(&index.to_be_bytes());
@@ -39,7 +40,7 @@ pub(super) fn key(index: u64, part: u16) -> Key {
     key
 }
 
-/// The key range that covers all parts of the entries in `indexes`.
+/// The database key range that covers all chunks of the Raft log entries in `indexes`.
 pub(super) fn keys(indexes: Range<u64>) -> Range<Key> {
     key(indexes.start, 0)..key(indexes.end, 0)
 }
@@ -53,7 +54,8 @@ pub(super) fn parse_key(key: &[u8]) -> Result<(u64, u16), ChunkError> {
     }
 }
 
-/// Splits an entry into the key and value of each part. An empty entry still has one part.
+/// Splits a Raft log entry into chunks, and returns the database key and value of each. An empty entry still has one
+/// chunk.
 ///
 /// Panics above 256 MiB, about a hundred times the maximum entry size.
 pub(super) fn split(index: u64, entry: &[u8]) -> impl Iterator<Item = (Key, Vec<u8>)> {
@@ -87,7 +89,7 @@ struct PartialEntry {
 }
 
 impl Reassembler {
-    /// Adds the next chunk. Returns the entry's index and bytes if the chunk completes an entry.
+    /// Adds the next chunk of a Raft log entry. Returns the entry's index and bytes if the chunk completes it.
     pub(super) fn feed(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Vec<u8>)>, ChunkError> {
         let (index, part) = parse_key(key)?;
         let (parts, bytes) = decode_chunk(index, part, key, value)?;
@@ -108,7 +110,7 @@ impl Reassembler {
         Ok(None)
     }
 
-    /// Checks that no entry is incomplete after the last chunk.
+    /// Checks that no Raft log entry is left partly reassembled after the last chunk has been read.
     pub(super) fn finish(self) -> Result<(), ChunkError> {
         match self.partial {
             None => Ok(()),

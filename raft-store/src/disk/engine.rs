@@ -29,7 +29,7 @@ const PURGED_KEY: &[u8] = b"purged";
 /// The database key of the record that names the node that owns the Raft log. The record is wrong or missing if the log
 /// was swapped or sled lost all data.
 const OWNER_KEY: &[u8] = b"owner";
-/// Number of keys deleted per sled batch, give or take one entry.
+/// Number of keys deleted per sled batch, give or take the keys of one Raft log entry.
 const DELETE_BATCH: usize = 1_024;
 
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ pub(crate) struct Engine {
     db: sled::Db,
 }
 
-/// The only handle that writes to the log.
+/// The only handle that writes to the Raft log's database.
 #[derive(Debug)]
 pub(crate) struct EngineWriter {
     engine: Engine,
@@ -72,7 +72,8 @@ pub(crate) enum EngineError {
 }
 
 impl EngineWriter {
-    /// Opens the log. On a corrupt file this may panic or hang, so the caller runs it on a dedicated thread.
+    /// Opens the Raft log's sled database. On a corrupt file this may panic or hang, so the caller runs it on a
+    /// dedicated thread.
     pub(crate) fn open(dir: &Path) -> Result<Self, EngineError> {
         remove_unfinished_snapshots(dir)?;
         sync_and_drop_page_cache(dir)?;
@@ -201,7 +202,7 @@ impl Engine {
 }
 
 impl EngineError {
-    /// Converts to an `OpenError`, distinguishing I/O failures from corrupt data.
+    /// Converts this log database error to an `OpenError`, distinguishing I/O failures from corrupt data.
     pub(crate) fn into_open_error(self) -> OpenError {
         match self {
             // sled returns this error for a truncated file.

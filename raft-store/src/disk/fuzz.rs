@@ -12,8 +12,9 @@ use crate::{
     types::{Entry, SnapshotMeta},
 };
 
-/// Decodes a corrupted record. The first byte of `data` selects the record type. The rest is a list of mutations, each
-/// a two-byte offset and a mask of bits to flip, or the raw bytes of a record from an untrusted peer.
+/// Fuzz target that decodes a corrupted Raft store record. The first byte of `data` selects the record type. The rest
+/// is either a list of mutations, each a two-byte offset and a mask of bits to flip, or the raw bytes of a record from
+/// an untrusted peer.
 pub fn stored_records(data: &[u8]) {
     let Some((kind, rest)) = data.split_first() else { return };
     match kind % 4 {

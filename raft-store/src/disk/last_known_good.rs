@@ -31,10 +31,10 @@ const MAGIC: &[u8; 8] = b"flotserv";
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 8 + 8;
 const DIGEST_BYTES: usize = 32;
-/// Minimum preallocated file size, in bytes.
+/// Minimum size to which a last known good state file is preallocated, in bytes.
 const RESERVED_BYTES_MIN: usize = 64 << 10;
 
-/// The state that this node last served, from which it can serve without its store.
+/// The cluster state that this node last served, from which it can serve traffic without its Raft store.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LastKnownGood {
     pub identity: Identity,
@@ -61,7 +61,8 @@ struct Record {
 }
 
 impl LastKnownGoodFile {
-    /// Loads the newest valid state from `dir`. Writes nothing and never fails: an unreadable file is treated as missing.
+    /// Loads the newest valid copy of the last known good state from `dir`. Writes nothing and never fails: an
+    /// unreadable file is treated as missing.
     pub fn open(dir: &Path) -> (Self, Option<LastKnownGood>) {
         let paths = ["served.a", "served.b"].map(|name| dir.join(name));
         let mut newest: Option<(u64, usize, LastKnownGood)> = None;
@@ -133,7 +134,8 @@ fn encode(sequence: u64, identity: &Identity, fleet: &Fleet) -> Vec<u8> {
     bytes
 }
 
-/// Reads a file's sequence number and state. Returns `None` if it is incomplete, corrupt or in an unknown format.
+/// Reads the sequence number and contents of a last known good state file. Returns `None` if the file is incomplete,
+/// corrupt or in an unknown format.
 fn read(path: &Path) -> io::Result<Option<(u64, LastKnownGood)>> {
     let mut bytes = Vec::new();
     File::open(path)?.read_to_end(&mut bytes)?;

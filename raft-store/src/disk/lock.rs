@@ -15,14 +15,14 @@ use super::OpenError;
 
 #[derive(Debug)]
 pub(crate) struct DirLock {
-    /// The locked file. It is declared before `_released` because fields are dropped in order, and waiters must be
-    /// notified only after the unlock.
+    /// The data directory's lock file. It is declared before the `_released` channel because fields are dropped in
+    /// order, and waiters must be notified only after the unlock.
     _file: Flock<File>,
     _released: watch::Sender<()>,
 }
 
 impl DirLock {
-    /// Locks the directory. The returned channel closes when the lock is released.
+    /// Locks the data directory. The returned channel closes when the lock is released.
     pub(super) fn acquire(dir: &Path) -> Result<(Self, watch::Receiver<()>), OpenError> {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.join("lock"))?;

@@ -45,11 +45,13 @@ const SLED_LOCK_WAIT: Duration = Duration::from_secs(2);
 pub struct StoreOptions {
     /// If set, the data directory must belong to this cluster.
     pub cluster: Option<ClusterId>,
-    /// How long opening or creating the store may take before it fails with `OpenError::Lost`.
+    /// How long opening or creating the Raft store may take before it is treated as corrupt and fails with
+    /// `OpenError::Lost`.
     pub open_deadline: Duration,
-    /// Free disk space, in bytes, below which `StoreStatus::has_free_space` is false.
+    /// Free disk space, in bytes, below which no new changes are proposed (`StoreStatus::has_free_space` is false).
     pub free_space_min_bytes: u64,
-    /// Growth of the log since the last snapshot, in bytes, at which `StoreStatus::wants_snapshot` becomes true.
+    /// Growth of the Raft log since the last snapshot, in bytes, at which a new snapshot is due
+    /// (`StoreStatus::wants_snapshot` becomes true).
     pub snapshot_every_bytes: u64,
     pub on_fsync: Option<FsyncObserver>,
 }
@@ -96,7 +98,7 @@ pub enum OpenError {
     Io(#[from] io::Error),
 }
 
-/// Namespace for the functions that create, open and recover a store.
+/// Namespace for the functions that create, open and recover a Raft store.
 #[derive(Debug)]
 pub enum Store {}
 
@@ -118,7 +120,7 @@ impl Store {
         lock::ensure_unlocked(dir)
     }
 
-    /// Creates a new store, removing the leftovers of any earlier creation that did not finish.
+    /// Creates a new Raft store, removing the leftovers of any earlier creation that did not finish.
     pub async fn create(
         dir: &Path,
         identity: &Identity,
@@ -337,7 +339,8 @@ fn require_space(dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Fails if the log has had entries but the identity is missing, which means that the identity files were deleted.
+/// Fails if the Raft log has had entries but the node's identity is missing, which means that the identity files were
+/// deleted.
 fn ensure_no_orphaned_log(dir: &Path) -> Result<(), OpenError> {
     match AbFile::<MarkRecord>::read(dir, MARK, MARK_FORMAT) {
         Err(SlotError::Absent(_)) => Ok(()),

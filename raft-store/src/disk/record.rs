@@ -33,7 +33,8 @@ pub(super) struct NodeRecord {
     pub(super) vote: Option<Vec<u8>>,
 }
 
-/// The high-water mark: the point that the log is known to have reached. A shorter log has lost data.
+/// The high-water mark of this node's Raft log: the index that the log is known to have reached. A shorter log has lost
+/// data.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct MarkRecord {
     /// Last acknowledged log index, from an appended entry or an installed snapshot.

@@ -32,8 +32,8 @@ use crate::{
 
 const STAGING_DIR: &str = "recovered.new";
 const COMMITTED_DIR: &str = "recovered";
-/// The files and directories of a store, in the order in which they are moved. The identity comes last: without it the
-/// data directory counts as empty.
+/// The files and directories of a Raft store, in the order in which a recovery moves them. The node's identity files
+/// come last: without them the data directory counts as empty.
 const STORE_FILES: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
 /// Number of log indexes that a recovery skips. Indexes are used as ids, and the lost members may have assigned higher
 /// ones than this node has seen.
@@ -122,7 +122,8 @@ pub(super) async fn replay(dir: &Path, options: StoreOptions) -> Result<Replayed
     Ok(replayed)
 }
 
-/// Writes the new store to the staging directory, then commits the recovery by renaming it.
+/// Writes the recovered Raft store to a staging directory, then commits the disaster recovery by renaming that
+/// directory.
 fn write_recovered_store(
     dir: &Path,
     identity: &Identity,

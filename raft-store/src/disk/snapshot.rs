@@ -106,7 +106,8 @@ impl Snapshots {
         self.retained().last().cloned()
     }
 
-    /// Writes a snapshot and syncs it before returning. A snapshot that is older than the current one is not retained.
+    /// Writes a Raft snapshot to disk and syncs it before returning. A snapshot that is older than the current one is
+    /// not retained.
     pub(crate) fn write(&self, meta: &SnapshotMeta, body: &[u8]) -> io::Result<File> {
         let name = format!("{:020}-{}.snap", next_index(meta), meta.snapshot_id);
         let temporary = self.temporary_path();
@@ -137,8 +138,8 @@ impl Snapshots {
         self.prune_all_but(1)
     }
 
-    /// Index below which log entries may be deleted: the end of the older snapshot if the log covers the range from
-    /// there to the newer one, otherwise the end of the newer one.
+    /// Index below which Raft log entries may be deleted: the end of the older of the two retained snapshots if the log
+    /// covers the range from there to the newer one, otherwise the end of the newer one.
     pub(crate) fn purge_limit(&self, deleted: Option<&LogId>, last: Option<&LogId>) -> u64 {
         let next_indexes: Vec<u64> =
             self.retained().iter().map(|retained| next_index(&retained.meta)).collect();

@@ -23,7 +23,7 @@ const WRITE_SPACE_MIN_BYTES: u64 = 8 << 20;
 #[derive(Clone)]
 pub struct FsyncObserver(pub Arc<dyn Fn(Duration) + Send + Sync>);
 
-/// State of a store's disk. Cheap to clone, and does not keep the store open.
+/// The disk status of a Raft store. Cheap to clone, and does not keep the store open.
 #[derive(Clone, Debug)]
 pub struct StoreStatus {
     shared: Arc<Shared>,
@@ -35,7 +35,7 @@ struct Shared {
     dir: PathBuf,
     free_space_min_bytes: u64,
     snapshot_every_bytes: u64,
-    /// Bytes appended since the last snapshot.
+    /// Bytes appended to the Raft log since the last snapshot.
     log_bytes: AtomicU64,
     /// Raft commit index, as last reported to this store.
     committed: AtomicU64,
@@ -58,7 +58,7 @@ impl StoreStatus {
         Self { shared: Arc::new(shared), closed }
     }
 
-    /// Returns the status of a store that is not open.
+    /// Returns the disk status of a Raft store that is not open.
     pub fn absent(dir: &Path, options: &StoreOptions) -> Self {
         let (_, closed) = watch::channel(());
         Self::new(dir, options, closed)
@@ -85,8 +85,9 @@ impl StoreStatus {
         self.free_bytes().is_ok_and(|free| free >= self.shared.free_space_min_bytes)
     }
 
-    /// Whether the disk can take `bytes` of replicated entries or snapshot data and still keep the log's reserve.
-    /// `true` if the free space is unknown, since the write itself will then report any error.
+    /// Whether the disk can take `bytes` of replicated entries or snapshot data and still keep the minimum free space
+    /// reserved for the Raft log. `true` if the free space is unknown, since the write itself will then report any
+    /// error.
     pub fn has_space_for(&self, bytes: u64) -> bool {
         let needed = WRITE_SPACE_MIN_BYTES.min(self.shared.free_space_min_bytes).saturating_add(bytes);
         self.free_bytes().map_or(true, |free| free >= needed)
@@ -131,7 +132,7 @@ impl StoreStatus {
         first.expect("set by the closure")
     }
 
-    /// Why the store has failed, if it has.
+    /// Why the Raft store has failed; `None` if it has not.
     pub fn poison_reason(&self) -> Option<Arc<str>> {
         self.shared.poisoned.borrow().clone()
     }

@@ -39,7 +39,7 @@ use super::{
 };
 use crate::types::{LogId, Vote};
 
-/// Maximum number of operations queued for the writer thread. Further callers wait for a permit.
+/// Maximum number of operations queued for the Raft log's writer thread. Further callers wait for a permit.
 const QUEUE_MAX: usize = 64;
 const MARK_ENTRIES_MAX: u64 = 256;
 const MARK_AGE_MAX: Duration = Duration::from_millis(200);
@@ -58,7 +58,7 @@ pub(crate) struct Writer {
     state: Arc<WriterState>,
 }
 
-/// State shared between the writer thread and its handles.
+/// State shared between the Raft log's writer thread and its handles.
 #[derive(Debug)]
 pub(crate) struct WriterState {
     view: Mutex<LogView>,
@@ -75,9 +75,9 @@ pub(crate) struct LogView {
     /// entries that an incoming snapshot covers while that snapshot is still being written, and a crash at that moment
     /// must not leave the entries deleted and the snapshot incomplete.
     pub(crate) purged: Option<LogId>,
-    /// Entries up to this id have been deleted from disk.
+    /// Raft log entries up to this log id have been deleted from disk.
     pub(crate) deleted: Option<LogId>,
-    /// The last entry on disk, even if it is hidden by `purged`.
+    /// The id of the last Raft log entry on disk, even if Raft has purged it and it is hidden from readers.
     pub(crate) last: Option<LogId>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
@@ -97,7 +97,7 @@ pub(crate) enum WriteOp {
         entries: Vec<(u64, Vec<u8>)>,
         last: LogId,
     },
-    /// Deletes all entries from index `since` on.
+    /// Deletes all Raft log entries from index `since` on.
     Truncate {
         since: u64,
     },
@@ -119,7 +119,7 @@ enum QueueItem {
     Wake,
 }
 
-/// The files and records that the writer thread owns.
+/// The files and on-disk records that the Raft log's writer thread owns.
 pub(super) struct WriterResources {
     pub(super) engine: EngineWriter,
     pub(super) node: AbFile<NodeRecord>,
@@ -141,7 +141,7 @@ struct WriterThread {
     mark_dirty_since: Option<Instant>,
 }
 
-/// Pending appends that are written and synced together.
+/// Pending Raft log appends that are written and synced together.
 #[derive(Default)]
 struct AppendBatch {
     entries: Vec<(u64, Vec<u8>)>,
@@ -192,7 +192,7 @@ impl Writer {
         self.state.clone()
     }
 
-    /// Submits an operation and waits until it is durable.
+    /// Submits a write operation to the Raft log's writer thread, and waits until it is durable.
     pub(crate) async fn write(&self, op: WriteOp) -> Result<(), PoisonedError> {
         let permit = self.permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         let (done, result) = oneshot::channel();
@@ -226,7 +226,8 @@ impl Writer {
         self.wake();
     }
 
-    /// Waits until a durable snapshot covers `purged`, so that the log may continue after it without the earlier entries.
+    /// Waits until a durable snapshot covers the log id `purged`, so that the Raft log may continue after that id
+    /// without the earlier entries.
     pub(crate) async fn wait_until_purgeable(&self, purged: &LogId) -> Result<(), PoisonedError> {
         let mut limit = self.state.purge_limit.subscribe();
         let mut poisoned = self.state.status.poisoned();
@@ -246,7 +247,7 @@ impl Writer {
 }
 
 impl WriterState {
-    /// Locks the log view. The guard must not be held across an await or a blocking call.
+    /// Locks the in-memory view of the Raft log's state. The guard must not be held across an await or a blocking call.
     pub(crate) fn view(&self) -> MutexGuard<'_, LogView> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -378,7 +379,7 @@ impl WriterThread {
         self.sync_mark()
     }
 
-    /// Deletes the entries that Raft has purged, as far as `purge_limit` allows.
+    /// Deletes from disk the log entries that Raft has purged, as far as durable snapshots cover them (`purge_limit`).
     fn purge(&mut self) -> Result<(), WriteError> {
         let LogView { purged, deleted, .. } = self.state.view().clone();
         let Some(requested) = purged else { return Ok(()) };
@@ -443,7 +444,8 @@ impl WriterThread {
 }
 
 impl Drop for WriterThread {
-    /// Poisons the store if the thread panics (in sled, for example), so that no caller waits for it forever.
+    /// Marks the Raft store as failed if its writer thread panics (in sled, for example), so that no caller waits for
+    /// the thread forever.
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.state.poison(&"the log writer thread panicked");

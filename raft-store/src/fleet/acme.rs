@@ -20,22 +20,23 @@ pub struct Issuer {
     pub account: Blob,
 }
 
-/// The state of issuing the next certificate for a host.
+/// The state of ordering a host's next certificate through ACME.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Order {
     /// The ACME order in progress, if any.
     pub open: Option<OpenOrder>,
-    /// Number of consecutive orders that have failed.
+    /// Number of consecutive ACME orders for the host that have failed.
     pub failures: u32,
-    /// Why the last attempt failed, including the ACME server's error if there was one; empty if nothing has failed.
+    /// Why the last attempt to order the certificate failed, including the ACME server's error if there was one; empty
+    /// if nothing has failed.
     pub problem: String,
-    /// Earliest time for the next attempt, on the cluster's monotonic clock.
+    /// Earliest time for the next ACME order attempt, on the cluster's monotonic clock.
     pub not_before: Timestamp,
     /// Whether a renewal was requested even though the current certificate is still valid.
     pub is_asked_for: bool,
-    /// When the first attempt failed, on the cluster's monotonic clock. From then on, apps serve their other hosts
-    /// without waiting for this one.
+    /// When the first attempt to order this host's certificate failed, on the cluster's monotonic clock. From then on,
+    /// apps serve their other hosts without waiting for that certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_failed_at: Option<Timestamp>,
 }
@@ -58,7 +59,7 @@ pub struct OpenOrder {
 pub struct Challenge {
     pub kind: ChallengeKind,
     pub token: String,
-    /// The key authorization of RFC 8555 §8.1.
+    /// The key authorization that answers the ACME challenge (RFC 8555 §8.1).
     pub answer: String,
 }
 
@@ -74,7 +75,8 @@ pub enum OrderChange {
     SwitchIssuer {
         settings: Acme,
     },
-    /// Stores the ACME account. Empty means that the server no longer recognizes the account or its orders.
+    /// Stores the ACME account. An empty value means that the ACME server no longer recognizes the account or its
+    /// orders.
     Account {
         account: Blob,
     },
@@ -82,7 +84,8 @@ pub enum OrderChange {
         host: String,
         order: OpenOrder,
     },
-    /// Records a failed attempt. If `ends` is set, the order is abandoned and the next attempt creates a new one.
+    /// Records a failed ACME order attempt. If `ends` is set, the order is abandoned and the next attempt creates a new
+    /// one.
     Fail {
         host: String,
         problem: String,
@@ -100,7 +103,7 @@ pub enum OrderChange {
     Ask {
         host: String,
     },
-    /// Removes the order state of a host that no longer needs a certificate.
+    /// Removes the ACME order state of a host that no longer needs a certificate.
     Forget {
         host: String,
     },
@@ -163,7 +166,7 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Drops all open orders, because they belong to the account that created them.
+    /// Drops all open ACME orders, because they are valid only for the ACME account that created them.
     fn abandon_open_orders(&mut self) {
         let orders: Vec<_> = self.orders.iter().map(|(host, order)| (host.clone(), order.clone())).collect();
         for (host, order) in orders {

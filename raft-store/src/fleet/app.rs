@@ -32,7 +32,7 @@ pub struct App {
     pub history: VecDeque<HistoryEntry>,
     /// Whether the app is marked as deleted. It is removed together with its last assignment.
     pub deleted: bool,
-    /// Number of replicas that overrides the one in the spec.
+    /// A replica count, set by a user or the autoscaler, that overrides the one in the app's spec.
     pub scale: Option<Scale>,
     /// Drain and weight overrides set by operators, keyed by the target as written in the spec or by an address that it
     /// resolves to.
@@ -42,11 +42,11 @@ pub struct App {
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistoryEntry {
     pub version: u64,
-    /// The generation created for this version; 0 if the version was restored from a backup and never was a generation
-    /// in this cluster.
+    /// The config generation created for this version of the app; 0 if the version was restored from a backup and never
+    /// had a generation in this cluster.
     pub generation: GenerationId,
     pub spec: Arc<AppSpec>,
-    /// Wall-clock time of the change, since the Unix epoch.
+    /// When this version of the app was applied, as wall-clock time since the Unix epoch.
     pub time: Timestamp,
     pub cause: Cause,
     /// How the rollout of this version ended; `None` while it is in progress.
@@ -73,7 +73,8 @@ pub struct Generation {
 /// Lifecycle state of a config generation. It only advances, in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GenerationState {
-    /// The rollout has not completed. A superseded generation may still serve on the nodes that had shifted traffic to it.
+    /// The config generation's rollout has not completed. A superseded generation may still serve on the nodes that had
+    /// shifted traffic to it.
     Staged,
     /// The app serves this config generation.
     Serving,
@@ -92,11 +93,12 @@ struct Proposal {
     if_version: Option<u64>,
     placed: BTreeSet<NodeId>,
     cause: Cause,
-    /// Initial version number, used if the app does not exist yet.
+    /// The app's initial version number, used if the app does not exist yet.
     version: u64,
-    /// Initial version history, oldest first, used if the app does not exist yet.
+    /// The app's initial version history, oldest first, used if the app does not exist yet.
     past: Vec<HistoryEntry>,
-    /// Whether the spec comes from a backup, so that its reserved ports take precedence over its current ones.
+    /// Whether the app's spec is restored from a backup, in which case the ports reserved by the restore take
+    /// precedence over the app's current ports.
     is_restored: bool,
 }
 
@@ -128,13 +130,14 @@ impl Fleet {
             .unwrap_or(app.wanted)
     }
 
-    /// The spec of [`Fleet::current_generation`].
+    /// The app spec of the config generation that is currently in effect; see [`Fleet::current_generation`].
     pub fn current_spec<'a>(&'a self, app: &'a App) -> &'a Arc<AppSpec> {
         let current = self.generation(&app.spec.name, self.current_generation(app));
         current.map_or(&app.spec, |current| &current.spec)
     }
 
-    /// The specs that nodes may have to start: the latest one, and the serving one if it differs.
+    /// The specs of an app that nodes may have to start: the latest one, and the one that is serving traffic if it
+    /// differs.
     pub fn specs_in_use<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<AppSpec>> {
         let serving = app.serving.filter(|serving| *serving != app.wanted);
         let serving = serving.and_then(|serving| self.generation(&app.spec.name, serving).ok());
@@ -400,7 +403,7 @@ impl Fleet {
         }
     }
 
-    /// Records in the history how the rollout of the latest generation ended.
+    /// Records in an app's version history how the rollout of its latest config generation ended.
     pub(super) fn record_outcome(&mut self, app: &AppName, outcome: RolloutState) {
         let Some(record) = self.apps.get_mut(app) else { return };
         if record.history.back().is_some_and(|last| last.outcome.is_none()) {
@@ -452,7 +455,7 @@ pub fn spec_digest(spec: &AppSpec) -> [u8; 32] {
 }
 
 impl App {
-    /// Looks up a version in the history; `None` selects the version before the latest.
+    /// Looks up a version in an app's version history; `None` selects the version before the latest.
     pub fn find_version(&self, version: Option<u64>) -> Option<&HistoryEntry> {
         match version {
             Some(version) => self.history.iter().find(|entry| entry.version == version),
@@ -460,8 +463,8 @@ impl App {
         }
     }
 
-    /// The newest version before the latest whose rollout completed. If there is none, falls back to the newest one
-    /// that was superseded during its rollout, since it may also have been good.
+    /// The app's newest version before the latest whose rollout completed. If there is none, falls back to the newest
+    /// version that was superseded during its rollout, since it may also have been good.
     pub fn last_completed(&self) -> Option<&HistoryEntry> {
         let ended =
             |outcome| self.history.iter().rev().skip(1).find(move |entry| entry.outcome == Some(outcome));

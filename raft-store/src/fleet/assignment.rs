@@ -23,13 +23,15 @@ use crate::Rejection;
 /// The desired state of a config generation on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Desired {
-    /// Bind listeners, resolve targets, connect and run health checks, but take no traffic.
+    /// The node binds the config generation's listeners, resolves and connects to its targets and runs health checks,
+    /// but sends it no traffic.
     Prepare,
-    /// Take the app's traffic, except for the share of a newer config generation that is also serving.
+    /// The config generation takes the app's traffic on the node, except for the share of a newer generation that is
+    /// also serving.
     Serve,
-    /// Accept no new traffic, and let open sessions finish.
+    /// The config generation accepts no new traffic on the node, and lets open sessions finish.
     Drain,
-    /// Close the remaining sessions and release the ports.
+    /// The node closes the config generation's remaining sessions and releases its ports.
     Remove,
 }
 
@@ -42,9 +44,10 @@ pub struct Assignment {
     /// The config generation's share of the app's traffic on the node once it serves, 1 to 100 percent. It only
     /// increases.
     pub percent: u8,
-    /// The actual port of each entry of `spec.listen`, in the same order.
+    /// The port that each listener of the app (`spec.listen`) uses on the node, in the same order as in the spec.
     pub ports: Vec<u16>,
-    /// Log index at which `desired`, `percent` or `ports` last changed. Node reports from before this index are stale.
+    /// Log index at which the config generation's desired state, traffic share or ports on the node last changed. Node
+    /// reports from before this index are stale.
     pub index: u64,
     /// When the desired state of the generation on the node last changed. The spec's `drain` timeout is measured from
     /// this time.
@@ -104,7 +107,8 @@ impl Fleet {
         traffic(self.assignments.get(&node)?, app, |_| true)
     }
 
-    /// A node's assignment for each generation of an app, oldest first.
+    /// A node's assignments (desired state, traffic share and ports) for each config generation of an app, oldest
+    /// first.
     pub fn assignments_of<'a>(
         &'a self,
         node: NodeId,
@@ -124,7 +128,7 @@ impl Fleet {
         self.assignments.get(&node)?.get(&(app.clone(), generation))
     }
 
-    /// Nodes that have an assignment for the config generation.
+    /// The nodes to which the config generation is assigned.
     pub fn nodes_of(&self, app: &AppName, generation: GenerationId) -> impl Iterator<Item = NodeId> {
         let key = (app.clone(), generation);
         self.assignments
@@ -216,7 +220,8 @@ impl Fleet {
         self.add_assignment(at, node, app, generation, Desired::Serve)
     }
 
-    /// Whether the app has an unfinished rollout. Fails unless `generation` is the serving one.
+    /// Whether the app has an unfinished rollout. Fails unless `generation` is the config generation that the app
+    /// currently serves.
     fn is_rolling_out_from(&self, app: &AppName, generation: GenerationId) -> Result<bool, Rejection> {
         let record = self.apps.get(app).ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })?;
         if record.deleted || record.serving != Some(generation) {
@@ -334,7 +339,7 @@ impl Fleet {
         }
     }
 
-    /// Advances an assignment's desired state to `desired`; never moves it backwards.
+    /// Advances the desired state of a config generation on a node to `desired`; never moves it backwards.
     pub(super) fn advance_desired(
         &mut self,
         at: LogPosition,
@@ -357,7 +362,8 @@ impl Fleet {
         }
     }
 
-    /// Sets an assignment to `Serve` with a traffic share of `percent`; never lowers the share of one that already serves.
+    /// Sets a config generation to `Serve` on a node, with a traffic share of `percent`; never lowers the share of a
+    /// generation that already serves.
     pub(super) fn raise_traffic_share(
         &mut self,
         at: LogPosition,
@@ -415,7 +421,7 @@ impl Fleet {
         serves
     }
 
-    /// Deletes all assignments of a node that has left the cluster.
+    /// Deletes all config generation assignments of a node that has left the cluster.
     pub(super) fn remove_node_assignments(&mut self, at: LogPosition, node: NodeId) {
         let keys: Vec<_> = self
             .assignments

@@ -14,7 +14,7 @@ pub const AUDITS_MAX: usize = 10_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Audit {
-    /// Log index of the change, which is also the revision that it produced.
+    /// Raft log index of the audited change, which is also the revision of the cluster state that it produced.
     pub index: u64,
     pub time: Timestamp,
     /// The user or machine that requested the change, and its source address.

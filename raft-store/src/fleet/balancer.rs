@@ -19,7 +19,8 @@ const TEXT_BYTES_MAX: usize = 256;
 pub struct Balancer {
     /// The apps that are synced to the balancer; empty means all.
     pub apps: BTreeSet<AppName>,
-    /// Minimum time between two updates of the balancer; zero means the shortest that its kind tolerates.
+    /// Minimum time between two updates of the load balancer; zero means the shortest interval that this kind of
+    /// balancer tolerates.
     pub min_interval: Duration,
     pub kind: BalancerKind,
 }
@@ -44,20 +45,21 @@ pub enum BalancerKind {
         /// `host:port` of each Envoy's admin interface, from which its current endpoint state is read.
         admin: Vec<String>,
     },
-    /// nginx, which runs on the same machine as `node`. That node writes its configuration file and reloads it.
+    /// An nginx load balancer that runs on the same machine as the cluster member `node`, which writes nginx's
+    /// configuration file and reloads it.
     Nginx { node: NodeId },
 }
 
 /// How to reach an HAProxy instance, and how its backends and servers are named.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Haproxy {
-    /// `host:port` of the runtime API, or the path of a Unix socket.
+    /// `host:port` of HAProxy's runtime API, or the path of its Unix socket.
     pub address: String,
     /// The node that connects to HAProxy's runtime API; `None` means the leader.
     pub node: Option<NodeId>,
-    /// Pattern for the names of backends, with `{app}` and `{port}`.
+    /// Pattern for the names of HAProxy backends, with the placeholders `{app}` and `{port}`.
     pub backend: String,
-    /// Name prefix of the servers that the cluster manages; all other servers are left untouched.
+    /// Name prefix of the HAProxy servers that the cluster manages; all other servers are left untouched.
     pub prefix: String,
     /// Parameters of a server that is added at run time, written as in HAProxy's configuration file.
     pub options: String,
@@ -189,7 +191,7 @@ impl BalancerKind {
         }
     }
 
-    /// The port that every node opens for the balancer; `None` if the kind needs none.
+    /// The port that every node opens for the load balancer; `None` if this kind of balancer needs none.
     pub fn port(&self) -> Option<u16> {
         match self {
             Self::AgentCheck { port } | Self::TcpCheck { port, .. } | Self::Envoy { port, .. } => Some(*port),

@@ -13,7 +13,8 @@ use crate::{Rejection, Reply};
 
 /// Maximum number of certificates that [`CertificateChange::Put`] allows. Version 0.2 supports no more than this.
 pub const CERTIFICATES_MAX: usize = 10_000;
-/// Maximum number of certificates that `PutAll` allows. Every node holds all of them in memory.
+/// Maximum number of certificates in a cluster when they are stored with the bulk change `PutAll`. Every node holds all
+/// of them in memory.
 const BULK_CERTIFICATES_MAX: usize = 100_000;
 
 /// A certificate with its key.
@@ -35,11 +36,11 @@ pub struct Certificate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {
-    /// Uploaded by a user, who is responsible for renewing it.
+    /// The certificate was uploaded by a user, who is responsible for renewing it.
     Imported,
-    /// Issued by an ACME server and renewed automatically.
+    /// The certificate was issued by an ACME server and is renewed automatically.
     Ordered,
-    /// Issued by the cluster's internal CA and renewed automatically.
+    /// The certificate was issued by the cluster's internal CA and is renewed automatically.
     Internal,
 }
 
@@ -83,7 +84,8 @@ impl Fleet {
         self.certificates.get(host).or_else(|| self.certificates.get(&wildcard()?))
     }
 
-    /// Builds the change that stores one certificate. Uses `Put`, which older members support, while its limit allows.
+    /// Builds the change that stores one certificate. Uses `Put`, which members of older versions support, unless that
+    /// would exceed the number of certificates that `Put` allows; then uses `PutAll`.
     pub fn put_certificate(&self, name: String, certificate: Certificate) -> CertificateChange {
         match self.certificates.len() < CERTIFICATES_MAX || self.certificates.contains_key(&name) {
             true => CertificateChange::Put { name, certificate },

@@ -8,7 +8,8 @@ use imbl::{OrdMap, ordmap::DiffItem};
 use super::Fleet;
 
 impl Fleet {
-    /// The apps whose record, generations, rollouts or assignments differ from those in `before`.
+    /// The apps whose record, config generations, rollouts or node assignments differ from those in the earlier cluster
+    /// state `before`.
     pub fn apps_changed_since(&self, before: &Self) -> BTreeSet<AppName> {
         let apps = changed_keys(&before.apps, &self.apps).cloned();
         let generations = changed_keys(&before.generations, &self.generations).map(|(app, _)| app.clone());
@@ -23,7 +24,7 @@ impl Fleet {
     }
 }
 
-/// Keys that were added or removed, or whose value differs.
+/// The keys that were added, removed or given a different value between two versions of a map.
 fn changed_keys<'a, K: Ord, V: PartialEq>(
     before: &'a OrdMap<K, V>,
     after: &'a OrdMap<K, V>,

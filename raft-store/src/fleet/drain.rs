@@ -9,7 +9,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::{ApplyResult, Availability, Fleet, LogPosition, Member, NodeId, Timestamp, assignment::stale};
 use crate::{Rejection, Reply};
 
-/// Default deadline of a drain.
+/// Default time that a node's drain may take before its remaining sessions are force-closed.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(300);
 /// Default time without new sessions after which a draining node starts closing its connections. Longer than the health
 /// check interval of load balancers.
@@ -21,9 +21,9 @@ pub struct Drain {
     pub phase: DrainPhase,
     /// When the current phase of the node's drain began.
     pub since: Timestamp,
-    /// When the drain began.
+    /// When the node's drain began.
     pub started: Timestamp,
-    /// When the sessions that are still open are force-closed.
+    /// When the sessions that are still open on the draining node are force-closed.
     pub deadline: Timestamp,
     /// How long a draining node must receive no new session before it starts closing its connections.
     pub quiet: Duration,
@@ -34,16 +34,19 @@ pub struct Drain {
 /// The phase of a drain. Only moves forward, unless the drain is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainPhase {
-    /// Balancers are notified and other nodes take over, while this node keeps serving normally.
+    /// Load balancers are notified of the drain and other nodes take over, while the draining node keeps serving
+    /// normally.
     LameDuck,
     /// The load balancers have confirmed the removal of the draining node, which now waits for new sessions to stop
     /// arriving.
     Quiet,
-    /// Connections are closed gracefully, spread over time. New connections that still arrive are served.
+    /// The draining node closes its connections gracefully, spread over time. New connections that still arrive are
+    /// served.
     Draining,
-    /// The last connection has closed, and the node releases its apps.
+    /// The draining node's last connection has closed, and its apps are removed from it.
     Empty,
-    /// The deadline has passed: the remaining connections are force-closed, and the node releases its apps.
+    /// The drain deadline has passed: the node's remaining connections are force-closed, and its apps are removed from
+    /// it.
     Cut,
 }
 
@@ -150,7 +153,7 @@ impl Fleet {
     }
 }
 
-/// A duration in milliseconds, as the log stores it.
+/// Converts a duration to whole milliseconds, the form in which the Raft log stores it.
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

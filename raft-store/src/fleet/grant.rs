@@ -6,14 +6,15 @@ use std::{fmt, net::IpAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of a grant's value, in bytes.
+/// Maximum length of the value of a team's grant, such as a host name or name pattern, in bytes.
 const VALUE_BYTES_MAX: usize = 512;
 
-/// A permission of a team.
+/// A permission that lets a team use certain hosts, ports, nodes or other resources.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Grant {
-    /// A host name with an optional path prefix, `*.domain` for all names below a domain, or `*`.
+    /// Grants a team a host name with an optional path prefix, `*.domain` for all names below a domain, or `*` for all
+    /// names.
     Host(String),
     Ports {
         first: u16,
@@ -25,11 +26,11 @@ pub enum Grant {
         key: String,
         value: String,
     },
-    /// All resources of one kind whose name matches a pattern, in which `*` matches any text.
+    /// Grants a team all resources of one kind whose name matches a pattern, in which `*` matches any text.
     Named(GrantKind, String),
 }
 
-/// The kinds of resources that are granted by name.
+/// The kinds of resources that are granted to a team by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GrantKind {
@@ -120,7 +121,7 @@ impl Grant {
         }
     }
 
-    /// The value in the form that [`Grant::parse`] takes.
+    /// The value of this grant as text, in the form that [`Grant::parse`] takes.
     pub fn value(&self) -> String {
         match self {
             Self::Host(pattern) | Self::Named(_, pattern) => pattern.clone(),

@@ -11,7 +11,7 @@ use flotilla_spec::{AppName, AppSpec};
 use super::{EVENTS_MAX, Event, Fleet, Timestamp};
 use crate::RECOVERY_INDEX_GAP;
 
-/// Identifies an event independently of its text, which may differ between versions.
+/// Identifies a cluster event independently of its message text, which may differ between software versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventId {
     pub index: u64,
@@ -42,7 +42,8 @@ impl Fleet {
         self.events.back().map(|event| event.id())
     }
 
-    /// The event of the last change that was acknowledged to a client as successful. Ignores the coordinator's decisions.
+    /// The id of the event for the last change that was acknowledged to a client as successful. Ignores the rollout
+    /// coordinator's decisions.
     pub fn last_write(&self) -> Option<EventId> {
         let requests = self.requests.values().filter(|last| last.answer.is_ok()).map(|last| last.index);
         let audited = self.audit.iter().rev().find(|entry| entry.refusal.is_empty()).map(|entry| entry.index);

@@ -16,7 +16,7 @@ macro_rules! hold {
 }
 
 impl Fleet {
-    /// Checks all invariants; the error describes the first violation.
+    /// Checks all invariants of the replicated cluster state; the error describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         self.check_members()?;
         self.check_apps()?;

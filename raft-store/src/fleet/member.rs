@@ -29,7 +29,7 @@ pub struct Member {
     pub labels: BTreeMap<String, String>,
     /// Inclusive range from which ports are allocated to listeners with `port = 0`.
     pub port_pool: (u16, u16),
-    /// Ports of the node that apps must not use.
+    /// Ports that are reserved on the node, and that apps therefore must not listen on.
     pub reserved_ports: Vec<u16>,
     pub availability: Availability,
     /// Progress of the node's drain; set if and only if the node is `Draining`.
@@ -45,9 +45,9 @@ pub struct Member {
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
     Active,
-    /// The node keeps its apps and gets no new ones.
+    /// The node is cordoned: it keeps its current apps, and no new ones are placed on it.
     Cordoned,
-    /// The node sheds its traffic and then releases its apps.
+    /// The node is draining: its traffic moves to other nodes, and then its apps are removed from it.
     Draining,
     /// The node has left permanently. Its id stays reserved, so that it never refers to another node.
     Left,

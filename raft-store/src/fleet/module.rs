@@ -14,9 +14,10 @@ use imbl::Vector;
 use super::{ApplyResult, Fleet, GenerationId, LogPosition, Timestamp, assignment::stale};
 use crate::{Rejection, Reply};
 
-/// Maximum total code size of all modules, in bytes. Every node holds them in memory, and every snapshot includes them.
+/// Maximum total code size of all WebAssembly modules, in bytes. Every node holds them in memory, and every snapshot
+/// includes them.
 pub const MODULES_BYTES_MAX: u64 = 128 << 20;
-/// How long an unreferenced module is retained after it was last uploaded or requested.
+/// How long a WebAssembly module that no app references is retained after it was last uploaded or requested.
 pub const MODULE_KEPT_FOR: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +30,8 @@ pub struct Module {
     pub is_whole: bool,
     /// Log index at which the first chunk of the WebAssembly module was added.
     pub begun: u64,
-    /// When a part was last uploaded or the module was last requested, on the cluster's monotonic clock.
+    /// When a chunk of the WebAssembly module was last uploaded or the module was last requested, on the cluster's
+    /// monotonic clock.
     pub since: Timestamp,
 }
 
@@ -44,16 +46,19 @@ pub struct ModulePart {
 /// A change to one stored WebAssembly module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModuleChange {
-    /// Adds the part that starts at `offset`; the first part creates the module. Adding a part that is already stored
-    /// has no effect, so two clients may upload the same module concurrently.
+    /// Adds the chunk of a WebAssembly module that starts at `offset`; the first chunk creates the module. Adding a
+    /// chunk that is already stored has no effect, so two clients may upload the same module concurrently.
     Add { size: u64, offset: u64, part: ModulePart },
-    /// Marks the module whose upload started at log index `begun` as complete and verified against its digest.
+    /// Marks the WebAssembly module whose upload started at log index `begun` as complete and verified against its
+    /// digest.
     Complete { begun: u64 },
-    /// Restarts the module's retention period, because a client is about to apply an app that uses it.
+    /// Restarts the WebAssembly module's retention period, because a client is about to apply an app that uses it.
     Hold,
-    /// Removes the fully uploaded module whose upload started at log index `begun`, because it does not match its digest.
+    /// Removes the fully uploaded WebAssembly module whose upload started at log index `begun`, because it does not
+    /// match its digest.
     Discard { begun: u64 },
-    /// Removes the module whose upload started at log index `begun`, because it is unreferenced and has expired.
+    /// Removes the WebAssembly module whose upload started at log index `begun`, because no app references it and it
+    /// has expired.
     Forget { begun: u64 },
 }
 
@@ -71,7 +76,7 @@ impl fmt::Debug for ModulePart {
 }
 
 impl Fleet {
-    /// The modules that a spec references, skipping those that are not stored.
+    /// The WebAssembly modules that an app spec references, skipping those that the cluster does not store.
     pub fn modules_of<'a>(
         &'a self,
         spec: &'a AppSpec,
@@ -80,7 +85,7 @@ impl Fleet {
         digests.filter_map(move |digest| Some((digest, self.modules.get(&digest)?)))
     }
 
-    /// The unreferenced modules that have expired at `now`, each with the change that removes it.
+    /// The unreferenced WebAssembly modules that have expired at `now`, each with the change that removes it.
     pub fn expired_modules(&self, now: Timestamp) -> Vec<(ModuleDigest, ModuleChange)> {
         let old: Vec<_> = self.modules.iter().filter(|(_, module)| is_past_retention(module, now)).collect();
         if old.is_empty() {
@@ -175,7 +180,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Marks a module as present in a dry run, because it will be uploaded before the plan is executed.
+    /// Marks a WebAssembly module as present in a dry run, because it will be uploaded before the planned change is
+    /// applied.
     pub fn expect_module(&mut self, digest: ModuleDigest, size: u64) -> Result<(), Rejection> {
         let at = LogPosition { index: self.index, time: self.time, wall_time: self.wall_time(self.time) };
         if !self.modules.contains_key(&digest) {
@@ -192,7 +198,7 @@ impl Fleet {
         module.map(Arc::make_mut).ok_or_else(|| stale("the module has been removed"))
     }
 
-    /// Checks that the cluster has all modules of a spec.
+    /// Checks that the cluster stores all WebAssembly modules that an app spec references.
     pub(super) fn check_modules(&self, spec: &AppSpec) -> Result<(), Rejection> {
         let is_missing =
             |digest: &ModuleDigest| !self.modules.get(digest).is_some_and(|found| found.is_whole);
@@ -202,7 +208,8 @@ impl Fleet {
         }
     }
 
-    /// The modules that are referenced by any app version that is still in a history or still on a node.
+    /// The WebAssembly modules that are referenced by any app version that is still in a version history or still on a
+    /// node.
     pub fn referenced_modules(&self) -> BTreeSet<ModuleDigest> {
         let on_nodes = self.generations.values().map(|generation| &generation.spec);
         // History entries that were restored from a backup have no generation.

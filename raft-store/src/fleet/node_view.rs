@@ -7,8 +7,9 @@ use flotilla_spec::AppName;
 use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, NodeId, PortId};
 
 impl Fleet {
-    /// The assignments of `node`, everything needed to serve them, and the members. Keys and secrets stay encrypted.
-    /// Events, cached request results and the apps of other nodes are omitted.
+    /// Returns the subset of the cluster state that `node` needs: its assigned config generations, everything needed to
+    /// serve them, and the members. Keys and secrets stay encrypted. Events, cached request results and the apps of
+    /// other nodes are omitted.
     pub fn node_view(&self, node: NodeId) -> Self {
         let assignments = self.assignments.get(&node).cloned().unwrap_or_default();
         let names: BTreeSet<&AppName> = assignments.keys().map(|(app, _)| app).collect();

@@ -31,7 +31,8 @@ impl PortId {
         Self { is_udp: true, number }
     }
 
-    /// The port with the protocol of `listen` and the given `number`, which is either set by the spec or allocated.
+    /// Builds a port id from the protocol of the listener `listen` and the port `number`, which is either set by the
+    /// spec or allocated.
     pub fn of(listen: &Listen, number: u16) -> Self {
         Self { is_udp: listen.protocol == Protocol::Udp, number }
     }
@@ -88,13 +89,14 @@ impl PortOwners {
 /// The ports that the current command reserves for apps, collected before it changes any state.
 #[derive(Default)]
 pub(super) struct PortClaims {
-    /// The owners of each port, with the `listen` entry of one of them; all owners have matching entries.
+    /// The apps that own each port, with the listener settings (`listen` entry) of one of them; all apps on a port have
+    /// matching settings.
     taken: BTreeMap<PortKey, (PortOwners, Listen)>,
     /// For each port with HTTP/3 enabled, one app that enables it.
     http3: BTreeMap<(NodeId, u16), AppName>,
     /// The new spec of each app that the command changes, and the nodes that it will be placed on.
     changed: BTreeMap<AppName, (Arc<AppSpec>, BTreeSet<NodeId>)>,
-    /// Host names that move between two changed apps, keyed by (next owner, previous owner).
+    /// Host names that move between two apps that the same command changes, keyed by (next owner, previous owner).
     host_moves: BTreeMap<(AppName, AppName), HostMove>,
     /// The lowest port that may be free on each node, tracked separately for UDP, HTTP/3 and other listeners. Without
     /// it, a command with a thousand apps would scan the first thousand ports a thousand times.
@@ -157,7 +159,7 @@ impl PortClaims {
 }
 
 impl Fleet {
-    /// The ports that a generation with this spec would get on a node now, one per `spec.listen`.
+    /// The ports that a config generation with this spec would get on a node now, one per listener in `spec.listen`.
     pub fn choose_ports(&self, node: NodeId, spec: &AppSpec) -> Result<Vec<u16>, Rejection> {
         let mut claims = PortClaims::default();
         self.claim_fixed_ports(&mut claims, node, spec)?;
@@ -422,7 +424,8 @@ impl Fleet {
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
-    /// Generations of an app on a node, oldest first, with their `listen` entries for the port.
+    /// The config generations of an app on a node, oldest first, each with its listeners (`listen` entries) on the
+    /// given port.
     fn listeners_at(
         &self,
         (node, port): PortKey,
@@ -512,8 +515,8 @@ impl Fleet {
         Ok(ports)
     }
 
-    /// The lowest port in the node's pool that is unused, usable for `listen`, and accepted by `fits`. A port that a
-    /// restore reserved is the last resort.
+    /// The lowest port in the node's pool that is unused, usable for the listener `listen`, and accepted by the
+    /// predicate `fits`. A port reserved for an app restored from a backup is the last resort.
     pub(super) fn find_free_port(
         &self,
         node: NodeId,

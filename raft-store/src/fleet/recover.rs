@@ -18,7 +18,7 @@ const REJOIN_BY_KEY_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 const REJOIN_BY_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 
 impl Cluster {
-    /// Id of the original cluster, in which the CA was created.
+    /// The id that the cluster had when its CA was created, before any disaster recovery.
     pub fn first_id(&self) -> &ClusterId {
         self.formerly.first().unwrap_or(&self.id)
     }
@@ -58,7 +58,8 @@ impl Fleet {
         fleet
     }
 
-    /// Whether a recovery removed `node`, and its invitation to rejoin has neither expired nor been revoked.
+    /// Whether a disaster recovery removed `node` from the cluster, and its invitation to rejoin has neither expired
+    /// nor been revoked.
     pub fn has_rejoin_invitation(&self, node: NodeId) -> bool {
         let [by_key, _] = rejoin_invitation_names(node);
         let is_recent = |last: RecoveryPoint| self.wall_time(self.time).since(last.time) < REJOIN_BY_KEY_TTL;
@@ -102,8 +103,8 @@ impl Fleet {
         }
     }
 
-    /// Pauses rollouts that need a manual promotion. Otherwise the only remaining node would become the canary, which
-    /// would complete the rollout without the promotion.
+    /// During a disaster recovery, pauses rollouts that need a manual promotion. Otherwise the only remaining node
+    /// would become the canary, which would complete the rollout without the promotion.
     fn pause_unpromoted_rollouts(&mut self, at: LogPosition) {
         for ((app, generation), rollout) in self.rollouts.clone() {
             let is_manual = self.generation(&app, generation).is_ok_and(|new| !new.spec.rollout.auto_promote);
@@ -135,7 +136,8 @@ impl Fleet {
     }
 }
 
-/// Names of the invitations for a former member: by its key, and by its address.
+/// The names of a former member's two invitations to rejoin the cluster: the one for its key and the one for its
+/// address.
 fn rejoin_invitation_names(node: NodeId) -> [String; 2] {
     [format!("return-{node}"), format!("return-{node}-address")]
 }

@@ -27,7 +27,7 @@ pub const ALARMS_MAX: usize = 256;
 pub struct Recovery {
     /// The most recent disaster recovery, performed with `cluster recover`.
     pub last: Option<RecoveryPoint>,
-    /// Members that a recovery removed and that have not rejoined yet.
+    /// Members that a disaster recovery removed from the cluster and that have not rejoined yet.
     pub expected: BTreeMap<NodeId, ExpectedMember>,
     /// Maps the former id of each node that rejoined the cluster to its new id.
     pub replaced: BTreeMap<NodeId, NodeId>,
@@ -42,11 +42,12 @@ pub struct Recovery {
 pub struct RecoveryPoint {
     /// The last log index of the original cluster that the recovered cluster has applied.
     pub index: u64,
-    /// Wall-clock time of the recovery.
+    /// Wall-clock time of the cluster's disaster recovery.
     pub time: Timestamp,
 }
 
-/// A member's operator settings and served apps at the time a recovery removed it.
+/// The settings that an operator had made for a member, and the apps that it served, when a disaster recovery removed
+/// it from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExpectedMember {
@@ -55,13 +56,15 @@ pub struct ExpectedMember {
     pub apps: BTreeSet<AppName>,
 }
 
-/// Reports that a node moved aside a store with committed changes that the cluster does not have.
+/// An alarm that a node moved its Raft store to a backup directory, and that the store holds committed changes that the
+/// cluster does not have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Alarm {
     /// Name of the node whose Raft store diverged from the cluster.
     pub node: String,
-    /// Name of the store's directory in the node's data directory, such as `lost-1`.
+    /// Name of the subdirectory of the node's data directory to which the diverged Raft store was moved, such as
+    /// `lost-1`.
     pub store: String,
     /// Wall-clock time at which the alarm was raised.
     pub time: Timestamp,
@@ -70,25 +73,27 @@ pub struct Alarm {
 /// A node that joins under a new id, replacing its former id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplaceMember {
-    /// The id of a current member, or of one that is [expected](Recovery::expected) to rejoin.
+    /// The node id being replaced: that of a current member, or of one that is [expected](Recovery::expected) to rejoin
+    /// after a disaster recovery.
     pub former: NodeId,
     pub member: Member,
     /// The keys of the node; `None` in a cluster without mTLS.
     pub key: Option<NodeKey>,
-    /// Name of the invitation that the node used; `None` if it needs none.
+    /// Name of the invitation with which the node rejoined the cluster; `None` if it needs none.
     pub invitation: Option<String>,
-    /// Name of the store that the node moved aside, if that store had diverged from the cluster. Raises an alarm.
+    /// Name of the directory to which the node moved its old Raft store, if that store had diverged from the cluster.
+    /// If set, an alarm is raised.
     pub diverged_store: Option<String>,
 }
 
 impl Recovery {
-    /// The newest id of the node that once had the id `node`.
+    /// The current id of the node that once had the id `node`. A node gets a new id each time it rejoins the cluster.
     pub fn current_id(&self, node: NodeId) -> NodeId {
         // Ids are log indexes, so they increase with each step and the recursion terminates.
         self.replaced.get(&node).map_or(node, |newer| self.current_id(*newer))
     }
 
-    /// Whether `node` replaced a former id, and therefore started with that id's apps.
+    /// Whether `node` rejoined the cluster under a new id, and therefore started with the apps of its former id.
     pub fn has_rejoined(&self, node: NodeId) -> bool {
         self.replaced.values().any(|newer| *newer == node)
     }
@@ -101,7 +106,7 @@ impl Fleet {
         self.recovery.expected.keys().rev().find(is_named).copied()
     }
 
-    /// Atomically ends the membership of the former id and admits the node under a new one.
+    /// Atomically ends the cluster membership of a rejoining node's former id, and admits the node under a new id.
     pub(super) fn replace_member(&mut self, at: LogPosition, change: &ReplaceMember) -> ApplyResult {
         let mut next = self.clone();
         next.try_replace_member(at, change)?;
@@ -136,7 +141,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Marks `former` as having left, and returns its operator settings. Its assignments are not removed.
+    /// Marks the member `former` as having left the cluster, and returns the settings that an operator made for it. Its
+    /// config generation assignments are not removed.
     fn retire_member(&mut self, at: LogPosition, former: NodeId) -> Result<MemberSettings, crate::Rejection> {
         if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
             let drain = (expected.availability == Availability::Draining).then_some(Drain {
@@ -212,7 +218,7 @@ impl Fleet {
         self.record_event(at, None, Some(NodeId(at.index)), message);
     }
 
-    /// Clears alarms. Unknown ids are ignored, so the command is idempotent.
+    /// Clears alarms about diverged Raft stores. Unknown alarm ids are ignored, so the command is idempotent.
     pub(super) fn clear_alarms(&mut self, at: LogPosition, ids: &[u64]) -> ApplyResult {
         for id in ids {
             if Arc::make_mut(&mut self.recovery).alarms.remove(id).is_some() {
@@ -249,8 +255,8 @@ mod tests {
         result
     }
 
-    /// A cluster state of two members. The second is demoted, runs an app on an allocated port, and manages an nginx
-    /// balancer.
+    /// Builds a test cluster state with two members. The second is demoted to a non-voter, runs an app on an allocated
+    /// port, and manages an nginx load balancer.
     fn fleet() -> Fleet {
         let mut fleet = Fleet::default();
         let (id, name) = (ClusterId("a".to_owned()), "fra".to_owned());
@@ -313,7 +319,7 @@ mod tests {
         }
     }
 
-    /// Applies an app on both nodes, and returns its name.
+    /// Applies an app on both nodes of the test cluster, and returns the app's name.
     fn apply(fleet: &mut Fleet, name: &str, extra_toml: &str) -> AppName {
         let text = format!("[[app]]\nname = \"{name}\"\nlisten = [0]\ntargets = [\"a:80\"]\n{extra_toml}");
         let spec = parse(&text, Format::Toml).unwrap().remove(0);

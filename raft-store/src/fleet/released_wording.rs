@@ -22,7 +22,8 @@ impl Fleet {
         }
     }
 
-    /// Translates the reason of a rejection in the same way. The state has the replies to recent requests.
+    /// Translates the reason of a rejection to the wording of the oldest version in the cluster. All replicas must
+    /// store the same text, because the cluster state holds the replies to recent requests.
     pub(super) fn rejection_for_members(&self, mut rejection: Rejection) -> Rejection {
         if let Rejection::CannotShare { why, .. }
         | Rejection::NoPlacement { why, .. }

@@ -14,7 +14,8 @@ use super::{
 };
 use crate::{Rejection, Reply};
 
-/// The ports of one app by node name. Each list has one port per entry of `listen`, and 0 where the spec sets the port.
+/// The allocated ports of one app, by node name. Each list has one port per listener in the spec's `listen`, and 0
+/// where the spec sets a fixed port.
 pub type PortsByNode = BTreeMap<String, Vec<u16>>;
 
 /// A change that is needed only when restoring a backup: reserving ports, or storing a load balancer until its node
@@ -23,11 +24,11 @@ pub type PortsByNode = BTreeMap<String, Vec<u16>>;
 pub enum RestoreChange {
     /// Reserves the ports that were allocated to apps for `port = 0`, replacing their earlier reservations.
     ReservePorts { apps: BTreeMap<AppName, PortsByNode> },
-    /// Stores a balancer, which is added when its node joins.
+    /// Stores a load balancer from a backup, which is added once the node that it is bound to joins the cluster.
     DeferBalancer { name: String, deferred: DeferredBalancer },
 }
 
-/// A balancer that is bound to a node which is not a member yet.
+/// A load balancer from a backup that is bound to a node which has not joined the cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredBalancer {
     /// Name of the node that must join before the restored load balancer is added.
@@ -66,8 +67,8 @@ impl PortReservations {
         }
     }
 
-    /// The reserved port for index `entry` of an app's `listen` on a node. A node that did not have the app gets the
-    /// port that another node had, unless that port is reserved on this node for another app.
+    /// The port that a restore reserved on a node for the app's listener at index `entry`. A node that did not run the
+    /// app gets the port that another node had, unless that port is reserved on this node for another app.
     pub(super) fn preferred(&self, app: &AppName, node: &str, entry: usize) -> Option<u16> {
         let by_node = self.get(app)?;
         if let Some(ports) = by_node.get(node) {
@@ -77,12 +78,13 @@ impl PortReservations {
         candidates.find(|port| self.first_node_from(*port, node) != Some(node))
     }
 
-    /// Whether the port is reserved on any node.
+    /// Whether the port is reserved on any node for an app restored from a backup.
     pub(super) fn contains(&self, port: u16) -> bool {
         !self.by_port.is_empty() && self.first_node_from(port, "").is_some()
     }
 
-    /// The first node name, in sort order and starting at `node`, on which the port is reserved.
+    /// The first node name, in sort order and starting at `node`, on which the port is reserved for an app restored
+    /// from a backup.
     fn first_node_from(&self, port: u16, node: &str) -> Option<&str> {
         let next = self.by_port.range((port, node.to_owned(), String::new())..).next();
         next.filter(|(found, ..)| *found == port).map(|(_, node, _)| node.as_str())
@@ -148,7 +150,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// The ports that were allocated to a generation; empty if its spec sets all ports.
+    /// The ports that the cluster allocated to a config generation's listeners; empty if its spec sets a fixed port for
+    /// all of them.
     pub fn allocated_ports(&self, app: &AppName, generation: GenerationId) -> PortsByNode {
         let Ok(record) = self.generation(app, generation) else { return PortsByNode::new() };
         let listen = &record.spec.listen;
@@ -164,13 +167,14 @@ impl Fleet {
         self.nodes_of(app, generation).filter_map(on_node).collect()
     }
 
-    /// The member with this name that has not left.
+    /// The id of the member with this name, ignoring members that have left the cluster.
     pub fn member_named(&self, name: &str) -> Option<NodeId> {
         let mut named = self.members.iter().filter(|(_, member)| member.name == name);
         named.find(|(node, _)| self.member(**node).is_ok()).map(|(node, _)| *node)
     }
 
-    /// Adds the deferred balancers whose nodes are members now.
+    /// Adds the load balancers that were restored from a backup and were waiting for a node that has now joined the
+    /// cluster.
     pub(super) fn add_deferred_balancers(&mut self, at: LogPosition) {
         for (name, deferred) in std::mem::take(&mut self.deferred_balancers) {
             let Some(node) = self.member_named(&deferred.node) else {

@@ -68,8 +68,8 @@ pub enum RolloutState {
     RollingBack,
     RolledBack,
     Completed,
-    /// The rollout failed with no earlier generation to roll back to, so its generation is withdrawn. Or a node did not
-    /// finish rolling back in time, in which case it remains assigned to do so.
+    /// The rollout failed: either there was no earlier config generation to roll back to, so the new one is withdrawn,
+    /// or a node did not finish rolling back in time and remains assigned to do so.
     Failed,
     /// A later change to the app replaced this rollout.
     Superseded,
@@ -177,7 +177,7 @@ impl Step {
 }
 
 impl Fleet {
-    /// The rollout to the app's wanted (most recently requested) generation.
+    /// The rollout to the app's most recently requested config generation.
     pub fn newest_rollout(&self, app: &AppName) -> Option<(GenerationId, &Arc<Rollout>)> {
         let wanted = self.apps.get(app)?.wanted;
         Some((wanted, self.rollouts.get(&(app.clone(), wanted))?))
@@ -227,7 +227,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Describes, for an event, the nodes that start shifting traffic and those that are done; `None` if there are neither.
+    /// Builds the text of a rollout event that names the nodes that start shifting traffic and those that have
+    /// finished; `None` if there are neither.
     fn describe_steps(&self, steps: &[(NodeId, Step)], reason: &str) -> Option<String> {
         let mut shares: BTreeMap<u8, Vec<String>> = BTreeMap::new();
         let mut done = Vec::new();
@@ -453,7 +454,7 @@ impl Fleet {
         }
     }
 
-    /// Resumes a paused rollout in its previous direction.
+    /// Resumes a paused rollout, which continues forward or rolling back as it did before the pause.
     fn resume_rollout(&mut self, at: LogPosition, app: &AppName, generation: GenerationId) {
         let is_rolling_back =
             self.generation(app, generation).is_ok_and(|record| record.state == GenerationState::Failed);

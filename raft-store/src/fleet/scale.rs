@@ -12,9 +12,9 @@ use crate::{AppChanged, Outcome, Rejection, Reply};
 pub struct Scale {
     pub replicas: Replicas,
     pub by: ScaledBy,
-    /// When the replica count last changed; `cooldown` is measured from this time.
+    /// When the app's replica count last changed; the autoscaler's `cooldown` is measured from this time.
     pub since: Timestamp,
-    /// Number of replicas that could not be placed for lack of capacity at the last decision.
+    /// Number of the app's replicas for which no node had capacity at the autoscaler's last decision.
     pub short: u32,
 }
 
@@ -81,7 +81,7 @@ impl Fleet {
         Ok(Reply::Apps { apps: vec![changed] })
     }
 
-    /// Applies a decision of the autoscaler. `reason` becomes the text of the event.
+    /// Applies the autoscaler's new replica count to an app. `reason` becomes the text of the recorded event.
     pub(super) fn autoscale(
         &mut self,
         at: LogPosition,

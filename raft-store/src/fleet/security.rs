@@ -26,8 +26,8 @@ const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
 /// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
-/// Start of the reason for rejecting the removal of an unknown secret. Rejections are replicated state, so the text
-/// must not change.
+/// Prefix of the error text with which the removal of an unknown secret is rejected. Rejections are replicated state,
+/// so the text must not change.
 const NO_SUCH_SECRET: &str = "there is no secret";
 
 /// The replicated CAs, keys, users, invitations and secrets of a cluster with mTLS.
@@ -57,12 +57,12 @@ pub struct Trust {
     /// The public key of the recovery key pair, an age recipient. Backups carry the data key encrypted to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_recipient: Option<String>,
-    /// The clusters whose users were restored into this one, the latest first.
+    /// The earlier clusters whose users were restored from a backup into this one, the latest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub predecessors: Vec<Predecessor>,
 }
 
-/// A cluster whose users were restored from a backup, or a retired CA of this one.
+/// An earlier cluster whose users were restored into this one from a backup, or a retired CA of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Predecessor {
@@ -103,7 +103,7 @@ pub struct NodeKey {
     pub data_key_number: usize,
 }
 
-/// A new data key of the cluster.
+/// The cluster's new data encryption key after a key rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewDataKey {
@@ -123,7 +123,7 @@ fn is_zero(number: &usize) -> bool {
 #[serde(deny_unknown_fields)]
 pub struct User {
     pub role: Role,
-    /// The apps that a deployer may change, by name with `*`, or by a label as `key=value`. Empty: all.
+    /// The apps that a deployer may change: name patterns with `*`, or labels as `key=value`. Empty means all apps.
     pub apps: Vec<String>,
     /// The team to which the user is confined; `None` = the role applies to the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -164,7 +164,7 @@ pub struct Invitation {
 pub enum Invitee {
     /// The invited node must connect from one of these hosts, given as host names or IP addresses.
     Hosts(Vec<String>),
-    /// The node has this key: it is a former member that rejoins under a new id.
+    /// The invited node must present this key: it is a former member that rejoins under a new id.
     Key(KeyDigest),
     /// The node presents a join token whose secret has this SHA-256.
     Secret(KeyDigest),
@@ -176,7 +176,8 @@ pub enum Invitee {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TrustChange {
-    /// Adds an invitation, or replaces the one of the same name. Also removes expired and used-up invitations.
+    /// Adds an invitation for a node or user to join the cluster, or replaces the one of the same name. Also removes
+    /// expired and used-up invitations.
     Invite {
         name: String,
         invitation: Invitation,
@@ -209,8 +210,8 @@ pub enum TrustChange {
         data_key: Option<NewDataKey>,
     },
     DropAuthorities,
-    /// Stops trusting the old CA like `DropAuthorities`, but keeps it as a [`Predecessor`], so that clients whose
-    /// tokens pin that CA can still verify the nodes.
+    /// Stops trusting the old cluster CA, as `DropAuthorities` does, but keeps it as a [`Predecessor`], so that clients
+    /// whose tokens pin that CA can still verify the nodes.
     RetireAuthority,
     /// The first step of enabling mTLS on a running cluster.
     Secure {
@@ -229,7 +230,7 @@ pub enum TrustChange {
         key: KeyDigest,
         invitation: String,
     },
-    /// Sets or replaces the recovery key.
+    /// Sets or replaces the cluster's recovery key, the public key to which backups are encrypted.
     SetRecoveryKey {
         recipient: String,
     },
@@ -256,7 +257,7 @@ pub struct KeyDigest(pub [u8; 32]);
 pub struct Blob(pub Vec<u8>);
 
 impl Trust {
-    /// The node that has this key, or had it when it left.
+    /// The id of the node that has this public key, or had it when it left the cluster.
     pub fn node_of(&self, key: &KeyDigest) -> Option<NodeId> {
         // Use the newest id: a node that rejoined as a new member keeps its key.
         self.nodes.iter().rev().find(|(_, existing)| existing.digest == *key).map(|(node, _)| *node)
@@ -550,7 +551,7 @@ impl Fleet {
         }
     }
 
-    /// The member that has this key; `None` if it has left or there is none.
+    /// The id of the cluster member that has this public key; `None` if it has left or there is none.
     pub fn member_of(&self, key: &KeyDigest) -> Option<NodeId> {
         let node = self.trust.as_ref()?.node_of(key)?;
         self.members.get(&node).filter(|member| member.availability != Availability::Left).map(|_| node)

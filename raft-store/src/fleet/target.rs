@@ -18,7 +18,7 @@ pub const TARGETS_SET_MAX: usize = 1_000;
 pub struct TargetSetting {
     /// Wall-clock time since which the target receives no new sessions or requests; `None` if it is not drained.
     pub drained: Option<Timestamp>,
-    /// Weight that replaces the one in the spec.
+    /// A manually set load balancing weight that replaces the target's weight in the app's spec.
     pub weight: Option<u32>,
 }
 
@@ -42,15 +42,16 @@ impl TargetSetting {
         }
     }
 
-    /// The weight that replaces the one in the spec, if any; 0 means that the target receives no traffic.
+    /// The target's manually set weight, if any, which replaces the one in the spec; 0 means that the target receives
+    /// no traffic.
     pub fn weight_override(self) -> Option<u32> {
         if self.drained.is_some() { Some(0) } else { self.weight }
     }
 }
 
 impl App {
-    /// Whether this target may be overridden: it is in the spec, already has an override, or is an address that a host
-    /// name in the spec may resolve to.
+    /// Whether a target may be manually drained or reweighted: it is in the app's spec, already has an override, or is
+    /// an address that a host name in the spec may resolve to.
     pub fn may_set_target(&self, target: &str) -> bool {
         let is_host_name = |entry: &Target| {
             entry.address.parse::<SocketAddr>().is_err() && !entry.address.starts_with("unix:")

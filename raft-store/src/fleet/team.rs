@@ -17,7 +17,7 @@ use super::{ApplyResult, CertificateChange, Fleet, Grant, LogPosition, Origin, T
 use crate::{Change, Rejection, Reply};
 
 const TEAMS_MAX: usize = 1_024;
-/// Maximum number of grants per team. Each resource of a spec is compared with all of them.
+/// Maximum number of grants per team. Each resource that an app spec uses is compared with all of its team's grants.
 const GRANTS_MAX: usize = 4_096;
 
 /// The teams of a cluster, and what each of them owns.
@@ -41,7 +41,7 @@ struct Stored {
 #[serde(deny_unknown_fields)]
 pub struct Team {
     pub grants: BTreeSet<Grant>,
-    /// The limit for each quota. A quota without an entry is unlimited.
+    /// The team's limit for each kind of quota. A quota without an entry is unlimited.
     pub quotas: BTreeMap<Quota, u64>,
 }
 
@@ -73,14 +73,14 @@ pub enum Object {
 #[serde(deny_unknown_fields)]
 pub struct Owner {
     pub team: String,
-    /// Log index from which events and config generations belong to this object. Older ones belong to a deleted object
-    /// of the same name.
+    /// Log index from which events and config generations belong to the team's app, secret or certificate. Older ones
+    /// belong to a deleted object of the same name.
     pub since: u64,
 }
 
-/// Log indexes that detect a race between a team's apply and its removal of a secret or certificate, both of which are
-/// authorized against an earlier state. Otherwise an app could reference a deleted secret, and receive the secret of
-/// whoever takes that name next.
+/// Log indexes that detect a race between a team applying an app and removing a secret or certificate, since both are
+/// authorized against an earlier cluster state. Otherwise an app could reference a deleted secret, and receive the
+/// secret of whoever takes that name next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fence {
@@ -91,13 +91,13 @@ struct Fence {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TeamChange {
-    /// Creates the team if it does not exist, and updates it. A quota of 0 is removed.
+    /// Creates the team if it does not exist, and updates its grants and quotas. A quota that is set to 0 is removed.
     Update { name: String, grant: BTreeSet<Grant>, revoke: BTreeSet<Grant>, quotas: BTreeMap<Quota, u64> },
     /// Removes a team that has no members and owns nothing.
     Remove { name: String },
-    /// Makes the team the owner of existing objects.
+    /// Makes the team the owner of existing apps, secrets or certificates.
     Assign { name: String, objects: BTreeSet<Object> },
-    /// Removes the team's ownership of these objects, so that they have no owner.
+    /// Removes the team's ownership of these apps, secrets or certificates, so that they have no owner.
     Release { name: String, objects: BTreeSet<Object> },
 }
 
@@ -118,7 +118,7 @@ impl Teams {
         self.owners.get(object)
     }
 
-    /// The name of the team that owns an object.
+    /// The name of the team that owns an app, secret or certificate.
     pub fn team_of(&self, object: &Object) -> Option<&str> {
         self.owner(object).map(|owner| owner.team.as_str())
     }
@@ -127,7 +127,7 @@ impl Teams {
         self.team_of(&Object::App(app.clone()))
     }
 
-    /// All objects that have an owner, each with the name of its team.
+    /// All apps, secrets and certificates that a team owns, each with the name of its team.
     pub fn objects(&self) -> impl Iterator<Item = (&Object, &str)> {
         self.owners.iter().map(|(object, owner)| (object, owner.team.as_str()))
     }
@@ -149,7 +149,7 @@ impl Teams {
         Self { by_name: self.by_name.clone(), owners, fences: OrdMap::new() }
     }
 
-    /// Removes the ownership record of an object that was deleted or released.
+    /// Removes the record of which team owns an app, secret or certificate, after it was deleted or released.
     pub(super) fn remove_owner(&mut self, object: &Object) {
         self.owners.remove(object);
     }
@@ -294,8 +294,8 @@ impl Fleet {
         Some(self.teams.objects_of(team).filter_map(app_usage).fold(0, u64::saturating_add))
     }
 
-    /// Whether an object exists, so that a team must not create it. ACME and internal certificates do not count,
-    /// because an import may replace them.
+    /// Whether an app, secret or certificate already exists, so that a team must not create it. ACME and internal
+    /// certificates do not count, because an import may replace them.
     fn object_exists(&self, object: &Object) -> bool {
         match object {
             Object::App(name) => self.apps.contains_key(name),
@@ -448,7 +448,7 @@ impl fmt::Display for Object {
     }
 }
 
-/// Describes the change for events and the audit log.
+/// Describes a change to a team, for events and the audit log.
 impl fmt::Display for TeamChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list =

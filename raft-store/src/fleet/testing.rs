@@ -2,7 +2,7 @@
 
 use super::{Availability, Member};
 
-/// An active member that uses its name as its host name and runs the given version.
+/// Builds an active cluster member for tests, which uses its name as its host name and runs the given version.
 pub fn member(name: &str, version: &str) -> Member {
     Member {
         name: name.to_owned(),

@@ -19,7 +19,8 @@ fn availability(node: u64) -> Change {
     Change::SetAvailability { node: NodeId(node), availability: Availability::Cordoned }
 }
 
-/// Takes batches until the queue is empty. Each change is identified by its position in `changes`.
+/// Queues `changes` as proposals, and returns the batches (one per Raft log entry) in which they are taken from the
+/// queue. Each change is identified by its position in `changes`.
 fn batches(changes: Vec<(Change, usize)>) -> Vec<Vec<u64>> {
     let waiting = |(position, (change, bytes))| {
         let command = Command { request: None, time: Timestamp(position), change };

@@ -72,7 +72,7 @@ impl Scenario {
         assert!(self.fleet == before, "a rejected command changed the fleet");
     }
 
-    /// Applies an app spec and returns its generation.
+    /// Applies an app spec to the test cluster, and returns the resulting config generation.
     #[track_caller]
     fn apply_app(&mut self, app: usize, ports: &[u16], placed: &[NodeId]) -> GenerationId {
         let Reply::Apps { apps } = self.apply(app_change(app, ports, placed)) else {
@@ -98,7 +98,7 @@ impl Scenario {
         self.set_step(generation, &[node], &Step::Shifting { since: Timestamp(0), percent: 100 });
     }
 
-    /// Completes a rollout on `nodes` and returns its generation.
+    /// Completes a rollout on `nodes` of the test cluster, and returns the config generation that was rolled out.
     #[track_caller]
     fn roll_out(&mut self, ports: &[u16], nodes: &[NodeId]) -> GenerationId {
         let generation = self.apply_app(APP, ports, nodes);
@@ -1334,7 +1334,8 @@ fn module(digest: u8, change: ModuleChange) -> Change {
     Change::Module { module: flotilla_spec::ModuleDigest([digest; 32]), change }
 }
 
-/// Adds a part to a module of `size` bytes. The size of the part is the length of `packed`.
+/// Builds a change that uploads one chunk of a WebAssembly module of `size` bytes. The size of the chunk is the length
+/// of its data, `packed`.
 fn part(digest: u8, size: u64, offset: u64, packed: &'static str) -> Change {
     let part = ModulePart { size: packed.len() as u64, packed: packed.into() };
     module(digest, ModuleChange::Add { size, offset, part })

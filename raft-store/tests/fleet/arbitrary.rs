@@ -86,7 +86,7 @@ pub(crate) fn arbitrary_spec() -> impl Strategy<Value = AppSpec> {
     )
 }
 
-/// One of two module digests, selected by `number`.
+/// One of two fixed WebAssembly module digests for tests, selected by `number`.
 fn module(number: u64) -> ModuleDigest {
     ModuleDigest([(number / 4 % 2) as u8; 32])
 }
@@ -168,7 +168,7 @@ fn arbitrary_balancer() -> impl Strategy<Value = Balancer> {
     )
 }
 
-/// Ports that often collide with the fixed or allocated ports of apps.
+/// Generates random ports that often collide with the fixed or allocated ports of apps.
 fn arbitrary_port() -> impl Strategy<Value = u16> {
     prop_oneof![Just(0_u16), 8000..8006_u16, 20_000..20_005_u16, 7400..7410_u16]
 }
@@ -343,8 +343,8 @@ pub(crate) fn arbitrary_intent() -> impl Strategy<Value = Intent> {
 }
 
 impl Intent {
-    /// Adapts the change to the cluster state. Three times out of four it refers to existing objects, so that random
-    /// walks reach deep states.
+    /// Adapts a randomly generated change to the cluster state. Three times out of four the result refers to existing
+    /// objects, so that random sequences of changes reach deep states.
     pub(crate) fn adapt(&self, fleet: &Fleet) -> Change {
         let (first, second, third) = self.pick;
         if fleet.members.is_empty() {

@@ -31,7 +31,7 @@ fn from_hex(hex: &str) -> Vec<u8> {
     digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
 }
 
-/// One command of each kind.
+/// Builds a test batch with one state machine command of each kind.
 fn every_command() -> Batch {
     let app = name(1);
     let generation = GenerationId(7);
@@ -118,7 +118,7 @@ fn every_command() -> Batch {
     Batch(changes.into_iter().map(command).collect())
 }
 
-/// One apply result of each kind.
+/// Builds a test list with one command result of each kind.
 fn every_result() -> Vec<ApplyResult> {
     let app = name(1);
     let node = "n2".to_owned();

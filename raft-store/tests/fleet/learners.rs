@@ -31,7 +31,7 @@ const REPLICAS: usize = 3;
 
 struct Leader {
     fleet: Fleet,
-    /// The log entries written since this list was last cleared.
+    /// The encoded Raft log entries, with their indexes, that the test has written since this list was last cleared.
     entries: Vec<(u64, Vec<u8>)>,
 }
 
@@ -83,7 +83,7 @@ impl Learner {
         Self { fleet, install_time: started.elapsed(), apply_time: Duration::ZERO }
     }
 
-    /// Applies the entries and returns the number of apps that changed.
+    /// Applies Raft log entries to this learner's cluster state, and returns the number of apps that changed.
     fn apply_entries(&mut self, entries: &[(u64, Vec<u8>)]) -> usize {
         let started = Instant::now();
         let before = self.fleet.clone();
@@ -98,7 +98,7 @@ impl Learner {
     }
 }
 
-/// The median and the maximum of a per-learner duration.
+/// The median and the maximum, across all Raft learners in the test, of a duration measured on each.
 fn median_and_max(learners: &[Learner], duration: impl Fn(&Learner) -> Duration) -> (Duration, Duration) {
     let mut times: Vec<Duration> = learners.iter().map(duration).collect();
     times.sort_unstable();

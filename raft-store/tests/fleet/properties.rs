@@ -50,7 +50,8 @@ fn missing<'a, K: Ord, V: PartialEq>(
     one.iter().filter(move |(key, value)| !has(key, value)).map(|(key, _)| key)
 }
 
-/// Applies a command to both replicas and checks the invariants of every step.
+/// Applies a command to both test replicas of the cluster state, and checks the invariants that must hold after every
+/// command.
 fn step(
     first: &mut Fleet,
     second: &mut Fleet,
@@ -158,7 +159,8 @@ proptest! {
     }
 }
 
-/// Checks the generator itself: the properties prove nothing about states that the random walks never reach.
+/// Checks that the generator of random changes reaches every state, because the property tests prove nothing about
+/// states that it never reaches.
 #[test]
 fn random_walks_reach_every_state() {
     let expected = [

@@ -61,7 +61,8 @@ pub(crate) fn log_id(index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(1, NodeId(7)), index)
 }
 
-/// The test entry for `index`. Every 17th entry spans several chunks, and the others fit in one.
+/// Builds the test Raft log entry for `index`. Every 17th entry spans several storage chunks, and the others fit in
+/// one.
 pub(crate) fn entry(index: u64) -> Entry {
     let bytes = if index % 17 == 3 { 20_000 } else { index * 37 % 500 };
     entry_with_size(index, usize::try_from(bytes).unwrap())
@@ -94,8 +95,8 @@ pub(crate) async fn build_snapshot(opened: &mut OpenedStore) {
     opened.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
 }
 
-/// Checks that the log is contiguous after its purged entries, that every entry matches what was written, and that it
-/// contains `acked`.
+/// Checks that the Raft log is contiguous after its purged entries, that every entry matches what was written, and that
+/// it contains the acknowledged index `acked`.
 pub(crate) async fn check_log(log: &mut LogStore, acked: Option<u64>) -> LogState<TypeConfig> {
     let state = log.get_log_state().await.unwrap();
     let begin = state.last_purged_log_id.map_or(0, |purged| purged.index + 1);
@@ -168,7 +169,7 @@ pub(crate) struct Network {
     pub(crate) peers: Arc<Mutex<BTreeMap<NodeId, Raft>>>,
 }
 
-/// The connection to one peer.
+/// The connection to one peer in the in-process Raft test network.
 pub(crate) struct PeerClient {
     network: Network,
     target: NodeId,

@@ -6,7 +6,7 @@ use flotilla_chaos_tests::{client::get, peers, process::TestFleet, spec};
 use super::support::{fleet_with_web, wait_for_balancer};
 
 const CHANGES: usize = 60;
-/// Endpoint updates per change: each node's endpoint moves to another port.
+/// Number of load balancer endpoint updates that one app change causes: each node's endpoint moves to another port.
 const UPDATES_PER_CHANGE: u64 = 3;
 
 /// Returns the leader's histogram of load balancer update delays: ascending upper bounds in seconds, with cumulative

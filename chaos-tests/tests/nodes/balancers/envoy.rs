@@ -225,7 +225,8 @@ async fn an_envoy_balancer_is_waiting_until_an_envoy_connects() {
     .await;
 }
 
-/// By default, Envoy enters panic mode and sends to all endpoints once fewer than half are healthy.
+/// Tests that Envoy sends no traffic to draining nodes even if they are the majority. By default, Envoy enters panic
+/// mode and sends to all endpoints once fewer than half are healthy.
 #[tokio::test]
 async fn envoy_sends_nothing_to_draining_nodes_even_if_they_are_the_majority() {
     if peers::program("envoy").is_none() {

@@ -116,7 +116,8 @@ async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
     }
 }
 
-/// Waits until the exported file has these node states, and the `--exec` command has copied it.
+/// Waits until the exported file of load balancer endpoints lists these node states, and the export's `--exec` hook has
+/// copied the file.
 async fn wait_for_export(file: &Path, copy: &Path, states: [&str; 3]) {
     eventually(&format!("the export has the states {states:?}"), SOON, async || {
         let text = fs::read_to_string(file).map_err(|err| err.to_string())?;

@@ -24,7 +24,8 @@ pub(crate) struct Haproxy {
     runtime: SocketAddr,
 }
 
-/// Returns a configuration with `slots` servers in its `server-template`, and the frontend and runtime API addresses.
+/// Returns an HAProxy configuration with `slots` servers in its `server-template`, and the addresses of its frontend
+/// and runtime API.
 fn config(fleet: &TestFleet, slots: usize) -> (String, SocketAddr, SocketAddr) {
     let address = fleet.spare_address(9);
     let (frontend, runtime) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9999)));
@@ -334,7 +335,8 @@ async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it(
     Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 }
 
-/// With a static algorithm, HAProxy rejects weights other than the configured one, and servers added at run time.
+/// Tests that an HAProxy backend with a static balancing algorithm is synced and reports too few server slots. With
+/// such an algorithm, HAProxy rejects weights other than the configured one, and servers added at run time.
 #[tokio::test]
 async fn a_backend_with_a_static_algorithm_syncs_and_reports_too_few_slots() {
     let Some(haproxy) = peers::program("haproxy") else { return };

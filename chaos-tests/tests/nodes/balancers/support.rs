@@ -52,7 +52,7 @@ impl Drop for Process {
     }
 }
 
-/// Starts three nodes that serve `web` on port 8080.
+/// Starts three nodes that serve the test app `web` on port 8080.
 pub(crate) async fn fleet_with_web() -> (TestFleet, origin::Echo) {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");

@@ -14,7 +14,7 @@ use flotilla_chaos_tests::{client::get, network, peers, poll::eventually};
 use super::{assert_succeeds, deploy_path};
 use crate::PROGRAM;
 
-/// An app that listens on a privileged port and needs no target.
+/// The spec of a test app that listens on a privileged port and needs no target.
 const WEB: &str = r#"
 [[app]]
 name = "web"
@@ -32,7 +32,8 @@ fn build_package(kind: &str, into: &Path, version: &str) {
     );
 }
 
-/// Boots a throwaway copy of this machine with a private network, and runs a script in it as root.
+/// A shell script that boots a throwaway container from the host's root file system, with a private network, and runs
+/// the test script in it as root.
 const BOOT: &str = r#"
 mkdir "$1/root"
 mount --bind / "$1/root"

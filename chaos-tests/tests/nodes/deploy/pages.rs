@@ -44,7 +44,7 @@ fn pages() -> Vec<DocPage> {
 }
 
 impl DocPage {
-    /// Returns the code blocks: fenced ones, and those indented by four spaces after a blank line.
+    /// Returns the code blocks of a Markdown page: fenced ones, and those indented by four spaces after a blank line.
     fn blocks(&self) -> Vec<CodeBlock> {
         let mut blocks: Vec<CodeBlock> = Vec::new();
         let (mut is_fenced, mut is_indented, mut after_empty) = (false, false, true);

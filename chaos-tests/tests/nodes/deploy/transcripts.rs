@@ -45,7 +45,7 @@ macro_rules! transcripts {
 
 transcripts!(tutorial, one_machine, apps, nodes, people, balancers, compose);
 
-/// A command with its expected output and exit code.
+/// One step of a transcript test: a shell command with its expected output and exit code.
 #[derive(Default)]
 struct Step {
     prompt: String,
@@ -89,7 +89,7 @@ pub(super) fn commands() -> Vec<String> {
     ALL.iter().flat_map(|transcript| steps(transcript)).map(|step| step.command).collect()
 }
 
-/// All texts that the commands of a transcript must print.
+/// Returns the output that a transcript test expects from its shell commands.
 pub(super) fn output(transcript: &str) -> Vec<String> {
     steps(transcript).into_iter().flat_map(|step| step.expected_output).collect()
 }

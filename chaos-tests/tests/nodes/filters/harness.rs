@@ -83,7 +83,8 @@ pub(crate) async fn startup_error(filters: &[(&str, &str)]) -> Option<String> {
 }
 
 impl Harness {
-    /// Starts the targets and the proxy. Returns `None` if the filters cannot be built on this machine.
+    /// Starts the backend servers and the proxy for a WebAssembly filter test. Returns `None` if the filters cannot be
+    /// built on the test host.
     pub(crate) async fn start(kind: ProxyKind, filters: &[(&str, &str)]) -> Option<Harness> {
         let modules = filters::modules()?;
         let env = TestEnv::new();
@@ -126,7 +127,8 @@ impl Harness {
         send(self.env.proxy_address(), &request).await.unwrap().status
     }
 
-    /// Repeats a request until the response has this status. The attempts are not recorded.
+    /// Repeats a request until the response has the given status. The attempts are not recorded in the test's
+    /// transcript.
     pub(crate) async fn wait_for_status(&mut self, within: Duration, request: TestRequest, status: u16) {
         eventually(&format!("{status}"), within, async || {
             match send(self.env.proxy_address(), &request).await {
@@ -149,7 +151,8 @@ impl Harness {
         .await;
     }
 
-    /// Waits until the filter's log ends with `last`, and records the whole log.
+    /// Waits until the WebAssembly filter's log ends with the text `last`, and adds the whole log to the test's
+    /// transcript.
     pub(crate) async fn record_log(&mut self, last: &str) {
         let log = eventually(last, SOON, async || {
             let log = self.proxy.filter_log();

@@ -19,8 +19,8 @@ use crate::PROGRAM;
 
 const EXTENSIONS: &str = "type.googleapis.com/envoy.extensions";
 
-/// The names of Envoy's upstream clusters and of Flotilla's pools. `default` gets unmatched requests; nothing listens
-/// at the address of `gone`.
+/// The names of the test backends, used for both Envoy's upstream clusters and Flotilla's pools. The backend `default`
+/// gets requests that match no route; nothing listens at the address of the backend `gone`.
 const TARGETS: [&str; 6] = ["default", "second", "auth", "words", "calls", "gone"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Returns a unique name for a filter, because two filters may use the same module.
+/// Returns a unique name for a filter, because two filters may use the same WebAssembly module.
 fn filter_name(module: &str, index: usize) -> String {
     format!("{module}-{}", index + 1)
 }

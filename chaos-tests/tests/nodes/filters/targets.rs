@@ -50,7 +50,7 @@ pub(crate) fn format_headers(headers: &HeaderMap) -> String {
     lines.concat()
 }
 
-/// Serves the target `name` at `address` until `tasks` is dropped.
+/// Runs the test backend called `name` at `address` until the task set `tasks` is dropped.
 pub(crate) async fn serve(
     tasks: &mut JoinSet<()>,
     name: &'static str,

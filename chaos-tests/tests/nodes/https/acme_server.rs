@@ -33,7 +33,7 @@ impl AcmeServer {
         Self::resolving_to(fleet, fleet.node(node).port(0).ip()).await
     }
 
-    /// Like [`Self::start`], but every host resolves to the address `to`.
+    /// Starts the test ACME and DNS servers like [`Self::start`], but resolves every host name to the given IP address.
     pub(crate) async fn resolving_to(fleet: &TestFleet, to: IpAddr) -> Option<Self> {
         peers::program("curl")?;
         let (pebble, dns) = (peers::program("pebble")?, peers::program("pebble-challtestsrv")?);

@@ -56,7 +56,7 @@ impl Ca {
         params.signed_by(&self.0).unwrap().pem().unwrap()
     }
 
-    /// Opens a session with a new client certificate.
+    /// Opens an mTLS connection with a newly issued client certificate that has the given serial number.
     async fn session(&self, serial: u64, address: SocketAddr, server_ca: &Path) -> TlsStream<TcpStream> {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         params.serial_number = Some(serial.into());

@@ -46,7 +46,7 @@ pub(crate) enum Transport {
 #[derive(Default)]
 struct Telemetry {
     spans: Vec<Span>,
-    /// All metrics exports, oldest first.
+    /// All OTLP metrics export requests that the test collector has received, oldest first.
     metrics: Vec<ExportMetricsServiceRequest>,
     authorization: Option<String>,
 }
@@ -57,7 +57,7 @@ struct TelemetryStore(Arc<Mutex<Telemetry>>);
 pub(crate) struct Collector {
     address: SocketAddr,
     store: TelemetryStore,
-    /// Holds `ca.pem`, which verifies the collector's TLS certificate.
+    /// The directory with `ca.pem`, the CA certificate that verifies the test OTLP collector's TLS certificate.
     directory: tempfile::TempDir,
     _tasks: JoinSet<()>,
 }

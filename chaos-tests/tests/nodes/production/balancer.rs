@@ -27,7 +27,8 @@ pub(super) const UDP_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 10);
 
 const USER: u32 = 991;
 
-/// Records the node of each UDP flow, as HAProxy's log does for TCP. It changes no packet.
+/// An nftables ruleset that records which node receives each UDP flow, as HAProxy's log does for TCP. It changes no
+/// packet.
 const FLOW_LOG: &str = "
     table ip test {
         map flows { type inet_service : ipv4_addr; flags dynamic, timeout; timeout 10m; }
@@ -76,7 +77,7 @@ impl Balancer {
         response
     }
 
-    /// The nodes that get new connections, by backend.
+    /// Returns the nodes to which HAProxy sends new connections, for each backend.
     pub(super) async fn tcp_nodes(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let statistics = self.command("show stat -1 4 -1").await;
         let mut rows = statistics.lines().map(|line| line.split(',').collect::<Vec<_>>());
@@ -93,14 +94,15 @@ impl Balancer {
         backends
     }
 
-    /// The nodes that get new UDP flows of a port.
+    /// Returns the nodes to which the load balancer sends new UDP flows for a port.
     pub(super) async fn udp_nodes(&self, port: u16) -> BTreeSet<IpAddr> {
         let rules = sh("ip netns exec lb nft list chain ip flotilla udp_nodes").await;
         let rule = rules.lines().find(|rule| rule.contains(&format!("dport {port} "))).unwrap_or_default();
         rule.split([' ', ',']).filter_map(|word| word.parse().ok()).collect()
     }
 
-    /// The node that got the latest connection or flow from a client's port, and the balancer's record of it.
+    /// Returns the node that received the latest TCP connection or UDP flow from a client's source port, and the load
+    /// balancer's record of that connection or flow.
     pub(super) async fn node_of(&self, transport: Transport, port: u16) -> (Option<IpAddr>, String) {
         match transport {
             Transport::Tcp => {

@@ -33,7 +33,7 @@ pub(super) struct Client {
     pub(super) app: &'static str,
     /// The port of the app; 0 if the fleet chooses it.
     pub(super) port: u16,
-    /// The number of sessions that run at the same time in the background.
+    /// The number of client sessions of this kind that run concurrently as background test traffic.
     pub(super) concurrency: usize,
     run: for<'a> fn(&'a mut Session) -> BoxFuture<'a, anyhow::Result<()>>,
 }

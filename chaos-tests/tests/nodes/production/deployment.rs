@@ -44,13 +44,14 @@ pub(super) struct Deployment {
 pub(super) struct ExpectedState {
     /// The version that the targets are expected to report, for each app that the test updates.
     pub(super) versions: BTreeMap<&'static str, u16>,
-    /// The node that serves a canary of `shop`, and its version.
+    /// The name of the node that is expected to serve a canary of the app `shop`, and the backend version that the
+    /// canary uses.
     pub(super) canary: Option<(String, u16)>,
-    /// Whether the last apply of `shop` was rolled back automatically.
+    /// Whether the last change applied to the app `shop` is expected to have been rolled back automatically.
     pub(super) is_rolled_back: bool,
-    /// The certificate of each app with TLS.
+    /// The certificate that each app with TLS is expected to present.
     pub(super) certificates: BTreeMap<&'static str, CertificateDer<'static>>,
-    /// The version of the secret `users` that the nodes are expected to use.
+    /// The version of the Basic auth password file (the secret `users`) that the nodes are expected to use.
     pub(super) users: u32,
     pub(super) has_quorum: bool,
 }
@@ -67,7 +68,8 @@ pub(super) const ISSUED_CERTIFICATES: [(&str, &str); 3] =
     [("www", "www.example.com"), ("admin", "admin.internal"), ("orders", "orders.internal")];
 
 impl Deployment {
-    /// Follows the README of `deploy/production`, and starts the traffic.
+    /// Sets up the test deployment by following the README of `deploy/production`, and starts the background client
+    /// traffic.
     pub(super) async fn start(site: Site, random: Option<Random>) -> Self {
         let pki = Pki::create();
         let (shop, chat) = (pki.renew_shop(), pki.renew_chat());
@@ -132,7 +134,8 @@ impl Deployment {
         self.nodes[..3].iter().position(has_role).expect("one of the three nodes is the leader")
     }
 
-    /// Starts a node that has served before. It must serve all its apps from the moment when `/readyz` is 200.
+    /// Restarts a node that has served traffic before, and checks that it serves all its apps as soon as `/readyz`
+    /// returns 200.
     pub(super) async fn start_node(&mut self, index: usize, state: State) {
         let node = &mut self.nodes[index];
         node.start().await;
@@ -150,7 +153,7 @@ impl Deployment {
         result.unwrap_or_else(|error| panic!("/readyz is 200, but {error:#}"));
     }
 
-    /// Starts a node that has nothing to serve until it has joined.
+    /// Starts a node that has no apps to serve until it has joined the cluster.
     pub(super) async fn start_empty_node(&mut self, index: usize) {
         self.nodes[index].start().await;
         self.nodes[index].state = State::Up;

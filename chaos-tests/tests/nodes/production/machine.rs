@@ -14,12 +14,13 @@ use super::{
     site::{Site, WORK, binary},
 };
 
-/// The user id of the nodes.
+/// The Unix user id under which the test's nodes run.
 const USER: u32 = 990;
 /// How long a node may take to stop: `TimeoutStopSec` of its systemd unit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the operator has done to a node, and so what the test's checks expect of it.
+/// The state that the test has put a node in, such as up or drained, which determines what the test's checks expect of
+/// the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     NotAMember,
@@ -64,12 +65,13 @@ impl Machine {
         machine
     }
 
-    /// The directory of this machine's files. Its `etc` is `/etc/flotilla` for the node.
+    /// Returns the directory with a test machine's files. Its `etc` subdirectory appears to the node as
+    /// `/etc/flotilla`.
     pub(super) fn root(&self) -> String {
         format!("/run/site/{}", self.name)
     }
 
-    /// The file system that is `/var/lib/flotilla` for the node.
+    /// Returns the path of the file system that appears to the node as its data directory, `/var/lib/flotilla`.
     pub(super) fn disk(&self) -> String {
         format!("{}/disk", self.root())
     }
@@ -84,7 +86,7 @@ impl Machine {
         sh(&format!("ln -sfn {} {}/flotilla", binary(release), self.root())).await;
     }
 
-    /// A script that runs `flotilla` on this machine, as the user of the node.
+    /// Returns a shell script that runs `flotilla` on a test machine, as the Unix user that runs the node.
     pub(super) fn command(&self, arguments: &str) -> String {
         let (name, root, disk) = (&self.name, self.root(), self.disk());
         let user = shell::unprivileged(USER, "net_bind_service");
@@ -158,7 +160,7 @@ impl Machine {
         processes.filter_map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok()).collect()
     }
 
-    /// Empties the disk, as if it was replaced.
+    /// Deletes everything on the node's data disk, as if the disk had been replaced.
     pub(super) async fn wipe(&self) {
         assert!(self.process.is_none(), "{} is running", self.name);
         sh(&format!("find {} -mindepth 1 -delete", self.disk())).await;

@@ -97,12 +97,12 @@ impl Pki {
         write_secret("staff-crl.pem", &list.signed_by(&self.staff.0).unwrap().pem().unwrap());
     }
 
-    /// Writes a new `secrets/shop.pem`, and returns its certificate.
+    /// Issues a new certificate for the app `shop`, writes it to `secrets/shop.pem`, and returns it.
     pub(super) fn renew_shop(&self) -> CertificateDer<'static> {
         self.renew("shop.pem", &["shop.example.com", "api.example.com", "files.example.com"])
     }
 
-    /// Writes a new `secrets/chat.pem`, and returns its certificate.
+    /// Issues a new certificate for the app `chat`, writes it to `secrets/chat.pem`, and returns it.
     pub(super) fn renew_chat(&self) -> CertificateDer<'static> {
         self.renew("chat.pem", &["chat.example.com"])
     }
@@ -128,7 +128,8 @@ impl Pki {
     }
 }
 
-/// The login whose password changes with each version of `secrets/users`.
+/// Returns the Basic auth user and password for a version of the password file `secrets/users`. This user's password
+/// changes with each version.
 pub(super) fn rotating_login(version: u32) -> (&'static str, String) {
     ("bob", format!("password-{version}"))
 }

@@ -6,7 +6,8 @@ use toml::{Table, Value};
 
 use super::site::shipped;
 
-/// The paths of the tables that `flotilla app schema` prints. A test of the spec crate keeps that text complete.
+/// Returns the dotted paths of the TOML tables in the output of `flotilla app schema`. A test in the spec crate ensures
+/// that this output is complete.
 fn schema_tables() -> BTreeSet<String> {
     let headers =
         flotilla_spec::REFERENCE.lines().filter_map(|line| line.trim_start_matches('#').strip_prefix('['));
@@ -14,12 +15,12 @@ fn schema_tables() -> BTreeSet<String> {
     paths.map(without_pool_name).collect()
 }
 
-/// Replaces the user-defined name of a pool in `path` with `NAME`.
+/// Replaces the user-defined name of a target pool in a dotted TOML table path with the placeholder `NAME`.
 fn without_pool_name(path: &str) -> String {
     if path.starts_with("app.pool.") { "app.pool.NAME" } else { path }.to_owned()
 }
 
-/// Adds the paths of all tables in `value` that set something.
+/// Collects the dotted paths of all non-empty TOML tables in a parsed spec, recursively.
 fn collect_tables(path: &str, value: &Value, tables: &mut BTreeSet<String>) {
     match value {
         Value::Table(table) if !table.is_empty() => {

@@ -45,7 +45,7 @@ const NETWORK: &str = "
     echo 61000 65000 > /proc/sys/net/ipv4/ip_local_port_range";
 
 pub(super) struct Site {
-    /// The binary of version 0.2 that the fleet starts on.
+    /// The path of the Flotilla 0.2 binary that the test fleet runs before it is upgraded.
     pub(super) released: Option<PathBuf>,
     /// The directory with `initdb` and `postgres`.
     pub(super) postgres: PathBuf,
@@ -112,12 +112,13 @@ impl Drop for Site {
     }
 }
 
-/// The path of an installed release.
+/// Returns the path of the binary of an installed Flotilla release.
 pub(super) fn binary(release: &str) -> String {
     format!("/run/site/releases/{release}/flotilla")
 }
 
-/// The operator's command line, which runs on a machine that is not a node and so needs its certificate.
+/// Returns the CLI that the test uses as the operator. It runs on a machine that is not a node, so it needs the
+/// operator's client certificate.
 pub(super) fn operator(addresses: &str) -> Cli {
     Cli::new(PROGRAM, WORK, addresses)
 }
@@ -133,7 +134,8 @@ pub(super) fn edit(file: &str, from: &str, to: &str) {
 /// The line of a spec file after which it uses settings that version 0.2 does not have.
 pub(super) const NEEDS_0_3: &str = "# Apply the rest only after all nodes run 0.3.";
 
-/// Whether the working copies of the spec files have their parts after [`NEEDS_0_3`].
+/// Whether the test's copies of the spec files include the settings that need version 0.3, which follow the marker line
+/// [`NEEDS_0_3`].
 pub(super) fn has_0_3_settings() -> bool {
     fs::read_to_string(Path::new(WORK).join("apps/api.toml")).unwrap().contains(NEEDS_0_3)
 }

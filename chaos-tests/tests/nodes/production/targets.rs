@@ -25,9 +25,10 @@ use super::{
     site::{Site, WORK},
 };
 
-/// The ports of the two good versions of `shop` and `api`.
+/// The backend ports of the two healthy versions of the test apps `shop` and `api`.
 pub(super) const VERSIONS: [u16; 2] = [3000, 3001];
-/// The port of a version of `shop` that responds correctly, but slower than its rollout allows.
+/// The backend port of a version of the app `shop` that responds correctly, but exceeds the latency limit of the app's
+/// rollouts.
 pub(super) const SLOW_VERSION: u16 = 3002;
 
 const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-record=acme.example.com,10.0.1.90 \
@@ -35,9 +36,9 @@ const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-rec
     --host-record=orders-1.internal,10.0.1.65 --srv-host=_grpc._tcp.orders.internal,orders-1.internal,50051";
 
 pub(super) struct Targets {
-    /// Requests that the mirror of `api` has received.
+    /// The number of mirrored requests that the mirror backend of the app `api` has received.
     pub(super) mirrored: Arc<AtomicU64>,
-    /// Batches of spans that the collector has received.
+    /// The number of span batches that the test's trace collector has received.
     pub(super) traces: Arc<AtomicU64>,
     _servers: Servers,
     _origins: [origin::Http; 2],

@@ -24,7 +24,7 @@ pub(super) struct Traffic {
 struct Results {
     sent: u64,
     failures: Vec<Failure>,
-    /// When each worker last finished a session.
+    /// The time at which each background traffic task last finished a client session.
     finished: Vec<Instant>,
 }
 
@@ -36,7 +36,8 @@ struct Failure {
     error: String,
 }
 
-/// What the test has killed. Only such an outage makes a failed request acceptable.
+/// The scope of an outage that the test has caused by killing nodes. Client requests may fail only during such an
+/// outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Killed {
     Node(IpAddr),
@@ -89,7 +90,8 @@ impl Traffic {
         .await;
     }
 
-    /// Returns the totals since the last call, and a description of each failure that no outage explains.
+    /// Returns the totals of the background test traffic since the last call, and a description of each failed request
+    /// that no deliberate outage explains.
     pub(super) async fn take_results(&mut self, balancer: &Balancer) -> (Totals, Vec<String>) {
         let (sent, failures) = {
             let mut results = self.results.lock().unwrap();

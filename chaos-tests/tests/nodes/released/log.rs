@@ -57,8 +57,8 @@ const ADDED_FIELDS: [(&str, &str); 42] = [
     ("Transition 31", "rejected until all members support it"),
 ];
 
-/// Each line of the fixture has a log entry and a checksum of its replies and the resulting fleet state. An empty line
-/// starts a new fleet.
+/// Tests that each Raft log entry recorded from version 0.1 still has the same effect. Each line of the fixture has an
+/// entry and a checksum of its replies and the resulting fleet state. An empty line starts a new fleet.
 #[test]
 fn each_entry_of_a_0_1_log_has_the_same_effect_as_in_0_1() {
     let logs = read_fixture("0.1/log-entries.txt");

@@ -69,10 +69,12 @@ async fn stop_load(loads: [RunningLoad; 2], what: &str) {
     }
 }
 
-/// Changes apps continuously, alternating between the CLIs of both versions.
+/// A background test client that changes apps continuously, alternating between the CLIs of the released and the
+/// current version.
 struct Writer {
     stop: Arc<AtomicBool>,
-    /// Returns the last acknowledged change of each app, and the total number of changes.
+    /// The background task that changes apps. It returns the last acknowledged change of each app, and the total number
+    /// of changes.
     task: JoinSet<(BTreeMap<String, usize>, usize)>,
 }
 
@@ -203,7 +205,8 @@ async fn a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_changes()
 /// The arguments of a command and its expected error message, which is empty if the command must succeed.
 type CommandCase<'a> = (&'a str, &'a str);
 
-/// Runs the commands in order. `@` stands for the test's directory.
+/// Runs CLI commands in order, and checks that each succeeds or fails with its expected error. `@` in the arguments
+/// stands for the test's directory.
 async fn check_commands(fleet: &TestFleet, cases: &[CommandCase<'_>]) {
     let directory = fleet.directory().to_str().unwrap();
     for (arguments, expected_error) in cases {

@@ -114,7 +114,7 @@ impl OldMember {
     }
 }
 
-/// Returns the member record that the upgraded node has announced.
+/// Returns the cluster member record that the upgraded node has announced, from the Raft log commands received from it.
 fn announced_member(received: &[Command]) -> Option<&Member> {
     received.iter().find_map(|command| match &command.change {
         Change::UpdateMember { member, .. } => Some(member),
@@ -122,7 +122,8 @@ fn announced_member(received: &[Command]) -> Option<&Member> {
     })
 }
 
-/// A fleet with a member of version 0.1, for [`Fleet::check_supported`].
+/// Returns a fleet state with one member of version 0.1, for testing with [`Fleet::check_supported`] which changes that
+/// version supports.
 fn fleet_of_0_1(received: &[Command]) -> Fleet {
     let announced = announced_member(received).expect("n1 has announced its upgrade").clone();
     let member = Member { binary_version: "0.1.0".to_owned(), ..announced };
@@ -132,7 +133,8 @@ fn fleet_of_0_1(received: &[Command]) -> Fleet {
     fleet
 }
 
-/// One current node opens the data of version 0.1, while the other members still run that version.
+/// Tests that members of version 0.1 elect a current node as leader and receive no log entries that they do not
+/// support. The current node starts on data written by version 0.1.
 #[tokio::test]
 async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries() {
     if !network::enter_namespace("ip link set lo up") {
@@ -175,7 +177,8 @@ async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries(
     }
 }
 
-/// Each line of the fixture has a request from a 0.1 leader and the reply of a 0.1 follower.
+/// Tests that a current node can follow a Raft leader of version 0.1. Each line of the fixture has a request from a 0.1
+/// leader and the reply of a 0.1 follower.
 #[tokio::test]
 async fn a_current_node_follows_a_leader_of_0_1() {
     if !network::enter_namespace("ip link set lo up") {

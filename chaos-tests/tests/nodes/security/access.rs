@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// Returns the status and the body of a response.
+/// Runs `curl` with the given arguments, and returns the HTTP status and the body of the response.
 async fn curl(arguments: &[&str]) -> (String, String) {
     let output =
         Command::new("curl").args(["-sS", "-w", "\n%{http_code}"]).args(arguments).output().await.unwrap();

@@ -15,7 +15,7 @@ use crate::{
 };
 
 const DAY: i64 = 24 * 3600;
-/// A node checks its certificate for renewal within this time.
+/// The maximum time that a node takes to check whether its certificate is due for renewal.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts three nodes whose clocks are ahead by the given numbers of seconds.

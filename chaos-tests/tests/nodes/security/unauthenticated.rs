@@ -14,8 +14,8 @@ use crate::machines::{
     add_node, address, as_user, assert_output, setup_machines, start_nodes, wait_for_members,
 };
 
-/// Unauthenticated connections that a node keeps per source address. Half of them are for clients that have sent
-/// nothing yet.
+/// The maximum number of unauthenticated connections that a node keeps per source address. Half of them are for clients
+/// that have sent nothing yet.
 const PREAUTH_CONNECTIONS_MAX: usize = 64;
 /// The DER `SubjectPublicKeyInfo` of an ECDSA P-256 key, up to the coordinates of its point.
 const P256_SPKI_PREFIX: [u8; 27] = [
@@ -23,7 +23,7 @@ const P256_SPKI_PREFIX: [u8; 27] = [
     0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00, 0x04,
 ];
 
-/// Returns `true` until a close or reset has been received.
+/// Whether the TCP connection is still open, that is, the peer has neither closed nor reset it.
 fn is_open(stream: &TcpStream) -> bool {
     let mut bytes = [0; 1024];
     loop {

@@ -1,12 +1,13 @@
 //! Parses annotated TOML such as [`flotilla_spec::REFERENCE`], whose first lines describe the notation. The JSON Schema
 //! and the reference pages of the manual are generated from the result.
 
-/// A TOML table with its fields. Subtables are separate `Table`s that follow it.
+/// A TOML table of the annotated reference spec, with its fields. Its subtables are separate `Table` values that follow
+/// it in the list of tables.
 #[derive(Debug, Default)]
 pub(crate) struct Table<'a> {
-    /// Dotted path, such as `app.listen.tls`; empty for the fields before the first header.
+    /// The dotted path of the TOML table, such as `app.listen.tls`; empty for the fields before the first table header.
     pub(crate) path: &'a str,
-    /// Whether the header has double brackets (an array of tables).
+    /// Whether the TOML table's header has double brackets, which makes it an array of tables.
     pub(crate) is_list: bool,
     pub(crate) comment: &'a str,
     /// TOML shorthand that can be written in a spec in place of the full table.
@@ -17,7 +18,7 @@ pub(crate) struct Table<'a> {
 #[derive(Debug)]
 pub(crate) struct Field<'a> {
     pub(crate) name: &'a str,
-    /// The value as TOML text.
+    /// The field's value in the annotated reference spec, as TOML text.
     pub(crate) value: &'a str,
     pub(crate) kind: Kind,
     /// The comment on a field in the annotated spec, without the `e.g.` or `required` marker that determines `kind`.
@@ -74,7 +75,8 @@ impl<'a> Table<'a> {
         Some(format!("app.{}", path.trim_start_matches("app.")))
     }
 
-    /// Returns the parent's path if the last segment of this table's path is a user-defined name.
+    /// Returns the dotted path of this TOML table's parent if the table has a user-defined name, such as the name of a
+    /// target pool.
     pub(crate) fn map_parent(&self) -> Option<&'a str> {
         let (parent, _) = self.path.rsplit_once('.')?;
         matches!(parent, "app.pool" | "regions").then_some(parent)

@@ -58,7 +58,7 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     }
 }
 
-/// Returns the schema properties for the tables directly below `parent`.
+/// Returns the JSON Schema properties for the spec's TOML tables directly below the table path `parent`.
 fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
     let mut properties = Map::new();
     for table in tables.iter().filter(|table| !table.path.is_empty()) {

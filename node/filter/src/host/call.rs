@@ -35,8 +35,8 @@ pub(super) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtim
     Ok(())
 }
 
-/// Finds the pool for the Envoy cluster name that a filter calls. Characters that are invalid in a pool name match `-`,
-/// because modules have names such as `web_service` compiled in.
+/// Finds the target pool for the Envoy cluster name that a filter calls. Characters that are invalid in a pool name
+/// match `-`, because WebAssembly modules have names such as `web_service` compiled in.
 fn find_pool<S>(state: &HostState<S>, cluster: &[u8]) -> Option<String> {
     let pools = &state.setup.pools;
     let as_pool_name = || {
@@ -67,7 +67,8 @@ fn enqueue<S: HttpContext>(
     Ok(())
 }
 
-/// Normalizes the headers of an HTTP call for [`Call::fields`]. Returns `None` if a required pseudo-header is missing.
+/// Normalizes the request headers of a filter's outbound HTTP call for [`Call::fields`]. Returns `None` if a required
+/// pseudo-header is missing.
 fn normalize(mut headers: Pairs) -> Option<Pairs> {
     for (name, _) in &mut headers {
         name.make_ascii_lowercase();
@@ -137,7 +138,8 @@ fn grpc_call<S: HttpContext>(
     to_status_code(call())
 }
 
-/// Discards the response of a gRPC call. A call that was already sent still runs to completion.
+/// Cancels a filter's outbound gRPC call by discarding its response. A call that was already sent still runs to
+/// completion.
 fn grpc_cancel<S: HttpContext>(mut caller: Host<'_, S>, id: i32) -> i32 {
     let (state, id) = (caller.data_mut(), id.cast_unsigned());
     if state.pending_calls.get(&id).is_none_or(|call| call.protocol != CallProtocol::Grpc) {

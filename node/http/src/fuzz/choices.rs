@@ -24,14 +24,14 @@ impl<'a> Choices<'a> {
         self.below(n) == n - 1
     }
 
-    /// Returns the next `length` bytes, or all that are left.
+    /// Returns the next `length` bytes of the fuzz input, or all that are left.
     pub(crate) fn bytes(&mut self, length: usize) -> &'a [u8] {
         let (bytes, rest) = self.0.split_at(length.min(self.0.len()));
         self.0 = rest;
         bytes
     }
 
-    /// Consumes up to 47 bytes as text; empty if they are not valid UTF-8.
+    /// Consumes up to 47 bytes of the fuzz input and returns them as text; empty if they are not valid UTF-8.
     pub(crate) fn text(&mut self) -> &'a str {
         let length = self.below(48);
         std::str::from_utf8(self.bytes(length)).unwrap_or_default()

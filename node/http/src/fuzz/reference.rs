@@ -42,7 +42,8 @@ fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
     (length < 8 && bits == (1 << length) - 1).then_some(decoded)
 }
 
-/// Decodes an integer with a prefix of `bits` bits (RFC 7541 §5.1). The implementation limit is four more bytes.
+/// Decodes an HPACK integer with a prefix of `bits` bits (RFC 7541 §5.1). This implementation accepts at most four
+/// bytes after the prefix.
 fn decode_integer(input: &mut &[u8], bits: u32) -> Option<usize> {
     let mask = (1 << bits) - 1;
     let prefix = usize::from(*input.split_off_first()?) & mask;
@@ -66,7 +67,7 @@ fn static_entry(table: StaticTable, index: usize) -> Option<Header> {
     table.get(index).map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec()))
 }
 
-/// The size of a header list or a table, in bytes (RFC 7541 §4.1).
+/// Returns the size of a header list or an HPACK dynamic table, in bytes (RFC 7541 §4.1).
 pub(crate) fn list_size(headers: &[Header]) -> usize {
     headers.iter().map(|(name, value)| name.len() + value.len() + 32).sum()
 }
@@ -87,7 +88,7 @@ impl Hpack {
         Hpack { static_table, dynamic_table: Vec::new(), table_size: 4096, limit: 4096 }
     }
 
-    /// Decodes a header block. `None` is a compression error.
+    /// Decodes an HPACK header block. Returns `None` on a compression error.
     pub(crate) fn decode(&mut self, mut block: &[u8]) -> Option<Vec<Header>> {
         let (block, mut headers) = (&mut block, Vec::new());
         while let Some(first) = block.first() {

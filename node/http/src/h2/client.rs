@@ -46,7 +46,8 @@ pub struct ClientStreams {
     requests: Vec<RequestState>,
     head_pool: Rc<ObjectPool<Head>>,
     next_stream_id: u32,
-    /// Number of PING and SETTINGS frames received since the endpoint stopped reading.
+    /// Number of PING and SETTINGS frames received from the upstream HTTP/2 server since it stopped reading from the
+    /// connection.
     backlogged_frames: u32,
     /// Positions in the connection's outgoing byte stream of the latest PING sent and of the latest PING acknowledged,
     /// in bytes.
@@ -56,20 +57,21 @@ pub struct ClientStreams {
     has_responded: bool,
     /// Whether the endpoint has sent GOAWAY with HTTP_1_1_REQUIRED.
     requires_http1: bool,
-    /// Whether the endpoint has refused a stream below its advertised stream limit. Cleared by the connection task.
+    /// Whether the upstream HTTP/2 server has refused a stream although its advertised limit on concurrent streams was
+    /// not reached. The connection task clears this flag.
     pub hit_stream_limit: bool,
     /// Whether the connection accepts no further requests.
     pub is_closing: bool,
 }
 
-/// The state of one request up to its response head.
+/// The state of one upstream HTTP/2 request until its response headers are received.
 #[derive(Default)]
 struct RequestState {
     /// The position in the connection's outgoing byte stream at which the request starts, in bytes.
     offset: u64,
     is_head: bool,
     is_websocket: bool,
-    /// Interim responses that were not read yet.
+    /// Interim (1xx) responses that were received from the upstream but not read yet.
     interim: VecDeque<Box<Head>>,
     response: ResponseState,
 }
@@ -172,8 +174,9 @@ impl ClientStreams {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready once the endpoint has read the first `offset` bytes of the connection, as proven by a PING ACK, or the
-    /// stream in `slot` was reset. Streams share one PING at a time, because servers rate limit PINGs.
+    /// Returns `Ready` once the upstream HTTP/2 server has read the first `offset` bytes of the connection, as proven
+    /// by a PING ACK, or the stream at index `slot` was reset. Streams share one PING at a time, because servers rate
+    /// limit PINGs.
     #[inline]
     pub fn poll_acked(&mut self, slot: usize, cx: &Context<'_>, offset: u64) -> Poll<()> {
         if self.acked_offset >= offset || self.mux.poll_reset(slot, cx).is_ready() {
@@ -301,7 +304,7 @@ impl ClientStreams {
         result.or_else(|malformed| self.reset_malformed(block.stream_id, Reason::PROTOCOL_ERROR, malformed))
     }
 
-    /// Passes an interim or final response head to its request.
+    /// Delivers the status and headers of an interim or final HTTP/2 response to the request that is waiting for them.
     fn recv_response_head(
         &mut self,
         slot: usize,

@@ -20,7 +20,7 @@ const HARD_LIMIT_FACTOR: usize = 4;
 /// Maximum number of frames (HEADERS and CONTINUATION) in one header block.
 const BLOCK_FRAMES_MAX: u32 = 64;
 
-/// The decoding state that a connection keeps between frames.
+/// The decoding state that an HTTP/2 connection keeps between frames.
 pub(crate) struct FrameDecoder {
     pub hpack: Decoder,
     pub limits: Http2Limits,
@@ -188,7 +188,8 @@ impl FrameDecoder {
         Ok(FrameEvent::Handled)
     }
 
-    /// Returns the size above which a header list is treated as an attack, in bytes.
+    /// Returns the size in bytes above which an HTTP/2 header list is treated as an attack and causes a connection
+    /// error.
     pub(crate) fn hard_limit_bytes(&self) -> usize {
         (self.limits.header_list_bytes as usize).saturating_mul(HARD_LIMIT_FACTOR)
     }
@@ -198,7 +199,8 @@ impl FrameDecoder {
         Ok(self.hpack.decode(&block.bytes, |_, _| ())?)
     }
 
-    /// Decodes trailers, and passes those that may be forwarded to the stream in `slot`.
+    /// Decodes HTTP/2 trailers, and passes those that may be forwarded to the stream at index `slot` of the stream
+    /// table.
     pub(crate) fn recv_trailers(
         &mut self,
         block: &HeaderBlock<'_>,

@@ -8,7 +8,7 @@
 use super::frame::{ACK, DATA, HEADER_BYTES, PING, RST_STREAM, SETTINGS, is_valid_length};
 use crate::h2::Http2Limits;
 
-/// Length of the window in which control frames are counted, in milliseconds.
+/// Length of the rate limit window in which a client's HTTP/2 control frames are counted, in milliseconds.
 pub(crate) const WINDOW_MILLIS: u64 = 10_000;
 /// Length of the client connection preface, in bytes.
 pub(crate) const PREFACE_BYTES: usize = 24;
@@ -46,7 +46,7 @@ impl FrameScanner {
         FrameScanner { header: [0; HEADER_BYTES], filled: 0, skip: preface }
     }
 
-    /// Consumes and returns the payload bytes at the start of `bytes`.
+    /// Consumes and returns the bytes at the start of `bytes` that belong to the payload of the current HTTP/2 frame.
     fn skip_payload<'a>(&mut self, bytes: &mut &'a [u8]) -> &'a [u8] {
         let (payload, rest) = bytes.split_at(self.skip.min(bytes.len()));
         self.skip -= payload.len();
@@ -54,8 +54,8 @@ impl FrameScanner {
         payload
     }
 
-    /// Consumes frame header bytes from the start of `bytes`. Returns the frame type and flags once the header is
-    /// complete; `skip` is then the payload size.
+    /// Consumes HTTP/2 frame header bytes from the start of `bytes`. Once the header is complete, returns the frame
+    /// type and flags, and stores the payload size as the number of bytes to skip.
     fn read_header(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8)> {
         let (taken, rest) = bytes.split_at((HEADER_BYTES - self.filled).min(bytes.len()));
         self.header[self.filled..self.filled + taken.len()].copy_from_slice(taken);
@@ -82,14 +82,15 @@ pub enum FloodCounter {
 /// Rate limits the control frames that a client sends.
 pub struct FloodGuard {
     scanner: FrameScanner,
-    /// Whether the first frame has been received.
+    /// Whether the client's first HTTP/2 frame, which must be SETTINGS, has been received.
     has_first_frame: bool,
     /// Start of the current rate limit window for control frames, in milliseconds; `None` before the first counted
     /// frame.
     window_start: Option<u64>,
     /// Number of RST_STREAM, PING and SETTINGS frames counted in the current rate limit window.
     counts: [u32; 3],
-    /// How many resets, pings and settings are allowed in [`WINDOW_MILLIS`].
+    /// Maximum numbers of RST_STREAM, PING and SETTINGS frames that a client may send in one rate limit window of
+    /// [`WINDOW_MILLIS`].
     max: [u32; 3],
     /// How many more RST_STREAM, PING and SETTINGS frames are exempt from the rate limit, and the cap on each number. A
     /// client gains exemptions through legitimate traffic, such as responses and DATA frames sent to it.

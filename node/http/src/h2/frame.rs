@@ -40,7 +40,7 @@ impl From<Reason> for H2Error {
     }
 }
 
-/// A completely received frame.
+/// A completely received HTTP/2 frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame<'a> {
     pub kind: u8,
@@ -75,7 +75,7 @@ impl<'a> Frame<'a> {
         self.flags & flag != 0
     }
 
-    /// The payload without its padding.
+    /// Returns the payload of the HTTP/2 frame without its padding.
     pub(crate) fn unpadded(&self) -> Result<&'a [u8], H2Error> {
         if !self.has_flag(PADDED) {
             return Ok(self.payload);

@@ -37,7 +37,7 @@ pub(crate) const STATIC_TABLE: [(&str, &str); 61] = [
 struct DynamicTable {
     /// The entries of the HPACK dynamic table, newest first.
     entries: VecDeque<Entry>,
-    /// The current size and the maximum size of the table, in bytes.
+    /// The current size and the maximum size of the HPACK dynamic table, in bytes.
     size: usize,
     max: usize,
 }
@@ -90,7 +90,7 @@ impl DynamicTable {
         self.evict_to(max);
     }
 
-    /// Evicts the oldest entries until the table has at most `size` bytes.
+    /// Evicts the oldest entries until the HPACK dynamic table has at most `size` bytes.
     fn evict_to(&mut self, size: usize) {
         while self.size > size
             && let Some(oldest) = self.entries.pop_back()
@@ -108,7 +108,8 @@ mod tests {
     use crate::head::Head;
 
     proptest! {
-        /// Encodes a series of responses while the client keeps changing the table size.
+        /// Tests that HPACK-encoded responses decode to the same headers while the client keeps changing the dynamic
+        /// table size.
         #[test]
         fn encoded_responses_round_trip(
             heads in proptest::collection::vec(

@@ -9,8 +9,8 @@ pub struct Http2Limits {
     /// Initial flow-control window of one request's body, in bytes: how much the client may send before it is read.
     /// Windows grow with the bandwidth-delay product, by up to an eighth of the memory budget in all.
     pub stream_window_bytes: u32,
-    /// Initial flow-control window of all request bodies on the connection together, in bytes. Buffered data does not
-    /// count against it: `streams` and `stream_window_bytes` bound that.
+    /// Initial HTTP/2 connection flow-control window, in bytes, shared by all request bodies. Buffered data does not
+    /// count against it: the limit on concurrent streams and the per-stream window bound that data.
     pub connection_window_bytes: u32,
     /// Maximum size of a request's header list, in bytes as RFC 9113 §6.5.2 counts them, including CONTINUATION frames.
     pub header_list_bytes: u32,

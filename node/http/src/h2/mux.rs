@@ -26,9 +26,10 @@ use crate::{pool::WriteBufferPool, window_budget::Reservation};
 mod recv;
 mod send;
 
-/// Number of unsent bytes at which DATA frames are held back.
+/// Number of unsent bytes in an HTTP/2 connection's write buffer at which further DATA frames are held back.
 const WRITE_BUF_BYTES: usize = 256 * 1024;
-/// Number of unsent bytes above which the server stops reading. Only a peer that sends without reading reaches it.
+/// Number of unsent bytes in the write buffer above which the HTTP/2 server stops reading from the connection. Only a
+/// peer that sends without reading reaches this limit.
 const BACKLOG_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum capacity that a scratch buffer keeps between uses, in bytes.
 pub(crate) const RETAINED_BYTES_MAX: usize = 16 * 1024;
@@ -48,7 +49,7 @@ pub enum Peer {
     Endpoint,
 }
 
-/// The streams of one connection, and its queue of outgoing frames.
+/// The HTTP/2 multiplexer: the streams of one connection, and its queue of outgoing frames.
 pub struct Mux {
     pub peer: Peer,
     /// The peer's SETTINGS_MAX_CONCURRENT_STREAMS.
@@ -57,7 +58,8 @@ pub struct Mux {
     pub peer_supports_websockets: bool,
     /// Total number of bytes written to the connection.
     written: u64,
-    /// Outgoing frames, written up to `write_pos`. The buffer is returned to the pool whenever it is empty.
+    /// The buffer of outgoing HTTP/2 frames, of which the first `write_pos` bytes are already written to the socket. It
+    /// is returned to the buffer pool whenever it is empty.
     write_buf: Vec<u8>,
     write_pos: usize,
     buffer_pool: Rc<WriteBufferPool>,
@@ -68,13 +70,14 @@ pub struct Mux {
     responses_started: u32,
     encoder: Encoder,
     streams: Slab<Stream>,
-    /// The IDs of the open streams in ascending order, each with its slot in `streams`.
+    /// The IDs of the open HTTP/2 streams in ascending order, each with its index in the stream table.
     open: Vec<(u32, usize)>,
     /// Locally reset streams on which the peer may still be sending. Their frames are ignored.
     recently_reset: VecDeque<u32>,
     /// The ID of the most recently started stream.
     last_stream_id: u32,
-    /// Whether the final GOAWAY was sent. Streams above `last_stream_id` are then ignored.
+    /// Whether the final GOAWAY was sent. Streams with a higher ID than the last stream ID in that frame are then
+    /// ignored.
     goaway_sent: bool,
     /// The connection-level send window, and the initial send window of a stream, in bytes.
     send_window: i64,
@@ -90,7 +93,8 @@ pub struct Mux {
     blocked: Vec<usize>,
     /// The connection-level receive window, in bytes.
     recv_window: i64,
-    /// How many bytes the receive windows of all streams have grown by.
+    /// The memory reserved for the growth of this HTTP/2 connection's stream receive windows beyond their initial size,
+    /// in bytes.
     growth: Reservation,
     /// When our SETTINGS frame was sent, and the round-trip time measured from its ACK.
     opened_at: Instant,
@@ -113,7 +117,8 @@ struct Stream {
     write_cycle: u32,
     cycle_bytes: usize,
     is_blocked: bool,
-    /// A buffered body that is still being sent after its task has finished, and how many bytes of it were sent.
+    /// A buffered response body that is still being sent after the stream's task has finished, and the number of its
+    /// bytes already sent.
     pending_body: Vec<u8>,
     pending_sent: usize,
     /// Received body bytes that have not been read yet.
@@ -123,11 +128,12 @@ struct Stream {
     /// Number of bytes read from the stream since its last WINDOW_UPDATE, and the time of that update.
     pending_window_update: i64,
     updated_at: Option<Instant>,
-    /// How many bytes the receive window has grown by.
+    /// Number of bytes by which the HTTP/2 stream's receive window has grown beyond its initial size.
     growth: u32,
     /// Bytes of the peer's `content-length` that have not been received yet; `None` if it sent no length.
     content_length_left: Option<u64>,
-    /// Whether the client may end its body short of its `content-length`, because the rest is not needed.
+    /// Whether the client may end its request body short of its `content-length` without a stream error, because the
+    /// proxy does not need the rest.
     may_truncate: bool,
     /// The received trailers, as HTTP/1.1 header lines.
     trailers: Vec<u8>,
@@ -227,8 +233,8 @@ impl Mux {
         }
     }
 
-    /// Records that the connection task is about to yield. `is_blocked` means that it will be woken when the socket
-    /// becomes writable.
+    /// Records that the HTTP/2 connection task is about to yield. `is_blocked` means that the task will be woken when
+    /// the socket becomes writable.
     #[inline]
     pub fn end_poll(&mut self, is_blocked: bool) {
         self.is_awake = is_blocked;
@@ -244,7 +250,7 @@ impl Mux {
         }
     }
 
-    /// Returns the queued bytes that have not been written yet.
+    /// Returns the bytes of queued HTTP/2 frames that have not been written to the socket yet.
     #[inline]
     pub fn unsent(&self) -> &[u8] {
         &self.write_buf[self.write_pos..]
@@ -256,7 +262,7 @@ impl Mux {
         self.written
     }
 
-    /// Returns the total number of bytes written or queued for writing.
+    /// Returns the total number of bytes written to the HTTP/2 connection or queued for writing.
     #[inline]
     pub fn queued(&self) -> u64 {
         self.written + self.unsent().len() as u64
@@ -280,7 +286,7 @@ impl Mux {
         }
     }
 
-    /// Whether too much output has piled up, because the peer keeps sending without reading.
+    /// Whether the HTTP/2 connection's write buffer exceeds its limit, because the peer keeps sending without reading.
     #[inline]
     pub fn is_backlogged(&self) -> bool {
         self.unsent().len() > BACKLOG_BYTES_MAX
@@ -293,7 +299,7 @@ impl Mux {
         std::mem::take(&mut self.ping_credit)
     }
 
-    /// Returns how many final responses have started since the last call.
+    /// Returns how many final (non-1xx) responses have started on the HTTP/2 connection since the last call.
     #[inline]
     pub fn take_responses_started(&mut self) -> u32 {
         std::mem::take(&mut self.responses_started)
@@ -384,7 +390,8 @@ impl Mux {
         id.is_multiple_of(2) || id > self.last_stream_id && !self.goaway_sent
     }
 
-    /// Whether frames for this stream, which is not open, are dropped without an error.
+    /// Whether frames for an HTTP/2 stream that is not open are silently dropped instead of causing an error, for
+    /// example after a recent reset.
     pub(crate) fn is_ignored(&self, id: u32) -> bool {
         if id > self.last_stream_id {
             self.goaway_sent
@@ -506,7 +513,7 @@ impl Mux {
 
     // Methods for stream tasks.
 
-    /// Ready once the stream was reset or the connection has closed.
+    /// Returns `Ready` once the HTTP/2 stream has been reset or its connection has closed.
     pub(crate) fn poll_reset(&mut self, slot: usize, cx: &Context<'_>) -> Poll<()> {
         let stream = &mut self.streams[slot];
         if stream.is_reset {

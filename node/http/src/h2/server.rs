@@ -27,7 +27,7 @@ pub struct RequestReceiver {
     empty_frames: u32,
 }
 
-/// The result of a client's frame, for the connection task to act on.
+/// An event that results from handling a client's HTTP/2 frame, for the connection task to act on.
 pub enum ServerEvent<B> {
     Handled,
     Request(NewStream<B>),
@@ -153,7 +153,8 @@ mod tests {
     };
 
     proptest! {
-        /// Almost valid frames in any order cause no panic and leak no stream.
+        /// Tests that the HTTP/2 server neither panics nor leaks a stream when it receives almost valid frames in any
+        /// order.
         #[test]
         fn arbitrary_frames_are_accepted_or_rejected(
             frames in proptest::collection::vec(

@@ -31,7 +31,7 @@ pub struct ServerStream {
     has_responded: bool,
 }
 
-/// The part of the response that is sent next.
+/// Which part of the response an HTTP/2 server stream sends next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SendState {
     Head,
@@ -108,7 +108,7 @@ impl ServerStream {
         self.mux.borrow_mut().send_continue(self.slot)
     }
 
-    /// Sends a whole response that is given as HTTP/1.1 text.
+    /// Sends a complete response on an HTTP/2 stream, converting it from the given HTTP/1.1 text.
     pub fn send_raw_response(&mut self, text: &[u8]) -> io::Result<()> {
         let mut head = Head::default();
         let Ok(Some(used)) = head.parse_response(text, LOCAL_HEAD_BYTES_MAX) else {

@@ -7,13 +7,15 @@
 
 use std::time::Duration;
 
-/// The largest size to which a window grows, in bytes: 670 Mbit/s at a round-trip time of 100 ms.
+/// The largest size to which an HTTP/2 receive window grows, in bytes. It allows 670 Mbit/s at a round-trip time of 100
+/// ms.
 pub const GROWN_BYTES_MAX: u64 = 8 << 20;
 /// The round-trip time that is assumed until the peer has acknowledged the SETTINGS frame.
 pub(crate) const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// A WINDOW_UPDATE is sent each time `1 / UPDATES_PER_WINDOW` of the window has been read.
 pub(crate) const UPDATES_PER_WINDOW: i64 = 4;
-/// A grown window is also updated after this interval, so that the sender makes progress even with a slow reader.
+/// Interval after which a WINDOW_UPDATE is sent for an enlarged HTTP/2 receive window even if little was read, so that
+/// the sender makes progress with a slow reader.
 pub(crate) const UPDATE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// A measurement of the bytes read from a stream since its last window update.

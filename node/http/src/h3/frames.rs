@@ -46,7 +46,7 @@ pub struct FrameReader {
     header: [u8; HEADER_BYTES_MAX],
     /// Number of bytes of the next frame header received so far.
     filled: usize,
-    /// The type of the current frame.
+    /// The type of the HTTP/3 frame that is being read.
     pub kind: u64,
     /// Payload bytes of the current frame that have not been consumed yet.
     pub payload_left: u64,
@@ -59,8 +59,8 @@ impl FrameReader {
         self.filled == 0 && self.payload_left == 0
     }
 
-    /// Consumes frame header bytes from the start of `bytes`. Returns true once the header is complete; `kind` and
-    /// `payload_left` then describe the new frame.
+    /// Consumes HTTP/3 frame header bytes from the start of `bytes`. Returns true once the header is complete; the
+    /// reader then holds the new frame's type and payload length.
     pub fn read_header(&mut self, bytes: &mut Bytes) -> bool {
         debug_assert_eq!(self.payload_left, 0, "the previous frame must be consumed first");
         while bytes.has_remaining() {

@@ -16,7 +16,8 @@ use crate::{
     head::{Head, header_kind},
 };
 
-/// The type of a frame, its declared length, and as much of its payload as the stream has.
+/// An HTTP/3 frame as parsed by the fuzzer: its type, its declared length, and as much of its payload as the stream
+/// contains.
 type Frame = (u64, u64, Vec<u8>);
 
 /// Checks that parsing a stream in chunks of any size yields the same frames as parsing it whole with quinn's varint
@@ -41,7 +42,7 @@ pub fn h3_frames(data: &[u8]) {
     assert_eq!((found, decoder.is_at_boundary()), split_frames(stream), "in chunks of {chunk_bytes}");
 }
 
-/// Returns the frames of a stream, and whether it ends on a frame boundary.
+/// Splits the bytes of a stream into HTTP/3 frames, and returns them with whether the stream ends on a frame boundary.
 fn split_frames(mut stream: &[u8]) -> (Vec<Frame>, bool) {
     let mut found = Vec::new();
     while !stream.is_empty() {
@@ -57,7 +58,7 @@ fn split_frames(mut stream: &[u8]) -> (Vec<Frame>, bool) {
     (found, true)
 }
 
-/// Decodes a varint with quinn, and checks that both encoders produce the same bytes for it.
+/// Decodes a QUIC varint with quinn, and checks that quinn's encoder and ours produce the same bytes for it.
 fn varint(stream: &mut &[u8]) -> Option<u64> {
     let number = VarInt::decode(stream).ok()?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());

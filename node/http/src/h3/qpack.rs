@@ -35,11 +35,11 @@ pub enum QpackError {
 /// The name and value of a decoded header.
 type DecodedHeader<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
-/// The unread part of a header block.
+/// A reader over the unread part of a QPACK header block.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Reads an integer with a prefix of `bits` bits.
+    /// Reads a QPACK prefixed integer that starts in the low `bits` bits of the next byte.
     fn read_int(&mut self, bits: u32) -> Option<usize> {
         usize::try_from(prefix_int::decode(&mut self.0, bits)?).ok()
     }
@@ -123,7 +123,7 @@ pub fn decode_trailers(block: &[u8], max: usize) -> Result<Vec<u8>, QpackError> 
     Ok(lines)
 }
 
-/// Appends a header with its name in lower case.
+/// Appends a header to a QPACK header block, with its name in lower case.
 fn encode_header(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     let mut scratch = [0; 64];
     let name = lowercase_name(name, &mut scratch);
@@ -180,7 +180,8 @@ mod tests {
         out
     }
 
-    /// Returns the decoded method, target and headers as text, or the error.
+    /// Encodes and decodes request headers with QPACK, and returns the method, target and headers as text, or the
+    /// decoding error.
     fn check(fields: &[(&str, &str)]) -> Result<String, QpackError> {
         let mut head = Head::default();
         decode_request(&encode_block(fields), MAX, &mut head)?;

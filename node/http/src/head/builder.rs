@@ -63,8 +63,9 @@ impl<'a> HeadBuilder<'a> {
         }
     }
 
-    /// Starts building the head of an HTTP/3 request. Unlike [`HeadBuilder::new`], it accepts `:protocol`, so that a
-    /// WebTransport client gets a response, and does not relax validation for old clients.
+    /// Starts building the head of an HTTP/3 request. Unlike the HTTP/2 constructor [`HeadBuilder::new`], it accepts
+    /// the `:protocol` pseudo-header, so that a WebTransport client gets a response, and does not relax validation for
+    /// old clients.
     pub(crate) fn for_http3(head: &'a mut Head, cookies: &'a mut Vec<u8>, max: usize) -> HeadBuilder<'a> {
         HeadBuilder { is_http3: true, ..HeadBuilder::new(head, cookies, max) }
     }
@@ -162,7 +163,8 @@ impl<'a> HeadBuilder<'a> {
         if is_same { Ok(()) } else { Err(MalformedHead::Syntax) }
     }
 
-    /// Validates and completes the head. `end_stream` means that the request has no body.
+    /// Validates and completes the HTTP/2 or HTTP/3 request after its last header. `end_stream` means that the request
+    /// has no body.
     pub fn finish(self, end_stream: bool) -> Result<(), MalformedHead> {
         let HeadBuilder { head, cookies, size, max, is_http3, has, error } = self;
         if size > max {
@@ -299,7 +301,7 @@ pub(crate) fn push_trailer(name: &[u8], value: &[u8], lines: &mut Vec<u8>) -> Re
     Ok(())
 }
 
-/// Whether this is a simple host with an optional port, which needs no full validation.
+/// Whether an authority is a simple host with an optional port, so that its full validation can be skipped.
 fn is_simple_authority(value: &[u8]) -> bool {
     static HOST: ByteSet = ByteSet::ALPHANUMERIC.with(b"-.");
     let end = value.iter().position(|byte| !HOST.contains(*byte)).unwrap_or(value.len());
@@ -310,8 +312,8 @@ fn is_simple_authority(value: &[u8]) -> bool {
     }
 }
 
-/// Whether this is a token in lower case, as header names must be (RFC 9113 §8.2.1). Values are checked when they are
-/// added to the head.
+/// Whether a header name is a lower-case token, as HTTP/2 requires (RFC 9113 §8.2.1). Header values are checked
+/// separately, when they are added to the message.
 fn is_valid_name(name: &[u8]) -> bool {
     static NAME: ByteSet = ByteSet::range(b'a'..=b'z').with_range(b'0'..=b'9').with(b"!#$%&'*+-.^_`|~");
     !name.is_empty() && NAME.contains_all(name)
@@ -323,7 +325,8 @@ mod tests {
 
     const MAX: usize = 20_000;
 
-    /// Returns the request as it would be forwarded in HTTP/1.1, or the error.
+    /// Builds a request from an HTTP/2 header list, and returns it as it would be forwarded in HTTP/1.1, or the
+    /// validation error.
     fn check(headers: &[(&str, &str)], end_stream: bool) -> Result<String, MalformedHead> {
         let (mut head, mut cookies, mut out) = (Head::default(), b"left behind".to_vec(), Vec::new());
         let mut builder = HeadBuilder::new(&mut head, &mut cookies, MAX);

@@ -11,8 +11,8 @@ use super::{
     retain_slots, slice,
 };
 
-/// Header names that a client may not spoof through an alias or a trailer in any request, in addition to those that
-/// begin with `X-Forwarded-`.
+/// Header names that a client may never spoof through an alternative spelling (such as `_` for `-`) or a trailer, in
+/// addition to those that begin with `X-Forwarded-`.
 const ALWAYS_PROTECTED: [&[u8]; 7] = [
     b"client-cert",
     b"client-cert-chain",
@@ -44,7 +44,7 @@ impl Head {
         });
     }
 
-    /// Removes aliases of the headers that are protected in every request, such as `X_Forwarded_For`.
+    /// Removes alternative spellings, such as `X_Forwarded_For`, of the headers that a client may never spoof.
     #[inline]
     pub fn remove_reserved_aliases(&mut self) {
         let Head { bytes, slots, .. } = self;
@@ -53,8 +53,8 @@ impl Head {
         });
     }
 
-    /// Removes the aliases of a request header (such as `X_User` for `X-User`), and bans its name from the trailers.
-    /// Aliases that are themselves protected are kept. A response is not changed.
+    /// Protects a request header from spoofing: removes its aliases (such as `X_User` for `X-User`), and bans its name
+    /// from the trailers. Aliases that are themselves protected are kept. A response is not changed.
     pub fn protect(&mut self, name: &[u8]) {
         let Head { bytes, slots, protected, status: 0, .. } = self else { return };
         let is_protected =
@@ -81,8 +81,9 @@ impl Head {
         self.protect(name);
     }
 
-    /// Removes the aliases of the request headers that were set or removed since `before`, and bans their names from
-    /// the trailers. For callers that replace all headers at once.
+    /// Removes alternative spellings (such as `X_User` for `X-User`) of the request headers that were set or removed
+    /// since the snapshot `before`, and bans their names from the trailers. For callers that replace all headers at
+    /// once.
     pub fn protect_changes(&mut self, before: &Head) {
         let names = self.iter().chain(before.iter()).map(|header| header.name);
         let changed = names.filter(|name| self.get_all_named(name).ne(before.get_all_named(name)));
@@ -95,7 +96,7 @@ impl Head {
         changed.iter().for_each(|name| self.protect(name));
     }
 
-    /// Whether there is more than one header with this name or an alias of it.
+    /// Whether more than one header has this name or an alternative spelling of it, such as `X_User` for `X-User`.
     #[inline]
     pub fn is_repeated(&self, name: &[u8]) -> bool {
         self.iter().filter(|header| is_same_variable(header.name, name)).nth(1).is_some()
@@ -108,8 +109,8 @@ impl Head {
 }
 
 impl ProtectedNames {
-    /// Removes protected names, credentials and trace context from trailers, which are given as HTTP/1.1 header lines
-    /// (RFC 9110 §6.5.1).
+    /// Removes credentials, trace context and the headers that a client may not spoof from request trailers, which are
+    /// given as HTTP/1.1 header lines (RFC 9110 §6.5.1).
     pub(crate) fn remove_from(&self, trailers: &mut Vec<u8>) {
         let is_protected = |name: &[u8]| {
             let fixed = ALWAYS_PROTECTED.into_iter().chain([&b"authorization"[..], b"traceparent"]);
@@ -125,7 +126,8 @@ impl ProtectedNames {
     }
 }
 
-/// Whether a name that is not a [`KnownHeader`] is an alias of a header that is always protected.
+/// Whether a header name that is not a [`KnownHeader`] is an alternative spelling, such as `X_Forwarded_For`, of a
+/// header that a client may never spoof.
 #[inline]
 fn is_reserved_alias(name: &[u8]) -> bool {
     // This runs for every header of every request: the first letter and the length rule out nearly all.

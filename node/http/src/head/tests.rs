@@ -2,7 +2,8 @@ use super::*;
 
 const MAX: usize = 64 * 1024;
 
-/// Parses `text`, and then its prefixes: no prefix of a valid head may be rejected, and no prefix may parse as complete.
+/// Parses `text` as an HTTP request head and checks the result. Also parses its prefixes: none may parse as complete,
+/// and none may be rejected if the whole head is valid.
 #[track_caller]
 fn check(text: &str, want: Option<MalformedHead>) {
     let mut head = Head::default();

@@ -123,13 +123,13 @@ impl<'a> Reader<'a> {
         Some(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    /// Reads a vector with a two-byte length prefix.
+    /// Reads a TLS variable-length vector with a two-byte length prefix.
     fn read_vec16(&mut self) -> Option<&'a [u8]> {
         let length = self.read_u16()?;
         self.take(usize::from(length))
     }
 
-    /// Reads a vector with a one-byte length prefix.
+    /// Reads a TLS variable-length vector with a one-byte length prefix.
     fn read_vec8(&mut self) -> Option<&'a [u8]> {
         let length = self.take(1)?[0];
         self.take(usize::from(length))

@@ -57,10 +57,10 @@ pub(crate) struct Listeners {
 
 struct AcceptLoop {
     port: Rc<LocalPort>,
-    /// The sockets of all workers. The proxy's control state decides how long they live.
+    /// The port's listening sockets for all workers. The proxy's control plane determines when they are closed.
     sockets: Arc<PortSockets>,
     close: CancellationToken,
-    /// Cancelled to end the remaining sessions of a closing UDP port.
+    /// A cancellation token that aborts the remaining sessions of a closing UDP port.
     abort_sessions: CancellationToken,
     done: Option<oneshot::Sender<()>>,
     /// The QUIC endpoint, on an HTTP/3 port.
@@ -95,7 +95,8 @@ impl Listeners {
         self.spawn(id);
     }
 
-    /// Closes an accept loop. `done` is signalled once this worker has released the socket.
+    /// Stops a listener's accept loop on this worker. The channel `done` is signalled once the worker has released the
+    /// socket.
     pub(crate) fn close(&mut self, listener_id: u64, done: oneshot::Sender<()>) {
         if let Some(accept_loop) = self.ports.get_mut(&listener_id) {
             accept_loop.done = Some(done);
@@ -194,7 +195,8 @@ impl Listeners {
     }
 }
 
-/// Logs the error and backs off, typically because file descriptors are exhausted. The task is restarted when it exits.
+/// Logs a failure to duplicate a listening socket, typically because file descriptors are exhausted, and backs off. The
+/// accept task is restarted when it exits.
 async fn back_off_after_socket_error(port: &LocalPort, error: &io::Error) {
     tracing::error!(port = port.listener.port, %error, "failed to duplicate the listening socket");
     tokio::time::sleep(ACCEPT_BACKOFF).await;

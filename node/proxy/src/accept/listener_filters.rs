@@ -38,7 +38,7 @@ use handshake::{Negotiated, PeekError, PeekedHello, accept_tls, peek_server_name
 /// The future that serves a connection once the listener filters have run.
 type SessionFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Serves a connection on a port that has `ListenerFilters`, or that several apps share.
+/// Serves a connection on a port that has listener filters (PROXY header, TLS), or that several apps share.
 ///
 /// The setup future is boxed separately and freed before the session starts, because a handshake needs several times as
 /// much memory as an idle connection.
@@ -139,8 +139,8 @@ async fn establish(
     ))
 }
 
-/// Like [`establish`], for a port that several apps share, where the host name or SNI selects the app. `worker_config`
-/// is the configuration of any one of those apps.
+/// Runs the listener filters like [`establish`], but for a port that several apps share, where the host name or SNI
+/// selects the app. `worker_config` is the configuration of any one of those apps.
 #[allow(clippy::too_many_arguments, reason = "the arguments of serve, plus the permit")]
 async fn establish_shared(
     worker: Rc<Worker>,
@@ -253,9 +253,9 @@ async fn establish_tls(
     ))
 }
 
-/// Chooses the generation again once a PROXY header has supplied the client address, so that a traffic split is keyed
-/// on the client rather than on the load balancer. A generation without listener filters is not chosen: it would count
-/// the bytes already read as part of the session.
+/// Selects the config generation again once a PROXY header has supplied the client address, so that a traffic split is
+/// keyed on the client rather than on the load balancer. A generation without listener filters is never selected,
+/// because it would treat the bytes already read as session data.
 fn rechoose_generation(
     worker: &Worker,
     binding: &LocalBinding,

@@ -87,15 +87,15 @@ pub(crate) struct Endpoint {
 /// Connection counts of a QUIC endpoint.
 #[derive(Default)]
 struct ClientCounts {
-    /// Connections whose handshake is in progress.
+    /// Number of QUIC connections whose handshake is in progress.
     handshaking: Cell<usize>,
-    /// All connections, including those still in their handshake.
+    /// Number of all connections of the QUIC endpoint, including those still in their handshake.
     total: Cell<usize>,
-    /// Notified when the last connection has closed.
+    /// Notified when the last connection of the QUIC endpoint has closed.
     all_closed: Notify,
 }
 
-/// Counts one connection in [`ClientCounts`] until it is dropped.
+/// A guard that counts one QUIC connection in its endpoint's [`ClientCounts`] until it is dropped.
 struct ClientGuard {
     clients: Rc<ClientCounts>,
     is_handshaking: bool,
@@ -216,7 +216,7 @@ async fn wait_for_drain_timeout(worker: &Worker) {
     }
 }
 
-/// Accepts connections until `close` is cancelled, and then drains them.
+/// Accepts QUIC connections until the token `close` is cancelled, and then drains them.
 pub(crate) async fn accept(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -291,7 +291,7 @@ fn spawn_connection(
 /// The future that serves a connection after its handshake.
 type SessionFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Serves a connection. The handshake future is boxed separately and freed before the session starts.
+/// Serves a QUIC connection. The handshake future is boxed separately, so that it is freed before requests are served.
 async fn serve(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -307,8 +307,9 @@ async fn serve(
     }
 }
 
-/// Performs the handshake. `initial` is the configuration that serves the port, or that of any one of the apps that
-/// share it. `None` if the handshake failed or the client was rejected, which is counted in the metrics.
+/// Performs a client's QUIC handshake. `initial` is the configuration that serves the port, or that of any one of the
+/// apps that share it. Returns `None` if the handshake failed or the client was rejected, which is counted in the
+/// metrics.
 async fn establish(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -425,7 +426,7 @@ fn server_name(connection: &Connection) -> Option<String> {
     data.server_name
 }
 
-/// Counts a failed handshake.
+/// Counts a failed QUIC handshake in the metrics.
 fn record_handshake_failure(
     worker: &Worker,
     initial: &WorkerConfig,

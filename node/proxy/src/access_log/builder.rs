@@ -30,7 +30,7 @@ use crate::{
 const BATCH_BYTES: usize = 32 * 1024;
 /// Number of access log records at which a batch is submitted to the writer thread.
 const BATCH_RECORDS: usize = 256;
-/// Maximum length of a header value in a record, in bytes. Longer values are truncated.
+/// Maximum length of a header value in an access log record, in bytes. Longer values are truncated.
 const VALUE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum length of an `X-Request-Id` accepted from a client, in bytes.
 const ID_BYTES_MAX: usize = 128;
@@ -44,7 +44,8 @@ pub(crate) struct WorkerLog {
     builder_pool: ObjectPool<RecordBuilder>,
 }
 
-/// The access log record of a request or session in progress. Nothing is recorded if it is dropped.
+/// The access log record of a request or session in progress. Nothing is logged if it is dropped without being
+/// finished.
 #[derive(Default)]
 pub(crate) struct RecordBuilder {
     log: Option<Rc<WorkerLog>>,
@@ -72,7 +73,7 @@ enum IdHeaderAction {
     Generate,
     /// Replace the client's invalid `X-Request-Id` or `traceparent` header.
     Replace,
-    /// Add a span of this proxy to the client's trace.
+    /// Continue the trace in the client's `traceparent` header with a new span for this proxy.
     Continue,
 }
 
@@ -90,7 +91,7 @@ impl WorkerLog {
         }
     }
 
-    /// Submits the records collected since the last flush to the writer.
+    /// Submits the access log records collected since the last flush to the writer thread.
     pub(crate) fn flush(&self) {
         let mut batch = self.batch.borrow_mut();
         if batch.len() > 0 || batch.lost > 0 {
@@ -147,7 +148,7 @@ impl Recycle for RecordBuilder {
 }
 
 impl RecordBuilder {
-    /// Starts an access log record for the app `source`.
+    /// Starts an access log record for the app and config generation that `source` identifies.
     pub(crate) fn new(
         services: &Services,
         log: &Rc<WorkerLog>,
@@ -284,7 +285,8 @@ impl RecordBuilder {
         self.is_unauthorized = true;
     }
 
-    /// Records why the proxy responds to the request itself.
+    /// Sets the end reason in the access log record of a request that the proxy responds to itself, instead of
+    /// forwarding an upstream response.
     pub(crate) fn set_local_reason(&mut self, end_reason: Reason) {
         let is_auth_rejection = self.is_unauthorized && end_reason == Reason::Answered;
         self.entry.reason = if is_auth_rejection { Reason::Unauthorized } else { end_reason };
@@ -295,7 +297,7 @@ impl RecordBuilder {
         (self.entry.received, self.entry.sent) = (received, sent);
     }
 
-    /// Finishes the record of a request that started at `start` and lasted for `duration`.
+    /// Finishes the access log record of a request that started at `start` and lasted for `duration`.
     pub(crate) fn finish_request(
         mut self: Box<Self>,
         status: u16,
@@ -311,7 +313,7 @@ impl RecordBuilder {
         self.commit();
     }
 
-    /// Finishes the record of a session, or of a request that became a tunnel.
+    /// Finishes the access log record of a TCP or UDP session, or of a request that became a tunnel.
     pub(crate) fn finish_session(mut self: Box<Self>, end_reason: Reason, received: u64, sent: u64) {
         let now = Instant::now();
         // For a tunnel, this overwrites the byte counts from before the upgrade.

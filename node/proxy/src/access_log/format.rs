@@ -193,7 +193,7 @@ fn write_common(record: Record<'_>, out: &mut Vec<u8>) {
     write_number(record.sent(), out);
 }
 
-/// Writes a value without quotes around it.
+/// Writes the value of an access log field without surrounding quotes.
 fn write_unquoted(value: &FieldValue<'_>, out: &mut Vec<u8>) {
     match value {
         FieldValue::None => {}
@@ -311,8 +311,9 @@ struct UtcDateTime {
 }
 
 impl UtcDateTime {
-    /// Converts seconds since the Unix epoch. Months are counted from March, so that a leap day is the last day of its
-    /// year (Hinnant, "chrono-Compatible Low-Level Date Algorithms", `civil_from_days`).
+    /// Converts seconds since the Unix epoch to a UTC date and time. The algorithm counts months from March, so that a
+    /// leap day is the last day of its year (Hinnant, "chrono-Compatible Low-Level Date Algorithms",
+    /// `civil_from_days`).
     fn from_unix_seconds(seconds: u64) -> UtcDateTime {
         let days = seconds / 86_400 + 719_468;
         let (era, day) = (days / 146_097, days % 146_097);

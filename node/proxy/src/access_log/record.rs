@@ -15,7 +15,7 @@ use crate::{
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident $word:literal,)*) => {
-        /// Why a request or session ended. The logged values are stable.
+        /// Why a request or session ended, as reported in the access log. The logged values are a stable interface.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub enum Reason { $($(#[$doc])* $name,)* }
 
@@ -23,7 +23,8 @@ macro_rules! reasons {
             /// All reasons why a request or session can end.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// The value of the `end` field in the access log.
+            /// Returns the string that represents this reason for ending a request or session in the `end` field of the
+            /// access log.
             pub fn word(self) -> &'static str {
                 match self { $(Self::$name => $word,)* }
             }
@@ -39,7 +40,7 @@ reasons! {
     ClientGone "client_gone",
     /// The client took too long to send its request (408).
     ClientTimeout "client_timeout",
-    /// An idle timeout expired.
+    /// The request or session ended because an idle timeout expired.
     Idle "idle",
     /// The target closed the connection in the middle of its response, or reset the session.
     TargetBroke "target_broke",
@@ -59,7 +60,7 @@ reasons! {
     NoTarget "no_target",
     /// No route matches, and the app has no default targets (404).
     NoRoute "no_route",
-    /// The app responded itself, with a redirect or a fixed response.
+    /// The proxy sent a redirect or a fixed response from the app's configuration, without contacting an upstream.
     Answered "answered",
     /// The request is malformed, or its head is too large (400, 431 and others).
     BadRequest "bad_request",
@@ -79,8 +80,8 @@ reasons! {
     LayerFailed "layer_failed",
     /// A WebAssembly filter failed (500).
     FilterFailed "filter_failed",
-    /// The proxy aborted the request or session: a drain deadline passed, or its target failed a health check with
-    /// `close_sessions`.
+    /// The proxy aborted the request or session: a drain deadline passed, or its target failed a health check and the
+    /// `close_sessions` setting is enabled.
     Cut "cut",
 }
 
@@ -136,11 +137,12 @@ pub enum Kind {
     #[default]
     Request,
     Session,
-    /// An event concerning the app's targets. [`Record::path`] holds its description.
+    /// An access log record for an event concerning the app's upstream targets, rather than for a request.
+    /// [`Record::path`] holds its description.
     Note,
 }
 
-/// The text fields of a record, in storage order. The logged header values follow them.
+/// The text fields of an access log record, in storage order. The logged header values are stored after them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TextField {
     Method,
@@ -152,11 +154,13 @@ pub(crate) enum TextField {
 
 pub(super) const TEXT_FIELDS: usize = 5;
 
-/// The app and config generation that records belong to, with its log settings. Each worker has its own copy.
+/// The app and config generation that access log records belong to, with its log settings. Each worker has its own
+/// copy.
 pub(crate) struct LogSource {
     pub(super) app: Arc<str>,
     pub(super) generation: u64,
-    /// The access log settings; `None` if the app has no access log and is recorded only for readers and traces.
+    /// The access log settings; `None` if the app has no access log, and its requests are recorded only for live log
+    /// streaming and tracing.
     pub(super) config: Option<LogConfig>,
     /// The lower-case names of the headers whose values are recorded.
     pub(super) headers: Vec<String>,
@@ -193,13 +197,13 @@ impl LogSource {
     }
 }
 
-/// The fixed-size part of a record. Its text fields are stored in the batch.
+/// The fixed-size part of an access log record. Its text fields are stored in the text buffer of the record's batch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entry {
     pub(super) kind: Kind,
     /// When the request or session ended.
     pub(super) ended_at: Option<Instant>,
-    /// Index of the record's app and config generation in the batch's `sources`.
+    /// Index of the access log record's app and config generation in the list that its batch keeps of them.
     pub(super) source: u32,
     pub(super) client: Option<IpAddr>,
     pub(super) port: u16,
@@ -221,7 +225,7 @@ pub(super) struct Entry {
     pub(super) is_for_readers: bool,
     /// The span of the request; `None` if it is not traced.
     pub(super) span: Option<Box<Span>>,
-    /// Length of each text field, in bytes.
+    /// Length of each text field of the access log record, in bytes.
     pub(super) text_lengths: [u16; TEXT_FIELDS],
     /// The byte range of this access log record in the text buffer that its batch shares.
     pub(super) text: Range<u32>,
@@ -230,16 +234,18 @@ pub(super) struct Entry {
 /// A batch of access log records from one worker, in the order in which their requests or sessions ended.
 #[derive(Default)]
 pub struct Batch {
-    /// Proxy-wide sequence number of the first record, starting at 1. Lost records also consume sequence numbers.
+    /// Proxy-wide sequence number of the first access log record in the batch, starting at 1. Lost records also consume
+    /// sequence numbers.
     pub(super) first_sequence: u64,
-    /// How many records were lost before this batch.
+    /// Number of access log records that were lost before this batch.
     pub(super) lost: u64,
     /// How many of the access log records lost before this batch belonged to traced requests.
     pub(super) traces_lost: u64,
     pub(super) sources: Vec<Arc<LogSource>>,
     pub(super) entries: Vec<Entry>,
     pub(super) text: Vec<u8>,
-    /// The same instant on the monotonic clock and the wall clock; `None` until the writer receives the batch.
+    /// The same instant on the monotonic clock and the wall clock, for converting record timestamps; `None` until the
+    /// access log writer receives the batch.
     pub(super) clock_reference: Option<(Instant, SystemTime)>,
 }
 
@@ -289,7 +295,7 @@ impl Batch {
     }
 }
 
-/// The access log record of one request, session or note.
+/// The access log record of one request, one TCP or UDP session, or one event concerning an app's upstream targets.
 #[derive(Clone, Copy)]
 pub struct Record<'a> {
     batch: &'a Batch,
@@ -363,7 +369,7 @@ impl<'a> Record<'a> {
         self.entry.protocol
     }
 
-    /// Status of the response; 0 for a session.
+    /// HTTP status code of the logged response; 0 for a TCP or UDP session.
     pub fn status(&self) -> u16 {
         self.entry.status
     }
@@ -382,7 +388,8 @@ impl<'a> Record<'a> {
         self.entry.duration
     }
 
-    /// Time until the response head; `None` if there was no response.
+    /// Time from the start of the request until its response headers (time to first byte); `None` if there was no
+    /// response.
     pub fn first_byte(&self) -> Option<Duration> {
         self.entry.first_byte
     }
@@ -439,7 +446,8 @@ impl<'a> Record<'a> {
         &self.record_text()[self.entry.text_lengths.iter().copied().map(usize::from).sum::<usize>()..]
     }
 
-    /// All text of this record. This is the only access to the batch's text, which records of all apps share.
+    /// Returns all text of this access log record. It is the only accessor for the batch's text buffer, which records
+    /// of all apps share.
     fn record_text(&self) -> &'a [u8] {
         &self.batch.text[self.entry.text.start as usize..self.entry.text.end as usize]
     }

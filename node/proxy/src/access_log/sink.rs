@@ -25,18 +25,18 @@ use crate::{
 
 /// Socket of systemd's journal (systemd.io/JOURNAL_NATIVE_PROTOCOL).
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
-/// Facility `local0` and severity `info` (RFC 5424 §6.2.1).
+/// The syslog priority of access log lines: facility `local0` and severity `info` (RFC 5424 §6.2.1).
 const PRIORITY: &str = "134";
 /// Timeout for connecting to a sink and writing a group of lines to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long lines are dropped after a sink has failed, before it is retried.
+/// How long access log lines are dropped after their sink has failed, before the sink is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Newline-terminated log lines for one sink.
 #[derive(Default)]
 pub(super) struct Lines {
     text: Vec<u8>,
-    /// The offset in `text` at which each log line ends.
+    /// The offset at which each log line ends in the text buffer.
     ends: Vec<usize>,
 }
 
@@ -55,7 +55,7 @@ impl Lines {
         self.ends.len() as u64
     }
 
-    /// Iterates over the lines, without their last `trim` bytes.
+    /// Iterates over the buffered log lines, omitting the last `trim` bytes of each.
     fn iter(&self, trim: usize) -> impl Iterator<Item = &[u8]> {
         let begins = std::iter::once(0).chain(self.ends.iter().copied());
         begins.zip(&self.ends).map(move |(begin, end)| &self.text[begin..end - trim])
@@ -206,7 +206,8 @@ async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Runs an operation on a log file. A file that does not respond occupies one thread, however often it is retried.
+/// Runs an operation on a log file on a blocking thread. A file whose I/O hangs occupies only one thread, however often
+/// the operation is retried.
 async fn run_file_operation<T: Send + 'static>(
     path: PathBuf,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
@@ -232,7 +233,8 @@ impl LogFile {
         Ok(LogFile { path, file, id: (metadata.dev(), metadata.ino()) })
     }
 
-    /// Appends text. If the file was renamed or removed, a new one is opened first, so log rotation needs no signal.
+    /// Appends text to the log file. If the file was renamed or removed, a new one is opened first, so log rotation
+    /// needs no signal.
     fn write(mut self, text: &[u8]) -> io::Result<LogFile> {
         let is_same =
             std::fs::metadata(&self.path).is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.id);

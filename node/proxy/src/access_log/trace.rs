@@ -20,7 +20,8 @@ use crate::{config::TraceConfig, metrics::Outcome, net::address::Address, worker
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";
-/// How many batches with traces may be queued for the consumer. A batch has up to 256 requests.
+/// Maximum number of batches of traced requests that may be queued for the trace exporter. A batch has up to 256
+/// requests.
 const QUEUED_BATCHES_MAX: usize = 256;
 
 /// The id of a span within a trace.
@@ -32,7 +33,7 @@ pub(super) struct TraceParent<'a> {
     /// The trace id, as 32 hexadecimal digits.
     pub(super) trace_id: &'a [u8],
     pub(super) span_id: SpanId,
-    /// Whether the sampled flag is set.
+    /// Whether the sampled flag of the `traceparent` header is set.
     pub(super) is_sampled: bool,
 }
 
@@ -126,7 +127,7 @@ impl Drop for Traces {
     }
 }
 
-/// A traced request.
+/// An HTTP request that was sampled for distributed tracing, with its access log record and span.
 #[derive(Clone, Copy)]
 pub struct Trace<'a> {
     /// The access log record of the request. Its path includes the query only if the app logs queries.
@@ -143,8 +144,8 @@ pub struct Attempt<'a> {
     pub chosen: SystemTime,
     /// When the response head arrived or the attempt failed. For an abandoned attempt, the end of the request.
     pub ended: SystemTime,
-    /// `served`, `error` (the target responded with 500 or 501), `failed` (it did not serve the request), or empty if
-    /// the attempt was abandoned.
+    /// The outcome of the upstream attempt: `served`, `error` (the target responded with 500 or 501), `failed` (it did
+    /// not serve the request), or empty if the attempt was abandoned.
     pub result: &'static str,
 }
 

@@ -20,7 +20,7 @@ use crate::{
     metrics,
 };
 
-/// How many groups of up to 256 lines may be queued for one sink.
+/// Maximum number of groups of up to 256 access log lines that may be queued for one log sink.
 const QUEUE_MAX: usize = 64;
 /// How long an idle log file or connection stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -85,7 +85,7 @@ async fn run(log: std::sync::Weak<AccessLog>, mut inbox: mpsc::Receiver<WriterMe
 }
 
 impl Writer {
-    /// Assigns sequence numbers to the records of a batch, and sends their lines to the sinks.
+    /// Assigns sequence numbers to a batch of access log records, and sends the formatted lines to the log sinks.
     fn write_batch(&mut self, mut batch: Batch) -> Batch {
         #[allow(clippy::disallowed_methods, reason = "log lines need wall-clock time")]
         let wall_clock = std::time::SystemTime::now();

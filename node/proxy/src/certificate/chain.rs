@@ -33,7 +33,8 @@ pub(crate) struct ChainAndKey {
     key_der: PrivateKeyDer<'static>,
 }
 
-/// Finds the certificate in `chain` that one of the private keys in `key` belongs to.
+/// Pairs a certificate file with a key file: the certificate in `chain` that matches one of the private keys in `key`
+/// becomes the leaf.
 pub(crate) fn assemble(
     chain: &Pem<'_>,
     key: &Pem<'_>,
@@ -57,7 +58,7 @@ fn parse_chain(chain: &Pem<'_>) -> Result<Vec<ParsedCertificate>, String> {
     chain.certificates()?.into_iter().map(read).collect()
 }
 
-/// Checks a chain whose key is not available.
+/// Validates a certificate chain on its own, when its private key is not available.
 pub(crate) fn check_chain(chain: &Pem<'_>) -> Result<(), String> {
     parse_chain(chain).map(drop)
 }
@@ -76,7 +77,7 @@ pub(crate) fn check_key(key: &Pem<'_>) -> Result<(), String> {
 
 /// A validated certificate chain and its key, for callers that do not store them in files.
 pub(crate) struct ValidatedChain {
-    /// The leaf certificate first, each certificate followed by that of its issuer.
+    /// The certificate chain: the leaf certificate first, each certificate followed by that of its issuer.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
 }
@@ -147,7 +148,7 @@ pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// The common name in lower case, if it is a host name.
+/// Returns the common name (CN) of a certificate's subject in lower case, if it is a host name.
 fn common_name(subject: &X509Name<'_>) -> Option<String> {
     let name = subject.iter_common_name().next()?.as_str().ok()?;
     let is_host = name.contains('.')
@@ -155,7 +156,8 @@ fn common_name(subject: &X509Name<'_>) -> Option<String> {
     is_host.then(|| name.to_ascii_lowercase())
 }
 
-/// The index of a certificate in its file, and its private key, both as a signing key and in DER.
+/// A certificate matched with its private key: the certificate's index in its file, and the key both as a signing key
+/// and in DER.
 type KeyMatch = (usize, Arc<dyn SigningKey>, PrivateKeyDer<'static>);
 
 /// Finds the certificate that one of the private keys in `keys` belongs to. Fails if none of the keys is usable.

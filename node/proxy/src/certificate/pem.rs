@@ -91,7 +91,7 @@ impl Pem<'_> {
         }
     }
 
-    /// Returns all certificates, each with the line on which it begins. Fails if there is none.
+    /// Returns all certificates in the PEM or DER file, each with the line on which it begins. Fails if there is none.
     pub(crate) fn certificates(&self) -> Result<Vec<(usize, CertificateDer<'static>)>, String> {
         let certificates = self.items.iter().filter(|item| item.kind == Kind::Certificate);
         let found: Vec<_> = certificates.map(|item| (item.line, item.der.reveal().clone().into())).collect();
@@ -241,7 +241,8 @@ fn kind_of(label: &[u8]) -> Kind {
     }
 }
 
-/// Parses the text between a BEGIN and an END line. An error holds its offset in `body`.
+/// Parses the text between a PEM BEGIN line and its END line. An error includes the byte offset of the problem within
+/// that text.
 fn parse_item(label: Kind, line: usize, body: &[u8]) -> Result<Item, (usize, &'static str)> {
     // RFC 1421 §4.6.1.1: a key encrypted by `openssl rsa -des3 -traditional` looks like this.
     let is_encrypted = label == Kind::Key && find(body, b"ENCRYPTED").is_some();

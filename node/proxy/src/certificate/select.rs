@@ -1,6 +1,6 @@
 //! Ranks the certificates that cover a host. Performs no I/O. `docs/https.md` shows the rules as a table.
 
-/// Where a certificate comes from, in the order of preference.
+/// The origin of a certificate: imported, ACME or the internal CA, in order of preference for certificate selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// A certificate provided by an operator, through an import, a secret or a file.
@@ -9,7 +9,7 @@ pub enum Kind {
     Internal,
 }
 
-/// The kind of certificate that an app requests.
+/// The kind of certificate that an app is configured to serve: any, one from ACME, or one from the internal CA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Request {
     Any,
@@ -17,7 +17,8 @@ pub enum Request {
     Internal,
 }
 
-/// Whether a certificate is valid now, in the order of preference.
+/// Whether a certificate is currently valid, not yet valid or expired, in order of preference for certificate
+/// selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Validity {
     Valid,
@@ -25,7 +26,7 @@ pub enum Validity {
     Expired,
 }
 
-/// A certificate that covers a host.
+/// A certificate that is valid for a host name, and so is a candidate in certificate selection for that host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub kind: Kind,
@@ -38,12 +39,14 @@ pub struct Candidate {
     pub is_removed: bool,
 }
 
-/// How well a certificate matches the requested kind, in the order of preference.
+/// How well a certificate matches the kind that an app is configured to serve (such as ACME or internal CA), in order
+/// of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fit {
     Requested,
-    /// A public certificate for an internal host, served until the leader has issued one from the internal CA. Version
-    /// 0.2 issues none for such a host, so this keeps the host reachable during a rolling upgrade.
+    /// A publicly trusted certificate for a host that should use the internal CA, served until the leader has issued
+    /// one from that CA. Flotilla 0.2 issues none for such a host, so this keeps the host reachable during a rolling
+    /// upgrade.
     OtherKind,
     Removed,
 }

@@ -27,7 +27,7 @@ pub struct Entry {
     pub facts: CertificateInfo,
     /// A version number that is unique among all certificate store entries.
     pub(crate) version: u64,
-    /// PEM of the chain and the key; empty if `key` was set from the start.
+    /// The certificate chain and private key in PEM; empty if the entry was created from an already parsed key.
     pem: Secret<Vec<u8>>,
     key: OnceLock<Option<Arc<CertifiedKey>>>,
 }
@@ -77,7 +77,7 @@ impl Entry {
         }
     }
 
-    /// The chain and the signing key; `None` if they cannot be used, which is logged once.
+    /// Returns the certificate chain and its signing key; `None` if they fail to load, which is logged once.
     pub fn key(&self) -> Option<&Arc<CertifiedKey>> {
         let parse = || match chain::parse(&self.name, &self.pem) {
             Ok(key) => Some(Arc::new(key)),
@@ -151,7 +151,8 @@ impl Store {
         ranked
     }
 
-    /// The first `count` certificates: imports, then those from ACME, then internal ones, each by name.
+    /// Returns the first `count` stored certificates in order of preference: imported ones, then those from ACME, then
+    /// those from the internal CA, each group sorted by name.
     pub(crate) fn first(&self, count: usize) -> Vec<Arc<Entry>> {
         self.read().in_order.values().take(count).cloned().collect()
     }

@@ -28,7 +28,7 @@ pub struct AccessConfig {
 }
 
 impl AccessConfig {
-    /// Whether anything is set besides the rules for client addresses.
+    /// Whether the access settings include anything besides the IP allow and deny lists, such as authentication.
     pub(crate) fn has_auth(&self) -> bool {
         let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer, api_key } = self;
         basic.is_some()
@@ -98,7 +98,7 @@ pub struct JwtConfig {
     pub issuer: Option<String>,
     /// Accepted audiences (`aud`); a token must list one of them. Empty: any.
     pub audience: Vec<String>,
-    /// Signature algorithms that are accepted.
+    /// Signature algorithms that are accepted for JWTs.
     pub algorithms: Vec<JwtAlgorithm>,
     /// Name of the header that carries the token, in lower case. The value is the token, with or without a `Bearer` prefix.
     pub header: String,
@@ -112,7 +112,8 @@ pub struct JwtConfig {
     pub timeout: Duration,
     /// Name of a cookie that may carry the token instead of the header.
     pub cookie: Option<String>,
-    /// Claims that a token must have, each with the values of which one is required. Dots select nested claims.
+    /// Claims that a JWT must have, each with its accepted values, of which one must match. Dots in a claim name select
+    /// nested claims.
     pub require: BTreeMap<String, Vec<String>>,
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 pub struct ErrorPageConfig {
     /// Status codes that the page applies to, as inclusive ranges. If several pages match a code, the first is used.
     pub statuses: Vec<(u16, u16)>,
-    /// Value of `Content-Type`.
+    /// The `Content-Type` header value of the custom error page.
     pub content_type: String,
     pub body: Arc<str>,
     /// Whether the page also replaces the bodies of upstream responses with these status codes.

@@ -14,7 +14,7 @@ pub struct FilterConfig {
     /// Name of the WebAssembly filter for logs and metrics, unique within the app.
     pub name: Arc<str>,
     pub module: FilterModule,
-    /// Plugin configuration that is passed to the module. The module defines its format.
+    /// Plugin configuration that is passed to the filter's WebAssembly module. The module defines its format.
     pub settings: Bytes,
     pub failure: FilterFailure,
     /// Timeout for one call into the filter's WebAssembly module.
@@ -38,14 +38,15 @@ impl FilterModule {
         FilterModule { bytes, digest, options: PluginOptions::default() }
     }
 
-    /// Selects the plugin that the module has registered under this id, as Envoy's `root_id` does.
+    /// Selects the proxy-wasm plugin that the WebAssembly module has registered under this root id, as Envoy's
+    /// `root_id` does.
     #[must_use]
     pub fn with_root_id(mut self, root_id: impl Into<String>) -> FilterModule {
         self.options.root_id = root_id.into();
         self
     }
 
-    /// Sets what the module reads as its VM configuration, as Envoy's `vm_config.configuration` does.
+    /// Sets the VM configuration that is passed to the WebAssembly module, as Envoy's `vm_config.configuration` does.
     #[must_use]
     pub fn with_vm_config(mut self, vm_config: impl Into<Vec<u8>>) -> FilterModule {
         self.options.vm_config = vm_config.into();

@@ -15,11 +15,11 @@ pub struct Timeouts {
     /// that long polls and slow reports do not fail with 504. An app that always responds quickly should set less, so
     /// that a hung target is detected sooner.
     pub response_header: Duration,
-    /// How long a TLS handshake with a client may take, counted from accept. A handshake with an endpoint counts as
-    /// part of `connect`.
+    /// How long a TLS handshake with a client may take, counted from accept. A handshake with an upstream endpoint
+    /// counts towards the connect timeout instead.
     pub tls_handshake: Duration,
     /// How long a client may pause while it sends a request body. Streams (gRPC, upgrades, and every body once the
-    /// response has started) use `stream_idle` instead.
+    /// response has started) use the stream idle timeout, `stream_idle`, instead.
     pub request_body: Duration,
     /// How long a whole request may take, from its head to the last byte of its response.
     pub request: Duration,
@@ -54,7 +54,7 @@ impl Default for Timeouts {
     }
 }
 
-/// Limits of an app on this node.
+/// Connection, request size, concurrency and rate limits of an app on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of open connections of the app; 0 = no limit.
@@ -76,8 +76,8 @@ pub struct Limits {
     pub buffers_requests: bool,
     /// Maximum number of in-flight HTTP requests of the app, across all workers; 0 = no limit. Further requests are queued.
     pub max_in_flight: usize,
-    /// Number of in-flight requests and sessions at one address of a target, across all workers, at which other
-    /// endpoints of the pool become preferred; 0 = off.
+    /// Soft concurrency limit per upstream address: the number of in-flight requests and sessions, across all workers,
+    /// at which other endpoints of the pool become preferred; 0 = off.
     pub target_soft: usize,
     /// Maximum number of in-flight requests and sessions at one address of a target, across all workers; 0 = no limit.
     /// When every endpoint of the pool is at this limit, further ones are queued.
@@ -98,8 +98,9 @@ impl Limits {
     }
 }
 
-/// The default of [`Limits::max_requests_per_connection`]. It leaves HTTP/2 and HTTP/3 without a limit, because some of
-/// their clients fail requests after a GOAWAY. Stored specs do not record whether the value was set.
+/// The default of [`Limits::max_requests_per_connection`]. With this value, only HTTP/1 is limited, because some HTTP/2
+/// and HTTP/3 clients fail requests after a GOAWAY. Stored app specs do not distinguish the default from the same value
+/// set explicitly.
 pub(crate) const HTTP1_REQUESTS_PER_CONNECTION: u32 = 10_000;
 
 impl Default for Limits {
@@ -127,15 +128,15 @@ impl Default for Limits {
 /// Per-client rate limit on this node. Requests over the limit get a 429 response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RateConfig {
-    /// What identifies a client for this limit.
+    /// The key that identifies a client for this rate limit.
     pub key: RateKey,
-    /// Number of requests that each client may send in the period `per`.
+    /// Number of requests that each client may send in one period of the rate limit.
     pub per_second: u32,
     /// Period of the rate limit; one second by default.
     pub per: Duration,
     /// Number of requests that a client may send at once after a pause.
     pub burst: u32,
-    /// Maximum number of clients that are tracked. Beyond it, a new client evicts one of the least active.
+    /// Maximum number of clients that the rate limiter tracks. Beyond it, a new client evicts one of the least active.
     pub max_keys: usize,
 }
 

@@ -21,9 +21,9 @@ pub struct PoolConfig {
     pub check: CheckConfig,
     /// Maximum number of idle connections to keep open, per worker and endpoint.
     pub max_idle: usize,
-    /// Number of connections to open in advance, TLS handshake included, per worker and endpoint; 0 = none. They are
-    /// replaced as they are used or closed, count towards `max_idle`, and are only for HTTP ports. With HTTP/2 there
-    /// is one, which all requests share.
+    /// Number of upstream connections to open in advance, TLS handshake included, per worker and endpoint; 0 = none.
+    /// They are replaced as they are used or closed, count towards the idle connection limit `max_idle`, and are only
+    /// for HTTP ports. With HTTP/2 there is one, which all requests share.
     pub warm: usize,
     /// How long an upstream connection may sit idle before it is closed.
     pub idle_timeout: Duration,
@@ -34,7 +34,8 @@ pub struct PoolConfig {
     pub protocol: UpstreamProtocol,
     /// TLS for upstream connections; `None` = unencrypted.
     pub tls: Option<UpstreamTls>,
-    /// Whether `tls` skips certificate verification. Connections are then encrypted, but the upstream is not authenticated.
+    /// Whether upstream TLS skips certificate verification. Connections are then encrypted, but the upstream is not
+    /// authenticated.
     pub accepts_any_certificate: bool,
     /// Whether TCP sessions are closed when health checks mark their endpoint down.
     pub closes_sessions: bool,
@@ -44,9 +45,11 @@ pub struct PoolConfig {
     pub sends_target_host: bool,
     /// Sticky sessions by cookie; `None` = off.
     pub sticky_cookie: Option<StickyCookieConfig>,
-    /// The pool's value for [`super::Limits::target_soft`]; `None` = that of the app.
+    /// The pool's override of the soft concurrency limit per endpoint, [`super::Limits::target_soft`]; `None` = the
+    /// app's limit applies.
     pub target_soft: Option<usize>,
-    /// The pool's value for [`super::Limits::target_hard`]; `None` = that of the app.
+    /// The pool's override of the hard concurrency limit per endpoint, [`super::Limits::target_hard`]; `None` = the
+    /// app's limit applies.
     pub target_hard: Option<usize>,
 }
 
@@ -57,7 +60,7 @@ impl PoolConfig {
         Self { targets: targets.collect(), ..Self::default() }
     }
 
-    /// Returns the soft and the hard limit per endpoint that are in effect for the pool; 0 = no limit.
+    /// Returns the soft and the hard concurrency limit per endpoint that are in effect for the pool; 0 = no limit.
     pub(crate) fn target_limits(&self, app: &super::Limits) -> (usize, usize) {
         (self.target_soft.unwrap_or(app.target_soft), self.target_hard.unwrap_or(app.target_hard))
     }
@@ -104,9 +107,10 @@ pub struct UpstreamTls {
 /// How sessions and requests are balanced across the endpoints of a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BalanceConfig {
-    /// Name of the strategy: one of [`crate::Strategies`], including those that the embedding program registered.
+    /// Name of the load balancing strategy: one of [`crate::Strategies`], including those that the embedding program
+    /// registered.
     pub strategy: String,
-    /// Hash key for hash-based strategies.
+    /// The hash key for hash-based load balancing strategies.
     pub hash_on: HashOn,
     /// How long a new endpoint, or one that is available again, takes to reach its full share; zero = at once.
     pub slow_start: Duration,
@@ -133,11 +137,11 @@ impl Default for BalanceConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckConfig {
     pub kind: CheckKind,
-    /// Port to check; `None` = the target's own port.
+    /// Port that health checks connect to; `None` = the target's own port.
     pub port: Option<u16>,
-    /// Time between two checks, with ±10 % jitter.
+    /// Time between two health checks of an endpoint, with ±10 % jitter.
     pub interval: Duration,
-    /// How long a check may take.
+    /// How long one health check may take.
     pub timeout: Duration,
     /// Number of consecutive checks that must pass before an endpoint is marked up again. The very first check alone
     /// sets the initial state.
@@ -177,21 +181,21 @@ pub enum CheckKind {
     Udp {
         /// Payload of the datagram that a UDP health check sends.
         send: String,
-        /// Text that the response must contain. Empty: the check passes with or without a response, unless the port is
-        /// reported unreachable.
+        /// Text that the response to a UDP health check must contain. If empty, the check passes with or without a
+        /// response, unless the port is reported unreachable.
         expect: String,
     },
     /// A health check that sends an HTTP GET request.
     Http {
         path: String,
-        /// Host header of the check; `None` = the target's host as written.
+        /// The `Host` header of an HTTP health check; `None` = the target's host as configured.
         host: Option<String>,
         /// HTTP status codes that pass the health check, as inclusive ranges.
         expect: Vec<(u16, u16)>,
     },
     /// Calls the endpoint's `grpc.health.v1` service over HTTP/2.
     Grpc {
-        /// Name of the service to check; empty = the server as a whole.
+        /// Name of the service in a gRPC health check; empty = the server as a whole.
         service: String,
     },
 }

@@ -32,7 +32,7 @@ impl Protocol {
         }
     }
 
-    /// Whether this is a version of HTTP.
+    /// Whether the port's protocol is a version of HTTP.
     pub fn is_http(self) -> bool {
         match self {
             Protocol::Tcp | Protocol::Udp => false,
@@ -121,8 +121,8 @@ impl PortConfig {
     }
 }
 
-/// Options of the listening sockets of a port. Accepted connections inherit them. When another generation serves,
-/// they change in place and apply to connections accepted from then on.
+/// Options of the listening sockets of a port, which accepted connections inherit. When another config generation
+/// starts serving, the options change in place and apply to connections accepted from then on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SocketOptions {
     /// Length of the queue of connections waiting to be accepted, per socket; the kernel caps it at
@@ -165,7 +165,7 @@ pub struct TlsConfig {
     /// PEM file of client CAs (mTLS). Clients must present a certificate that one of them issued; `None` = no client
     /// certificate is requested.
     pub client_ca: Option<PathBuf>,
-    /// Whether a client certificate is required or optional when `client_ca` is set.
+    /// Whether a client certificate is required or optional when a client CA is configured for mTLS.
     pub client_auth: ClientAuth,
     /// File of certificate revocation lists (CRLs), in PEM or DER. Client certificates that they list are rejected.
     pub client_crl: Option<PathBuf>,
@@ -184,16 +184,19 @@ pub enum ClientAuth {
 pub enum CertificateSource {
     /// Two PEM files: the certificate with its chain, and its key.
     Files { chain: PathBuf, key: PathBuf },
-    /// `NAME.pem` or `NAME.crt` in a directory, and `NAME.key` unless the first file contains the key.
+    /// A certificate in the file `NAME.pem` or `NAME.crt` of a directory. Its key is in `NAME.key`, unless the
+    /// certificate file contains it.
     Named { directory: PathBuf, name: String },
-    /// All certificates in a directory, ordered by file name. It may be missing if there are other sources.
+    /// All certificates in a directory, ordered by file name. The directory need not exist if other certificate sources
+    /// are configured.
     Directory(PathBuf),
     /// The first certificate source in the list that has a certificate.
     FirstOf(Vec<CertificateSource>),
     /// The certificate with the given name in a certificate store.
     Stored { store: Store, name: String },
-    /// For each host, the best certificate in a store for `request`, selected during the handshake. `hosts` are in
-    /// lower case and may be wildcards; with [`Request::Any`], other server names are looked up as well.
+    /// Selects the best certificate of the requested kind from a certificate store for each host, during the TLS
+    /// handshake. `hosts` are in lower case and may be wildcards; with [`Request::Any`], other server names are looked
+    /// up as well.
     ByHost { store: Store, request: Request, hosts: Arc<[String]> },
 }
 

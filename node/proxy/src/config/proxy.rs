@@ -18,8 +18,8 @@ pub struct ProxyConfig {
     /// Maximum number of open connections from one client address across all ports. The limit does not apply to load
     /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::proxy::Proxy::set_balancer_addresses`].
     pub max_connections_per_source: usize,
-    /// Total number of open connections above which `max_connections_per_source` applies; 0 = always. Below it, a load
-    /// balancer that was not configured as one is not limited.
+    /// Total number of open connections above which the per-client connection limit applies; 0 = always. Below this
+    /// threshold, a load balancer that was not configured as one is not limited.
     pub source_bound_from: usize,
     /// Memory that connections may use, in bytes. New connections are rejected once usage reaches 95 % of it, until
     /// usage falls below 90 %. `None`: whatever the machine and the cgroups of this process allow; 0 = no limit.
@@ -66,8 +66,9 @@ impl Default for ProxyConfig {
 }
 
 impl ProxyConfig {
-    /// Returns `max_connections_per_source` and `source_bound_from` for an optional explicit per-client limit, `set`.
-    /// An explicit limit always applies; the default applies only once half of `max_connections` are open.
+    /// Returns the per-client connection limit, and the total number of open connections above which it applies. An
+    /// explicit limit, passed as `set`, always applies; the default limit applies only once half of `max_connections`
+    /// are open.
     pub fn source_bound(max_connections: usize, set: Option<usize>) -> (usize, usize) {
         let defaults = ProxyConfig::default();
         let total_limit = if max_connections == 0 { defaults.max_connections } else { max_connections };
@@ -81,8 +82,8 @@ pub enum NamesPolicy {
     /// The app that holds the host name keeps it until it releases it; preparing the other app's generation fails.
     #[default]
     FirstHolder,
-    /// If two apps configure the same host name on a port, both generations are prepared, and the newest serving one
-    /// gets the name. For callers that number generations across all apps, and themselves ensure that such a conflict
-    /// is temporary.
+    /// If two apps configure the same host name on a port, both configurations are accepted, and the serving one with
+    /// the highest generation number gets the name. For callers that number generations across all apps, and themselves
+    /// ensure that such a conflict is temporary.
     NewestGeneration,
 }

@@ -13,8 +13,8 @@ pub struct RetryConfig {
     pub on: Vec<RetryOn>,
     /// How long each attempt may wait for a response head; zero = [`super::Timeouts::response_header`].
     pub per_try_timeout: Duration,
-    /// Maximum backoff before the first retry, and before any retry. Each delay is random, and its upper bound doubles
-    /// with every retry.
+    /// Upper bounds of the retry backoff: the initial one for the first retry, and the cap for all retries. Each delay
+    /// is random, and its upper bound doubles with every retry.
     pub backoff: (Duration, Duration),
     /// Retry budget: the maximum percentage of the requests of the last ten seconds that may be retries. A few retries
     /// are always allowed.

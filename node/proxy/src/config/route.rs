@@ -16,9 +16,9 @@ pub struct RouteConfig {
     /// Host names, without port and in lower case. `*.example.com` matches one or more leading labels, `api.*` one or
     /// more trailing ones. Empty: any host.
     pub hosts: Vec<String>,
-    /// Condition on the path; `None`: any path.
+    /// The route's condition on the request path; `None` = any path.
     pub path: Option<PathMatch>,
-    /// Alternatives to `path`: a request must match any one of them, or `path`.
+    /// Additional path conditions of the route. A request must match the main path condition or any one of these.
     pub other_paths: Vec<PathMatch>,
     /// Methods that the route matches. Empty: any method.
     pub methods: Vec<String>,
@@ -31,7 +31,8 @@ pub struct RouteConfig {
     pub expr: Option<String>,
     /// Destination of the requests that match the route.
     pub to: RouteTo,
-    /// How long a whole request may take; zero = no limit. `None`: [`super::Timeouts::request`] applies.
+    /// How long a whole request on this route may take; zero = no limit. With `None`, the app's
+    /// [`super::Timeouts::request`] applies.
     pub timeout: Option<Duration>,
     /// Changes to the path before the request goes to an endpoint.
     pub rewrite: RewriteConfig,
@@ -42,8 +43,8 @@ pub struct RouteConfig {
     /// Mirroring of requests to another pool; `None` = off.
     pub mirror: Option<MirrorConfig>,
     /// Whether the route also matches CONNECT requests (HTTP/1.1). They open a tunnel to the chosen endpoint once it
-    /// accepts. CONNECT needs an upstream and has no path, so this cannot be combined with `path`, a direct response or
-    /// redirect, or `mirror`.
+    /// accepts. CONNECT needs an upstream and has no path, so this cannot be combined with a path condition, a direct
+    /// response, a redirect or request mirroring.
     pub connect: bool,
     /// The app settings that the route overrides or adds to; `None` = none.
     pub policy: Option<Box<RoutePolicy>>,
@@ -52,21 +53,24 @@ pub struct RouteConfig {
 /// The settings of an app that a route overrides or adds to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutePolicy {
-    /// Access control that applies after the app's.
+    /// The route's own access control, which is applied after the app's.
     pub access: AccessConfig,
     /// Whether the app's access control does not apply to the route.
     pub skips_app_access: bool,
-    /// Rate limits that apply in addition to the app's.
+    /// The route's own rate limits, which apply in addition to the app's.
     pub rates: Vec<RateConfig>,
     /// Maximum size of a request body, in bytes; 0 = no limit. `None`: the app's limit applies.
     pub max_body_bytes: Option<u64>,
-    /// The route's value for [`super::Limits::buffers_requests`]; `None` = that of the app.
+    /// Whether the route buffers whole request bodies before forwarding, overriding
+    /// [`super::Limits::buffers_requests`]; `None` = the app's setting applies.
     pub buffers_requests: Option<bool>,
-    /// The names of the app's filters that apply, in any order; `None` = [`super::AppConfig::default_filters`].
+    /// The names of the app's WebAssembly filters that apply to the route, in any order; `None` =
+    /// [`super::AppConfig::default_filters`].
     pub filters: Option<Vec<String>>,
-    /// Timeouts that replace the app's once the route is matched, except `request`: see [`RouteConfig::timeout`].
+    /// Timeouts that replace the app's once the route is matched. The timeout for the whole request is an exception:
+    /// [`RouteConfig::timeout`] overrides it.
     pub timeouts: Option<Timeouts>,
-    /// Retry policy; `None` = that of the app.
+    /// The route's retry policy; `None` = the app's policy applies.
     pub retry: Option<RetryConfig>,
     pub cors: Override<CorsConfig>,
     pub compression: Override<CompressionConfig>,
@@ -75,7 +79,8 @@ pub struct RoutePolicy {
 }
 
 impl RoutePolicy {
-    /// Whether the policy decides which requests or origins are allowed, so that a client could gain by evading the route.
+    /// Whether the route's policy restricts which requests or origins are allowed, so that a client could bypass the
+    /// restriction by avoiding the route.
     pub(crate) fn is_security_relevant(&self) -> bool {
         let RoutePolicy {
             access,
@@ -121,7 +126,7 @@ pub struct ValueMatch {
 /// Destination of the requests that a route matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteTo {
-    /// One pool: a key of [`super::AppConfig::pools`].
+    /// Sends matching requests to one upstream pool, named by a key of [`super::AppConfig::pools`].
     Pool(String),
     Split(SplitConfig),
     Respond(RespondConfig),
@@ -131,7 +136,8 @@ pub enum RouteTo {
 /// A weighted traffic split across several pools.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitConfig {
-    /// Keys of [`super::AppConfig::pools`] with their weights. At least one weight is not 0.
+    /// The upstream pools of the traffic split, as keys of [`super::AppConfig::pools`], with their weights. At least
+    /// one weight is not 0.
     pub pools: Vec<(String, u32)>,
     /// Key for sticky routing: requests with the same key go to the same pool, as long as the weights stay the same.
     /// `None`: the pool is chosen at random for each request.
@@ -141,7 +147,7 @@ pub struct SplitConfig {
 /// Request mirroring to another pool. The copy is sent once the whole request has arrived; its response is not awaited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MirrorConfig {
-    /// Pool that gets the copies: a key of [`super::AppConfig::pools`].
+    /// The upstream pool that receives the mirrored requests: a key of [`super::AppConfig::pools`].
     pub pool: String,
     /// Percentage of the requests to mirror, 0 to 100.
     pub percent: u8,
@@ -152,7 +158,7 @@ pub struct MirrorConfig {
 /// A direct response, which the proxy sends without contacting an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RespondConfig {
-    /// Status code, 200 to 599.
+    /// HTTP status code of the direct response, 200 to 599.
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: String,
@@ -161,12 +167,13 @@ pub struct RespondConfig {
 /// A redirect. URL parts that are not set here are taken from the request, including the query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedirectConfig {
-    /// Status code: 301, 302, 303, 307 or 308.
+    /// HTTP status code of the redirect: 301, 302, 303, 307 or 308.
     pub status: u16,
     /// Scheme of the redirect URL, `http` or `https`.
     pub scheme: Option<String>,
     pub host: Option<String>,
-    /// Port of the redirect URL. `None`: the port of the request, or the default port if `scheme` or `host` is set.
+    /// Port of the redirect URL. `None`: the port of the request, or the default port if the redirect sets a scheme or
+    /// host.
     pub port: Option<u16>,
     /// Path that replaces the whole path of the request. `$1` expands to the first group of the route's [`PathMatch::Regex`].
     pub path: Option<String>,
@@ -175,12 +182,14 @@ pub struct RedirectConfig {
 /// Changes to the path of a request before it goes to an endpoint: a prefix is removed, then another one is added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RewriteConfig {
-    /// Prefix to remove, in whole segments. A path that does not begin with it keeps its segments.
+    /// Prefix to remove from the request path, matched in whole segments. Nothing is removed from a path that does not
+    /// begin with it.
     pub strip_prefix: Option<String>,
     pub add_prefix: Option<String>,
     /// Regular expression for a part of the path, and its replacement, in which `$1` is the first capture group.
     pub replace: Option<(String, String)>,
-    /// Whether the prefixes and the pool's `host` are mapped back in the `Location` and `Set-Cookie` headers of responses.
+    /// Whether the rewrites of the path prefix and of the upstream `Host` header are reversed in the `Location` and
+    /// `Set-Cookie` headers of responses.
     pub reverse: bool,
 }
 

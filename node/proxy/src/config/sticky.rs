@@ -19,7 +19,7 @@ pub struct StickyCookieConfig {
 pub struct StickyKey(Arc<ArcSwap<[u8; 32]>>);
 
 impl StickyKey {
-    /// Replaces the key with one that is derived from `secret`, which cannot be recovered from it.
+    /// Replaces the sticky cookie key with one derived from `secret`. The secret cannot be recovered from the key.
     pub fn derive_from(&self, secret: &[u8]) {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), b"flotilla sticky cookie");
         self.0.store(Arc::new(tag.as_ref().try_into().expect("SHA-256 has 32 bytes")));
@@ -38,7 +38,7 @@ impl Default for StickyKey {
     }
 }
 
-/// Keys are equal if one is a clone of the other.
+/// Two sticky cookie keys are equal if one is a clone of the other.
 impl PartialEq for StickyKey {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)

@@ -40,7 +40,8 @@ use crate::{
     },
 };
 
-/// Maximum size of a configuration in its canonical form, in bytes. The largest possible spec needs about a quarter of it.
+/// Maximum size of an app's configuration in its canonical form, in bytes. The largest possible app spec needs about a
+/// quarter of this limit.
 const COMPILED_BYTES_MAX: usize = 16 << 20;
 
 /// Callback for a change in an app's targets. It gets the name of the app and descriptions of the changes.
@@ -60,7 +61,7 @@ pub(crate) struct Compiler<'a> {
     pub(crate) tasks: &'a TaskTracker,
     pub(crate) runtime: &'a tokio::runtime::Handle,
     pub(crate) on_change: OnChange,
-    /// Makes the workers open connections to a pool in advance.
+    /// Callback that makes the workers open connections to an upstream pool's endpoints in advance.
     pub(crate) preconnect: Arc<dyn Fn(Weak<RunningPool>) + Send + Sync>,
 }
 
@@ -95,13 +96,13 @@ pub(crate) struct AppResources {
     pub(crate) weights: Arc<Weights>,
 }
 
-/// A validated and compiled configuration that has not been prepared on the proxy yet.
+/// A validated and compiled app configuration that has not been loaded into the proxy yet.
 #[derive(Clone)]
 pub struct Compiled {
-    /// The configuration without its routes, which are in `router`.
+    /// The app's configuration without its routes, which are kept in the compiled router.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
-    /// Empty if no route has a policy.
+    /// The name and policy overrides of each route; empty if no route has a policy.
     pub(crate) route_policies: Arc<RouteOverrides>,
     pub(crate) claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
@@ -109,7 +110,8 @@ pub struct Compiled {
 }
 
 impl Compiled {
-    /// Returns the value that [`super::GenerationStatus::digest`] has while exactly this configuration is served.
+    /// Returns the digest of this configuration, which [`super::GenerationStatus::digest`] reports while exactly this
+    /// configuration is served.
     pub fn digest(&self) -> [u8; 32] {
         self.digest
     }
@@ -273,7 +275,8 @@ fn digest(config: &AppConfig) -> ([u8; 32], usize) {
     (sink.0.finalize().into(), sink.1)
 }
 
-/// Builds the generation `uid`, and starts those of its pools that no other generation is already running.
+/// Builds a config generation with the unique id `uid`, and starts those of its upstream pools that no other generation
+/// is already running.
 pub(crate) fn compile(
     uid: u64,
     compiled: &Compiled,

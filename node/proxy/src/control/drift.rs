@@ -58,9 +58,9 @@ impl ControlState {
             .collect()
     }
 
-    /// Detects and corrects differences between the actual and the desired state of ports. `expected` holds the
-    /// listeners that were listening before the workers were queried, and `accepting` the workers' responses. Ports
-    /// that changed in between are left to the next check.
+    /// Detects and corrects differences between the actual and the desired state of ports. `expected` holds the ids of
+    /// the listeners that were active before the workers were queried, and `accepting` the ids on which each worker
+    /// reported accepting connections. Ports that changed in between are left to the next check.
     pub(crate) fn repair_drift(
         &mut self,
         expected: &BTreeSet<u64>,
@@ -101,8 +101,8 @@ impl ControlState {
         (drifts, effects)
     }
 
-    /// Returns the digest of a config generation if all its ports route to it, and otherwise a digest of what they
-    /// route to.
+    /// Returns the digest of a config generation if all its ports route traffic to it, and otherwise a digest of the
+    /// configuration that they actually route to.
     pub(super) fn served_digest(&self, entry: &GenerationEntry) -> [u8; 32] {
         let own = entry.generation.digest;
         let config = &entry.generation.config;

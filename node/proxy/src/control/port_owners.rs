@@ -25,23 +25,25 @@ pub(super) struct Port {
     pub(super) stage: PortStage,
     /// Whether the workers were already instructed to end the sessions that keep this UDP port from closing.
     pub(super) sessions_aborted: bool,
-    /// The apps on the port. They are boxed, because even a `BTreeMap` with one entry allocates space for eleven.
+    /// The apps that use the port, by name. The entries are boxed, because even a `BTreeMap` with one entry allocates
+    /// space for eleven.
     pub(super) owners: BTreeMap<Arc<str>, Box<PortOwner>>,
     /// For each host name on the port, the app whose generations have reserved it.
     held: HashMap<HostClaim, Arc<str>>,
-    /// For each host name, the prepared apps that are waiting for the app that has reserved it to release it.
+    /// For each host name on the port, the apps with a prepared configuration that are waiting for the name's current
+    /// owner to release it.
     waiting_holders: BTreeMap<HostClaim, BTreeSet<Arc<str>>>,
     /// Maps host names to the apps that serve the port, including those that no longer need it but still receive its
     /// traffic.
     names: HostTable,
     catch_all: Option<Arc<PortBinding>>,
-    /// Number of apps that the port routes to, including those that are being removed from it (counted again in
-    /// `closing_count`).
+    /// Number of apps that the port routes traffic to, including those that are being removed from it, which are also
+    /// counted separately.
     routed_count: usize,
     closing_count: usize,
     /// The socket options currently set on the port's listening sockets.
     options: Option<SocketOptions>,
-    /// The app that switched generations last, and so has the newest port-wide settings.
+    /// The app that most recently switched its config generation on the port, and so has the newest port-wide settings.
     last_switched: Option<Arc<str>>,
 }
 
@@ -58,7 +60,7 @@ pub(super) enum PortStage {
 pub(super) struct PortOwner {
     pub(super) binding: Arc<PortBinding>,
     pub(super) stage: OwnerStage,
-    /// Host names that the app has in [`Port::held`], for the generations that keep the port open.
+    /// Host names that the app has reserved in [`Port::held`], for its config generations that keep the port open.
     holds: HashSet<HostClaim>,
     /// Host names that the app's serving generations claim.
     claims: HashMap<HostClaim, ClaimRank>,
@@ -81,7 +83,8 @@ pub(super) struct ServingClaims {
 /// Priority of an app's claim on a host name. Of several apps, the one with the highest rank gets the name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimRank {
-    /// Whether every serving generation of the app claims the host name, so that all clients of a split can be served.
+    /// Whether every serving config generation of the app claims the host name, so that all clients can be served
+    /// during a traffic split.
     pub(super) is_claimed_by_all: bool,
     /// The newest generation that claims the host name.
     pub(super) generation: u64,
@@ -129,7 +132,7 @@ impl PortOwner {
         !self.holds.is_empty()
     }
 
-    /// Whether the app's port-wide settings differ from those of `other`.
+    /// Whether the app's settings that apply to the whole port differ from those in the configuration `other`.
     fn differs_from(&self, other: &ActiveConfig, key: crate::net::port_key::PortKey) -> bool {
         let own = self.binding.active.load();
         let own = own.as_ref().and_then(|own| port_config(&own.generation, key));
@@ -168,9 +171,9 @@ impl Port {
         self.owners.get(app).map(Box::as_ref)
     }
 
-    /// Returns why an app cannot use this port for these host names; `None` if it can. `others` returns another app's
-    /// settings for the port, `differ` why two settings conflict, and `is_releasing` whether another app is about to
-    /// release a host name.
+    /// Returns why an app cannot use this port with the given settings and host names; `None` if it can. The callback
+    /// `others` returns another app's settings for the port, `differ` returns the reason why two sets of settings
+    /// conflict, and `is_releasing` returns whether another app is about to release a host name.
     pub(super) fn find_conflict<'a>(
         &self,
         app: &str,
@@ -291,8 +294,8 @@ impl Port {
         }
     }
 
-    /// Routes an app's traffic on this port to `active`, with one atomic store. Returns the closing apps that were
-    /// evicted from the port as a result.
+    /// Routes an app's traffic on this port to the configuration `active`, with one atomic store. Returns the apps that
+    /// were already being removed from the port and are now evicted as a result.
     pub(super) fn route_to(
         &mut self,
         active: ActiveConfig,
@@ -358,7 +361,7 @@ impl Port {
         Some(Effect::Listen { listener: Arc::clone(&self.listener), sockets: Arc::clone(&self.sockets) })
     }
 
-    /// Returns the effect that starts the filters of an app, if it has any.
+    /// Returns the command that makes the workers start an app's WebAssembly filters, if it has any.
     pub(super) fn start_filters(&self, app: &str) -> Option<Effect> {
         let binding = &self.owner(app)?.binding;
         let has_filters = binding.active.load().as_ref()?.has_filters();

@@ -21,7 +21,8 @@ use crate::{
     port::{ListenerState, PortBinding, PortBindings},
 };
 
-/// The worker that serves all probe listeners. One is enough, because they have few connections.
+/// The worker thread that serves all probe listeners, the private loopback listeners for this node's own probes. One is
+/// enough, because they have few connections.
 pub(crate) const PROBE_WORKER: usize = 0;
 
 pub(crate) struct ProbeSocket {
@@ -30,7 +31,7 @@ pub(crate) struct ProbeSocket {
     pub(crate) address: SocketAddr,
 }
 
-/// Why a probe listener could not be opened.
+/// Why a private loopback listener for probing a config generation could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeListenerError {
     #[error(transparent)]
@@ -56,8 +57,8 @@ fn describe_port(port: Option<u16>, protocol: Option<Protocol>) -> String {
 }
 
 impl ControlState {
-    /// Opens a probe listener for the first port of the config generation that matches `port` and `protocol`, if those
-    /// are given.
+    /// Opens a private loopback listener for probing a config generation. It serves like the generation's first port
+    /// that matches `port` and `protocol`, if those are given.
     pub(crate) fn open_probe_listener(
         &mut self,
         app: &str,

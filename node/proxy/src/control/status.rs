@@ -62,7 +62,7 @@ pub enum PortState {
 /// The reason why a config generation could not be prepared.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
-    /// The configuration is invalid.
+    /// The app's configuration failed validation; the string gives the reason.
     #[error("{0}")]
     Invalid(String),
     /// Another app uses the port with conflicting settings, or has claimed one of the host names on it. A retry
@@ -101,7 +101,7 @@ fn describe_bind_error(
     }
 }
 
-/// The config generation is not prepared, or not any more; prepare it first.
+/// Error for a config generation that has not been prepared on the proxy, or is no longer loaded; prepare it first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("generation {0} is not prepared")]
 pub struct UnknownGeneration(pub u64);

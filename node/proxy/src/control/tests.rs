@@ -11,7 +11,7 @@ use crate::{
 static NO_SIGNERS: std::sync::LazyLock<crate::Signers> = std::sync::LazyLock::new(Default::default);
 const HORIZON: Duration = Duration::from_secs(64);
 
-/// The control state with its dependencies, but without workers.
+/// A test fixture with the proxy's port and config generation state and its dependencies, but without worker threads.
 struct Fixture {
     state: ControlState,
     strategies: Strategies,

@@ -79,7 +79,8 @@ pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     with_timeout(directory, |directory| fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect())
 }
 
-/// Opens a file, unless it is a pipe, a device, a socket or a directory. Call it within [`tracked`].
+/// Opens a file, unless it is a pipe, a device, a socket or a directory. Call it within [`tracked`], which keeps track
+/// of file operations that hang.
 pub(crate) fn open_regular(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     let not_regular = || io::Error::new(io::ErrorKind::InvalidInput, "not a regular file");
     // Merely opening a device can have an effect.

@@ -57,7 +57,7 @@ impl SecretValue {
     }
 }
 
-/// Values are equal if they refer to the same secret.
+/// Two secret header values are equal if they refer to the same secret.
 impl PartialEq for SecretValue {
     fn eq(&self, other: &SecretValue) -> bool {
         Arc::ptr_eq(&self.0, &other.0)

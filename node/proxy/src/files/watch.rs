@@ -15,8 +15,8 @@ use crate::{
     secret::Secret,
 };
 
-/// Maximum size of a file that is read, in bytes. A certificate chain has a few kilobytes; a CA bundle or ten thousand
-/// passwords take less than a megabyte.
+/// Maximum size of a file that a configuration refers to, in bytes. A certificate chain has a few kilobytes; a CA
+/// bundle or ten thousand passwords take less than a megabyte.
 const BYTES_MAX: u64 = 4 << 20;
 
 /// The metadata that identifies one version of a file, used to detect changes.
@@ -85,14 +85,14 @@ impl fmt::Display for DisplayPath<'_> {
     }
 }
 
-/// Reads a text file and normalizes it with [`strip_bom`]. The error includes the path.
+/// Reads a text file and removes any byte-order mark with [`strip_bom`]. The error includes the path.
 pub(crate) fn read(path: &Path) -> Result<Secret<Vec<u8>>, String> {
     read_raw(path)
         .map(|bytes| Secret::new(strip_bom(bytes)))
         .map_err(|error| format!("{}: {error}", DisplayPath(path)))
 }
 
-/// Reads a file byte for byte.
+/// Reads a file's raw bytes, without any text conversion.
 pub(crate) fn read_raw(path: &Path) -> io::Result<Vec<u8>> {
     if files::entry(path).is_some() {
         return files::content(path).ok_or_else(|| io::ErrorKind::NotFound.into());

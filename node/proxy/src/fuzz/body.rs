@@ -44,8 +44,8 @@ impl AsyncWrite for FragmentedStream<'_> {
 
 impl BodyIo for FragmentedStream<'_> {}
 
-/// Reads a body and its trailers from `bytes`, in reads of `read_size` bytes. `None` if they are not a valid body with
-/// that framing.
+/// Reads an HTTP body and its trailers from `bytes`, in reads of `read_size` bytes. Returns `None` if the input is not
+/// a valid body for the given framing.
 pub(crate) fn read_body(bytes: &[u8], framing: Framing, read_size: usize) -> Option<(Vec<u8>, Vec<u8>)> {
     let (mut decoder, mut read_buf, buffers) =
         (BodyDecoder::default(), ReadBuffer::default(), ReadBufferPool::default());

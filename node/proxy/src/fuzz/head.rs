@@ -73,7 +73,8 @@ fn check_header_list(bytes: &[u8]) {
     check_forwarded(&mut head, &received, true);
 }
 
-/// Prepares a request for forwarding, and compares the result with the received request.
+/// Prepares a fuzzed HTTP request for forwarding, and checks that the result preserves the meaning of the received
+/// request.
 fn check_forwarded(head: &mut Head, received: &Message, is_secure: bool) {
     let Ok(method) = Method::from_bytes(head.method()) else { return };
     let Ok(body) = validate_request(head, &method) else { return };
@@ -262,7 +263,8 @@ fn is_zero(length: &[u8]) -> bool {
     !length.is_empty() && length.iter().all(|byte| *byte == b'0')
 }
 
-/// Returns the request line as it is forwarded: only path and query, and the proxy's own version.
+/// Returns the request line that the proxy is expected to forward: the target reduced to its path and query, and the
+/// proxy's own HTTP version.
 fn expected_request_line(received: &[u8]) -> Vec<u8> {
     let words: Vec<&[u8]> = received.split(|byte| *byte == b' ').collect();
     let target = words[1];

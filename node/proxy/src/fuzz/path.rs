@@ -22,7 +22,8 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
     Router::compile(&[route], &pools, PathForm::Normalized).expect("a valid route")
 });
 
-/// Checks the normal form of a request target, and compares what is forwarded with models of real servers.
+/// Fuzz target that checks the normalization of a request target, and compares the forwarded path with models of how
+/// real HTTP servers parse it.
 pub fn http_path(data: &[u8]) {
     let mut head = Head::default();
     let text = [b"GET /", data, b" HTTP/1.1\r\nHost: a\r\n\r\n"].concat();
@@ -83,7 +84,8 @@ enum Slashes {
     Kept,
 }
 
-/// Returns the path segments as several kinds of HTTP servers would parse them. Shares no code with `http::path`.
+/// Returns the segments of a request path as several kinds of HTTP servers would parse them. Shares no code with the
+/// proxy's own path normalization.
 fn server_interpretations(path: &str) -> [Vec<Vec<u8>>; 5] {
     let split = |path: &[u8], separators: &[u8]| -> Vec<Vec<u8>> {
         path.split(|byte| separators.contains(byte)).skip(1).map(<[u8]>::to_vec).collect()

@@ -16,7 +16,7 @@ use crate::{
 /// Maximum time that a WebAssembly filter may take to start. Some load thousands of rules.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The filters in use. Generations with an identical filter share it, including its runtime state.
+/// The WebAssembly filters in use. Config generations with an identical filter share it, including its runtime state.
 #[derive(Default)]
 pub(crate) struct Filters(Mutex<Vec<Weak<Filter>>>);
 
@@ -30,7 +30,7 @@ pub(crate) struct Filter {
     started: watch::Sender<StartOutcome>,
 }
 
-/// Pre-started filter instances that no worker has taken yet.
+/// Pre-started instances of a WebAssembly filter that no worker has taken yet.
 struct Spares {
     ready: Vec<Instance>,
     is_starting: bool,
@@ -43,7 +43,8 @@ pub(crate) enum StartOutcome {
 }
 
 impl Filters {
-    /// Starts the filters of an app, or reuses running ones. Each needs one instance for each of the `workers`.
+    /// Starts the WebAssembly filters of an app, or reuses running ones. Each filter needs one instance per worker
+    /// thread.
     pub(crate) fn get_or_start(
         &self,
         config: &AppConfig,

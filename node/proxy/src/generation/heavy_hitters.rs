@@ -9,15 +9,17 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// Number of keys tracked at the same time. Every key with more than 1/33 of the traffic is among them (Misra and Gries
-/// 1982).
+/// Number of client keys that heavy-hitter detection tracks at the same time. Every key with more than 1/33 of the
+/// traffic is among them (Misra and Gries 1982).
 const TRACKED_KEYS: usize = 32;
-/// Maximum number of heavy hitters. Also sets the threshold: a heavy hitter has more than 1/8 of the traffic.
+/// Maximum number of heavy hitters (client addresses or connections that dominate the traffic). Also sets the
+/// threshold: a heavy hitter has more than 1/8 of the traffic.
 const HEAVY_HITTERS_MAX: usize = 8;
-/// Minimum number of connections or requests before a key can be a heavy hitter.
+/// Minimum number of connections or requests before a client address or connection can be classified as a heavy hitter,
+/// one that dominates the traffic.
 const COUNT_MIN: u64 = 32;
-/// Total count at which all counts are halved, so that a key that used to dominate the traffic can become an ordinary
-/// client again.
+/// Total count at which the heavy-hitter detector halves all its counters, so that a client that used to dominate the
+/// traffic can be treated as an ordinary one again.
 const DECAY_THRESHOLD: u64 = 4096;
 
 /// The heavy hitters among the client addresses and connections of one app on one port.
@@ -30,7 +32,8 @@ pub(crate) struct HeavyHitters {
 #[derive(Default)]
 pub(crate) struct HeavyHitterSketch {
     counts: Mutex<Counts>,
-    /// The keys that are currently heavy hitters; 0 = empty slot.
+    /// The keys of the client addresses or connections that currently dominate the traffic (heavy hitters); 0 = empty
+    /// slot.
     heavy_keys: [AtomicU64; HEAVY_HITTERS_MAX],
 }
 
@@ -42,7 +45,8 @@ struct Counts {
 }
 
 impl HeavyHitterSketch {
-    /// Counts the key and returns whether it is a heavy hitter.
+    /// Counts one connection or request for a client key, and returns whether that key is a heavy hitter, one that
+    /// dominates the traffic.
     pub(crate) fn observe(&self, key: u64) -> bool {
         if let Ok(mut counts) = self.counts.try_lock() {
             counts.add(key);
@@ -83,7 +87,8 @@ impl Counts {
 mod tests {
     use super::*;
 
-    /// Counts the keys and returns those that are heavy hitters at the end.
+    /// Feeds a sequence of client keys to a heavy-hitter detector, and returns those that it classifies as heavy
+    /// hitters at the end.
     fn heavy_hitters(keys: impl Iterator<Item = u64>) -> Vec<u64> {
         let sketch = HeavyHitterSketch::default();
         for key in keys {

@@ -21,7 +21,7 @@ use tower::{BoxError, Layer, Service, ServiceExt, util::UnsyncBoxService};
 
 pub use crate::compat::layers::*;
 
-/// The body of a response that passes through a layer.
+/// The body of an HTTP response that passes through a middleware layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LayerBody {
     /// The endpoint's response body, passed through unchanged.
@@ -68,19 +68,21 @@ impl Layers {
         self.0.insert(name.into(), Arc::new(move |next| Next::new(layer.layer(next))));
     }
 
-    /// Returns the names of all registered layers.
+    /// Returns the names of all registered middleware layers.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 
-    /// Nests the named layers, the first outermost. Returns `None` if one of the names is not registered.
+    /// Builds a stack of the named middleware layers, with the first outermost. Returns `None` if one of the names is
+    /// not registered.
     pub(crate) fn stack(&self, names: &[String]) -> Option<Next> {
         let next = Next::new(tower::service_fn(forward));
         names.iter().rev().try_fold(next, |next, name| Some(self.0.get(name)?(next)))
     }
 }
 
-/// The service that a layer wraps: the inner layers, and finally the endpoint. Each request can be forwarded only once.
+/// The tower service that a middleware layer wraps: the inner layers, and finally the upstream endpoint. Each request
+/// can be forwarded only once.
 #[derive(Clone)]
 pub struct Next(Rc<RefCell<BoxedService>>);
 
@@ -111,7 +113,7 @@ impl Service<Request<()>> for Next {
     }
 }
 
-/// Hands a request from the innermost layer to the proxy, and the response back to that layer.
+/// Passes a request from the innermost middleware layer to the proxy, and the response back to that layer.
 #[derive(Clone, Default)]
 pub(crate) struct LayerBridge(Arc<Mutex<BridgeState>>);
 
@@ -142,7 +144,8 @@ impl LayerBridge {
     }
 }
 
-/// The innermost service: hands the request to the proxy and waits for the response.
+/// The innermost service of the middleware stack: passes the request to the proxy for forwarding, and waits for the
+/// response.
 async fn forward(request: Request<()>) -> ResponseResult {
     let bridge = request.extensions().get::<LayerBridge>().cloned();
     let bridge = bridge.ok_or("a layer removed the request extensions")?;

@@ -14,8 +14,8 @@ use crate::{
 };
 
 impl WorkerConfig {
-    /// Starts the access log record of a TCP or UDP session. `client` returns its address, port and TLS version, and is
-    /// called only if the session is recorded.
+    /// Starts the access log record of a TCP or UDP session. The callback `client` returns the client's address, the
+    /// port and the TLS version, and is called only if the session is recorded.
     pub(crate) fn log_session(
         &self,
         worker: &Worker,
@@ -28,8 +28,8 @@ impl WorkerConfig {
         Some(record)
     }
 
-    /// Starts the record of a request. `port` is the port that the client connected to. `version` is the HTTP version;
-    /// `None` takes it from the request line.
+    /// Starts the access log record of a request. `port` is the port that the client connected to. `version` is the
+    /// HTTP version; `None` takes it from the request line.
     pub(crate) fn log_request(
         &self,
         worker: &Worker,

@@ -17,7 +17,7 @@ use crate::{
     net::ip_rules::IpAccessList,
 };
 
-/// The name and the policy of each route, in file order.
+/// The name and the policy overrides of each route, in the order of the app's configuration file.
 pub(crate) type RouteOverrides = [(String, Option<Box<RoutePolicy>>)];
 
 /// The settings that apply to a request once its route is known.
@@ -25,16 +25,18 @@ pub(crate) type RouteOverrides = [(String, Option<Box<RoutePolicy>>)];
 pub(crate) struct Policy {
     /// Rules for client addresses, other than those that are checked when a connection is accepted.
     pub(crate) address_rules: Vec<Arc<IpAccessList>>,
-    /// The route's rate limits, then the app's: a client that a strict route rejects does not use up the app's limit.
+    /// The rate limiters for a request: first the route's, then the app's, so that requests rejected by a stricter
+    /// route limit do not count against the app's limit.
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
-    /// The app's auth providers, then the route's.
+    /// The auth providers that check a request: first the app's, then the route's.
     pub(crate) auth: Vec<(Arc<Auth>, AuthPools)>,
     /// Maximum size of a request body, in bytes; 0 = no limit.
     pub(crate) max_body_bytes: u64,
     pub(crate) buffers_requests: bool,
-    /// The indexes of the app's filters that apply, ascending.
+    /// The indexes of the app's WebAssembly filters that apply to the request, in ascending order.
     pub(crate) filters: Vec<usize>,
-    /// Headers that forward auth sets on other routes of the app. Targets trust them, so clients must not send them here.
+    /// Headers that forward auth sets on other routes of the app. Upstream targets trust these headers, so clients must
+    /// not be able to supply them on this route.
     pub(crate) foreign_auth_headers: Vec<String>,
     pub(crate) timeouts: Timeouts,
     pub(crate) retry: RetryConfig,
@@ -43,10 +45,12 @@ pub(crate) struct Policy {
     pub(crate) is_logged: bool,
 }
 
-/// The policies of one generation.
+/// The compiled request policies (such as access rules, rate limits and auth) of one config generation, for the app and
+/// its routes.
 pub(crate) struct Policies {
     pub(crate) app: Policy,
-    /// By route index, with `None` where the app's policy applies. Empty if no route has a policy.
+    /// The policy of each route, by route index, with `None` where the app's policy applies. Empty if no route has a
+    /// policy.
     routes: Vec<Option<Box<Policy>>>,
     /// Whether the app or any route has a CORS policy.
     pub(crate) has_cors: bool,
@@ -56,7 +60,8 @@ pub(crate) struct Policies {
 /// are equal, so a rollout neither refills rate limits nor empties caches.
 #[derive(Default)]
 pub(crate) struct PolicyState {
-    /// Each with the name of its route; empty for the app's own.
+    /// The app's rate limiters, each with the name of the route that it belongs to; the name is empty for the app-wide
+    /// limiter.
     rate_limits: Vec<(String, Arc<RateLimiter>)>,
     pub(crate) auth: Vec<Arc<Auth>>,
 }
@@ -73,7 +78,8 @@ pub(crate) fn has_connection_wide_access(config: &AppConfig, routes: &RouteOverr
 }
 
 impl Policies {
-    /// Compiles the policies, and returns the state that replaces `previous`.
+    /// Compiles the request policies of an app and its routes. Also returns their rate limiters and auth providers,
+    /// which replace those of the previous config generation in `previous`.
     pub(crate) fn compile(
         config: &AppConfig,
         routes: &RouteOverrides,
@@ -107,7 +113,7 @@ impl Policies {
         Ok((Policies { app, routes, has_cors }, builder.state))
     }
 
-    /// Returns the policy of the route at this index; that of the app for `None`.
+    /// Returns the request policy of the route at the given index, or the app's policy if the index is `None`.
     #[inline]
     pub(crate) fn of(&self, route: Option<usize>) -> &Policy {
         route.and_then(|index| self.routes.get(index)?.as_deref()).unwrap_or(&self.app)
@@ -185,7 +191,8 @@ impl Builder<'_> {
         limiter
     }
 
-    /// Routes with equal settings share their providers, so that they fetch a JWKS only once.
+    /// Returns the auth providers for the given access settings. Routes with equal settings share their providers, so
+    /// that they fetch a JWKS only once.
     fn auth(&mut self, access: &AccessConfig) -> Result<Option<(Arc<Auth>, AuthPools)>, String> {
         let pools = AuthPools::resolve(access, self.config.pools.keys());
         if let Some(auth) = self.state.auth.iter().find(|auth| auth.has_config(access)) {
@@ -198,7 +205,8 @@ impl Builder<'_> {
     }
 }
 
-/// Returns the indexes of the filters for a route that lists the filters `own`, or none of its own.
+/// Returns the indexes of the WebAssembly filters that apply to a route. `own` is the route's list of filter names;
+/// with `None`, the app's default applies.
 pub(crate) fn filter_indexes(config: &AppConfig, own: Option<&[String]>) -> Vec<usize> {
     let names = own.or(config.default_filters.as_deref());
     let applies =
@@ -206,8 +214,9 @@ pub(crate) fn filter_indexes(config: &AppConfig, own: Option<&[String]>) -> Vec<
     (0..config.filters.len()).filter(|index| applies(&config.filters[*index])).collect()
 }
 
-/// Returns the headers that forward auth copies anywhere in the app, except on the route with the policy `own`. The
-/// client's own credentials are exempt, because the target or another auth provider verifies them.
+/// Returns the headers that forward auth sets elsewhere in the app, but not on the route whose policy is passed as
+/// `own`. Headers with the client's own credentials are exempt, because the target or another auth provider verifies
+/// them.
 pub(crate) fn foreign_auth_headers(
     config: &AppConfig,
     routes: &RouteOverrides,

@@ -11,19 +11,21 @@ use crate::{
     net::close::CloseReason,
 };
 
-/// An accepted connection. It is counted as active, and holds its permits, until it is dropped.
+/// A guard for an accepted client connection, which counts it as active and holds its connection limit permits until it
+/// is dropped.
 pub(crate) struct AdmittedConnection {
     app_metrics: Rc<AppMetrics>,
     port_metrics: Rc<PortMetrics>,
-    /// Stats of the generation of a TCP session. An HTTP connection is not tied to one generation.
+    /// The traffic counters of the config generation that serves a TCP session; `None` for an HTTP connection, which is
+    /// not tied to one generation.
     stats: Option<Rc<LocalStats>>,
     accepted_at: Instant,
     close_reason: CloseReason,
     _permits: ConnectionPermits,
 }
 
-/// The permits that a connection holds: for the limits of the node, the app and the port and, if the app limits
-/// connections per client, for that limit.
+/// The permits that a connection holds: one each for the connection limits of the node, the app and the port, and one
+/// for the app's per-client limit if it has one.
 pub(crate) type ConnectionPermits = (ConnectionPermit, Permit, Permit, Option<Permit>, Option<SourcePermit>);
 
 impl AdmittedConnection {

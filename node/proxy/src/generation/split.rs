@@ -17,7 +17,8 @@ pub(crate) struct SplitKey {
     /// The peer address of the connection, or the client address forwarded by a trusted proxy.
     pub(crate) address: SocketAddr,
     pub(crate) kind: AddressKind,
-    /// Whether this is one request of a connection that may carry more of them.
+    /// Whether the traffic split decision is for a single HTTP request, on a connection that may carry more requests,
+    /// rather than for a whole connection.
     pub(crate) is_request: bool,
 }
 
@@ -27,9 +28,9 @@ pub(crate) struct SplitKey {
 pub(crate) enum AddressKind {
     /// A client address forwarded by a trusted proxy.
     Forwarded,
-    /// The direct peer: a client, or a load balancer that is not configured as one.
+    /// The address is that of the direct peer: a client, or a load balancer that is not configured as one.
     Peer,
-    /// A known load balancer that did not forward a client address.
+    /// The address is that of a known load balancer that did not forward a client address.
     Balancer,
 }
 
@@ -38,8 +39,9 @@ impl SplitKey {
         SplitKey { address, kind: AddressKind::Peer, is_request: false }
     }
 
-    /// Returns the key to hash for a traffic split: the client address, or the connection if that address dominates the
-    /// traffic, or the request if that connection does too. `random` is the key of a request.
+    /// Returns the key to hash for a traffic split. It normally identifies the client address. If that address
+    /// dominates the traffic, it identifies the connection; if the connection does too, it is the per-request value
+    /// `random`.
     fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
         let address = address_bits(self.address.ip());
         if self.kind == AddressKind::Forwarded {
@@ -58,7 +60,8 @@ impl SplitKey {
     }
 }
 
-/// Whether this client goes to the generation numbered `newer`, which has `percent` of the clients.
+/// Whether a traffic split sends this client to the newer config generation. `newer` is that generation's number, and
+/// `percent` is its share of the clients.
 pub(crate) fn selects_newer(
     newer: u64,
     percent: u8,
@@ -87,8 +90,9 @@ fn address_bits(address: IpAddr) -> u64 {
     }
 }
 
-/// The finalizer of SplitMix64 (Steele, Lea and Flood 2014): every input bit affects every output bit. It is not keyed
-/// with a secret, so a client that can choose its address can choose its generation.
+/// Hashes a traffic split key with the finalizer of SplitMix64 (Steele, Lea and Flood 2014): every input bit affects
+/// every output bit. It is not keyed with a secret, so a client that can choose its address can choose which config
+/// generation serves it.
 fn mix(bits: u64) -> u64 {
     let mut z = bits.wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -48,10 +48,11 @@ use crate::{
 
 /// The immutable, compiled configuration of one generation of an app.
 pub(crate) struct Generation {
-    /// Process-wide unique id, which differs even between generations with the same app and generation number.
+    /// A process-wide unique id of the config generation, which differs even between generations with the same app and
+    /// generation number.
     pub(crate) uid: u64,
-    /// The configuration without its routes and pools, which are in `router` and `pools`. This saves memory: an empty
-    /// `BTreeMap` allocates nothing, while one entry costs as much as eleven.
+    /// The app's configuration without its routes and pools, which are stored separately in compiled form. This saves
+    /// memory: an empty `BTreeMap` allocates nothing, while one entry costs as much as eleven.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
     /// Digest of the whole configuration.
@@ -60,7 +61,7 @@ pub(crate) struct Generation {
     pub(crate) pools: Vec<Pool>,
     pub(crate) users: Arc<UserCount>,
     pub(crate) stats: Arc<SharedStats>,
-    /// Open connections of the app, over all its generations.
+    /// Counts and limits the open connections of the app, across all its config generations.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
     pub(crate) membership: Arc<Membership>,
     /// Access rules for client addresses; `None` = all clients may connect.
@@ -105,7 +106,7 @@ impl UserCount {
     }
 }
 
-/// One worker's counter in a [`UserCount`].
+/// One worker's counter of the sessions, requests and tunnels that use a config generation; part of a [`UserCount`].
 pub(crate) struct LocalUserCount {
     shared: Arc<UserCount>,
     worker: usize,
@@ -134,7 +135,8 @@ impl LocalUserCount {
 pub(crate) struct GenerationGuard(Rc<LocalUserCount>);
 
 impl GenerationGuard {
-    /// Returns the generation id to pass to [`crate::runtime::clock::Clock::abort_generation`] to abort the holder of this guard.
+    /// Returns the id of the config generation that this guard keeps in use. Passing it to
+    /// [`crate::runtime::clock::Clock::abort_generation`] aborts the session or request that holds the guard.
     pub(crate) fn generation(&self) -> u64 {
         self.0.generation
     }
@@ -146,7 +148,7 @@ impl Drop for GenerationGuard {
     }
 }
 
-/// One worker's view of a generation.
+/// One worker thread's local state for a config generation of an app.
 pub(crate) struct LocalGeneration {
     pub(crate) generation: Arc<Generation>,
     pub(crate) pools: Vec<LocalPool>,
@@ -158,7 +160,8 @@ pub(crate) struct LocalGeneration {
     pub(crate) layers: Option<Next>,
     /// WebAssembly filters that requests pass through before the middleware layers.
     pub(crate) filters: Vec<Rc<LocalFilter>>,
-    /// The app's fields in access log records; created with the first record.
+    /// The app name, config generation and log settings that the app's access log records share; created with the first
+    /// record.
     log: OnceCell<Arc<access_log::LogSource>>,
 }
 
@@ -219,7 +222,7 @@ pub(crate) struct ActiveConfig {
     pub(crate) listener_filters: Option<Arc<ListenerFilters>>,
     /// Access rules for client addresses; `None` = all clients may connect.
     pub(crate) access_rules: Option<Arc<AccessRules>>,
-    /// Redirect that all requests get instead of being served.
+    /// The HTTPS redirect that all requests on the port receive instead of being served, if one is configured.
     pub(crate) redirect: Option<Arc<Redirect>>,
     /// Whether the port is closing. It still accepts all traffic, but signals HTTP clients to reconnect elsewhere.
     pub(crate) closing: bool,
@@ -238,14 +241,16 @@ pub(crate) struct ActiveConfig {
 /// The split of clients between two generations while traffic moves from one to the other.
 #[derive(Clone)]
 pub(crate) struct TrafficSplit {
-    /// Percentage of the clients that go to the newer generation, whose config contains this split.
+    /// Percentage of the clients that go to the newer config generation in a traffic split. The split is stored in that
+    /// generation's port configuration.
     pub(crate) percent: u8,
-    /// The older generation, which takes all other clients. It is not split itself.
+    /// The older config generation of a traffic split, which serves all clients not sent to the newer one. It has no
+    /// split of its own.
     pub(crate) older: Arc<ActiveConfig>,
 }
 
 impl ActiveConfig {
-    /// Returns a copy of the port's active configuration with the `closing` flag set to the given value.
+    /// Returns a copy of the port's active configuration that marks the port as closing or not closing.
     pub(crate) fn with_closing(&self, closing: bool) -> ActiveConfig {
         let split = self.split.as_ref().map(|TrafficSplit { percent, older }| TrafficSplit {
             percent: *percent,
@@ -307,7 +312,8 @@ impl ActiveConfig {
 }
 
 impl ActiveConfig {
-    /// Returns the config for the port at `index` in the generation's `config.ports`.
+    /// Builds the active configuration for one port of a config generation. `index` is the port's position in the app's
+    /// list of ports.
     pub(crate) fn new(generation: &Arc<Generation>, index: usize) -> ActiveConfig {
         let port = &generation.config.ports[index];
         let is_matching_http3 = |other: &PortConfig| {
@@ -332,13 +338,15 @@ impl ActiveConfig {
     }
 }
 
-/// One worker's view of an [`ActiveConfig`], for new connections and requests.
+/// One worker thread's local state for a port's current configuration ([`ActiveConfig`]), used for new connections and
+/// requests.
 pub(crate) struct WorkerConfig {
     pub(crate) shared: Arc<ActiveConfig>,
     pub(crate) local: Rc<LocalGeneration>,
-    /// Metrics of the app. Connections through a probe listener have separate metrics.
+    /// Metrics of the app. Connections through the private listeners for this node's own probes have separate metrics.
     pub(crate) app_metrics: Rc<AppMetrics>,
-    /// Stats by which a rollout compares generations; `None` for a probe listener, whose traffic is excluded.
+    /// Traffic counters by which a rollout compares config generations; `None` on a private listener for this node's
+    /// own probes, whose traffic is excluded.
     pub(crate) stats: Option<Rc<LocalStats>>,
     pub(crate) port_metrics: Rc<PortMetrics>,
     /// TLS metrics, if this port terminates TLS.

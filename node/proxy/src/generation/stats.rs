@@ -37,7 +37,7 @@ pub struct GenerationStats {
     pub latency: [u64; BUCKETS],
 }
 
-/// The stats of one generation, with one set of counters per worker.
+/// The traffic statistics of one config generation, with one set of counters per worker.
 #[derive(Debug)]
 pub(crate) struct SharedStats(Box<[Counters]>);
 
@@ -73,7 +73,7 @@ impl SharedStats {
     }
 }
 
-/// One worker's counters in [`SharedStats`].
+/// One worker's traffic counters for a config generation; part of [`SharedStats`].
 pub(crate) struct LocalStats {
     shared: Arc<SharedStats>,
     worker: usize,

@@ -91,7 +91,8 @@ pub(crate) struct AuthContext<'a> {
 }
 
 impl AuthPools {
-    /// Resolves the configured pool names to indexes. `names`: the names of the generation's pools, in order.
+    /// Resolves the upstream pool names of the external authorization services to indexes. `names` lists the names of
+    /// the config generation's pools, in order.
     pub(crate) fn resolve<'a>(
         config: &AccessConfig,
         names: impl Iterator<Item = &'a String> + Clone,
@@ -105,8 +106,9 @@ impl AuthPools {
 }
 
 impl Auth {
-    /// Creates the auth providers of an app. `None`: the app has at most IP allow and deny lists. `previous`: the
-    /// providers of the latest generation, which are reused if the settings are the same.
+    /// Creates the auth providers of an app. Returns `None` if its access settings contain nothing but IP allow and
+    /// deny lists. The providers of the latest config generation, passed as `previous`, are reused if the settings are
+    /// the same.
     pub(crate) fn compile(
         config: &AccessConfig,
         previous: Option<&Arc<Auth>>,
@@ -149,7 +151,7 @@ impl Auth {
         })))
     }
 
-    /// Whether these providers were built from equal settings.
+    /// Whether these auth providers were built from access settings equal to the given ones.
     pub(crate) fn has_config(&self, config: &AccessConfig) -> bool {
         self.config == without_address_rules(config)
     }
@@ -167,7 +169,8 @@ impl Auth {
             || keys.is_some_and(|keys| keys.has_file())
     }
 
-    /// Reloads files that have changed. If a file is invalid, its last valid content stays in use.
+    /// Reloads the auth providers' files, such as password and API key files, if they have changed. If a file is
+    /// invalid, its last valid content stays in use.
     pub(crate) fn refresh(&self) {
         if let Some(basic) = &self.basic {
             basic.refresh(&self.app);
@@ -180,7 +183,8 @@ impl Auth {
         }
     }
 
-    /// Runs all auth providers on a request, and applies their changes to it. `Err`: the response for the client.
+    /// Runs all auth providers on a request, and applies their changes to it. If one rejects the request, the error
+    /// holds the response to send to the client.
     pub(super) async fn check_access<C: Downstream>(
         &self,
         connection: &mut Connection<C>,
@@ -233,7 +237,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Signs a request that is otherwise ready to be sent.
+    /// Adds the configured request signer's headers to a request that is otherwise ready to be sent upstream.
     pub(super) fn sign(&self, client_info: &ClientInfo, request: &mut Head) -> Result<(), ProxyError> {
         let Some(signer) = &self.signer else { return Ok(()) };
         let unsigned = UnsignedRequest {
@@ -275,8 +279,8 @@ impl JwtAuth {
         Ok(JwtAuth { config: config.clone(), keys, _stop: stop.drop_guard() })
     }
 
-    /// Verifies the tokens in the header and in the cookie, and returns the claims of the first. All must be valid,
-    /// because the target may read any of them.
+    /// Verifies the JWTs in the configured request header and cookie, and returns the claims of the first. All must be
+    /// valid, because the upstream target may read any of them.
     async fn authenticate<C: Downstream>(
         &self,
         connection: &mut Connection<C>,
@@ -334,7 +338,8 @@ fn without_address_rules(config: &AccessConfig) -> AccessConfig {
     AccessConfig { allow: Vec::new(), deny: Vec::new(), ..config.clone() }
 }
 
-/// Returns the token in the header `name`, and makes sure that the target cannot receive another value for that header.
+/// Returns the JWT in the request header `name`. Rejects a repeated header and protects the name from spoofing, so that
+/// the upstream cannot receive an unverified value.
 fn bearer_token(request: &mut Head, name: &str) -> Result<Option<String>, ProxyError> {
     if request.is_repeated(name.as_bytes()) {
         return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
@@ -388,7 +393,8 @@ fn header_value<'a>(request: &'a Head, name: &str) -> Option<&'a [u8]> {
     request.iter().find(|header| header.name.eq_ignore_ascii_case(name.as_bytes())).map(|header| header.value)
 }
 
-/// The body of every 401 and 403 for credentials that the proxy generates itself, and its `Content-Type` header line.
+/// The body of the 401 and 403 responses that the proxy generates for missing, invalid or insufficient credentials, and
+/// its `Content-Type` header line.
 const UNAUTHORIZED_BODY: &[u8] = b"missing, invalid or insufficient credentials\n";
 const CONTENT_TYPE_TEXT: &str = "Content-Type: text/plain\r\n";
 
@@ -402,7 +408,8 @@ fn unauthorized(challenge: &str) -> ProxyError {
     })
 }
 
-/// Returns the challenge of a response built by [`unauthorized`] or [`insufficient_claims`]; `None` for any other response.
+/// Returns the `WWW-Authenticate` challenge of a 401 or 403 response built by [`unauthorized`] or
+/// [`insufficient_claims`]; `None` for any other response.
 pub(super) fn challenge_of(response: &LocalResponse) -> Option<&[u8]> {
     let is_own = matches!(response.status, 401 | 403) && response.body == UNAUTHORIZED_BODY;
     response.header_lines.strip_suffix(CONTENT_TYPE_TEXT.as_bytes()).filter(|_| is_own)
@@ -436,7 +443,7 @@ fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Dura
     previous
 }
 
-/// Waits for an auth check for at most `timeout`. `None`: it timed out.
+/// Waits at most `timeout` for an auth check to finish. Returns `None` if it timed out.
 async fn with_timeout<C: Downstream, F: Future>(
     connection: &mut Connection<C>,
     timeout: Duration,

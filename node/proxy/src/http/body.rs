@@ -62,13 +62,14 @@ impl BodyIo for LazySocket {
 
 /// A stream of decoded body bytes, without framing.
 pub(crate) trait BodySource {
-    /// Ready once bytes are available or the body has ended.
+    /// Ready once bytes of the HTTP body are available or the body has ended.
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>>;
     fn bytes(&self) -> &[u8];
     fn consume(&mut self, n: usize);
     /// Whether the body ends with what [`BodySource::bytes`] returns.
     fn is_end(&self) -> bool;
-    /// Whether no bytes are buffered, and enough remain that `splice` pays off.
+    /// Whether the rest of the body should be forwarded with `splice(2)`: no bytes are buffered, and enough remain to
+    /// outweigh its overhead.
     fn should_splice(&self) -> bool {
         false
     }
@@ -76,7 +77,7 @@ pub(crate) trait BodySource {
     fn splice_source(&mut self) -> Option<RemainingBody<'_>> {
         None
     }
-    /// The trailers as header lines. Complete once the body has ended.
+    /// Returns the body's trailers, serialized as header lines. They are complete once the body has ended.
     fn trailers(&self) -> &[u8];
 }
 
@@ -110,7 +111,7 @@ impl DerefMut for BodyDecoder {
 }
 
 impl BodyDecoder {
-    /// Starts a request body. `bytes_max`: the size limit, in bytes; 0 = no limit.
+    /// Resets the decoder to read a request body of at most `bytes_max` bytes; 0 = no limit.
     pub(crate) fn begin(&mut self, framing: Framing, bytes_max: u64) {
         self.sender = DisconnectWatch::default();
         self.decoder.begin(framing, bytes_max);
@@ -239,16 +240,19 @@ pub(crate) enum BodyEncoding {
 /// The encoding state and write buffers of an outgoing request or response.
 #[derive(Default)]
 pub(crate) struct MessageWriter {
-    /// Bytes to be written first: a head, a chunk-size line, or a small body.
+    /// The bytes of an outgoing HTTP message that are written first: a message head, a chunk-size line, or a small
+    /// body.
     prefix: Vec<u8>,
     prefix_sent: usize,
-    /// How many bytes to write after `prefix`, directly from the source's buffer.
+    /// How many body bytes to write directly from the body source's buffer, after the buffered message head or
+    /// chunk-size line.
     body_len: usize,
     /// Framing bytes to be written after the current piece of the body.
     suffix: Vec<u8>,
     suffix_sent: usize,
     encoding: BodyEncoding,
-    /// Whether `prefix` holds only a head so far. The first body bytes are then sent in the same write.
+    /// Whether the write buffer holds only an HTTP message head so far. The first body bytes are then sent in the same
+    /// write.
     is_head_only: bool,
     /// Whether the most recent write went to an HTTP/2 or HTTP/3 stream.
     is_framed: bool,
@@ -258,11 +262,12 @@ pub(crate) struct MessageWriter {
     pub(super) is_last: bool,
     /// Whether large parts of the body may be transferred with `splice`.
     may_splice: bool,
-    /// Whether to stop writing before a part of the body that `splice` should transfer.
+    /// Whether buffered writing stops before a large part of the body, so that `splice(2)` can transfer that part
+    /// instead.
     yields_to_splice: bool,
     /// Holds spliced body bytes that have been read from the source but not yet written to the destination.
     pub(super) pipe: Option<Pipe>,
-    /// Bytes of this message written so far.
+    /// Number of bytes of the outgoing HTTP message written so far.
     written: u64,
 }
 
@@ -325,7 +330,7 @@ impl MessageWriter {
         &self.prefix
     }
 
-    /// Bytes of this message written so far.
+    /// Returns the number of bytes of the outgoing HTTP message written so far.
     pub(crate) fn bytes_written(&self) -> u64 {
         self.written
     }
@@ -362,12 +367,13 @@ impl MessageWriter {
         self.yields_to_splice = self.may_splice && yields_to_splice;
     }
 
-    /// Accounts for `n` bytes that were written by `splice`.
+    /// Adds `n` bytes that `splice(2)` has transferred to the count of bytes written for this HTTP message.
     pub(crate) fn record_spliced(&mut self, n: u64) {
         self.written += n;
     }
 
-    /// Writes as much as possible. Ready once everything is written, or when `splice` should take over.
+    /// Writes as much of the HTTP message as possible. Ready once all of it is written, or when `splice(2)` should
+    /// transfer the next part of the body.
     pub(crate) fn poll_write_message<S: BodySource, W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
@@ -428,7 +434,7 @@ impl MessageWriter {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes only the head, and nothing of the body.
+    /// Writes only the head of the HTTP message, and none of its body.
     pub(crate) fn poll_write_head<W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
@@ -447,7 +453,8 @@ impl MessageWriter {
         Poll::Ready(Ok(()))
     }
 
-    /// Frees memory that an unusually large message needed. `max`: how many bytes may stay allocated.
+    /// Shrinks the write buffers after an unusually large HTTP message. `max` is the number of bytes that may stay
+    /// allocated.
     pub(crate) fn shrink(&mut self, max: usize) {
         if self.prefix.capacity() > max {
             self.prefix = Vec::new();

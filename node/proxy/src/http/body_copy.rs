@@ -26,8 +26,8 @@ use crate::{
     worker::Worker,
 };
 
-/// Copies both bodies once the response head has been received. The request and response heads are either sent already,
-/// or buffered in `request_writer` and `response_writer`.
+/// Forwards the request and response bodies between the client and the upstream once the response head has been
+/// received. Each message head has either been sent already, or is buffered in the writer for its direction.
 pub(super) struct BodyCopy<'a, C> {
     pub(super) io: &'a mut C,
     pub(super) read_buf: &'a mut ReadBuffer,
@@ -35,10 +35,10 @@ pub(super) struct BodyCopy<'a, C> {
     pub(super) deadline: &'a mut Deadline,
     pub(super) metrics: &'a AppMetrics,
     pub(super) upstream_response: UpstreamResponse,
-    /// The body of the request.
+    /// The decoder for the request body that is read from the client.
     pub(super) upload: &'a mut BodyDecoder,
     pub(super) request_writer: &'a mut MessageWriter,
-    /// The body of the response.
+    /// The decoder for the response body that is read from the upstream.
     pub(super) download: &'a mut BodyDecoder,
     pub(super) response_writer: &'a mut MessageWriter,
     /// The response compressor; `None` if the response is sent unchanged.
@@ -64,7 +64,8 @@ fn client_disconnected() -> CloseAction {
 }
 
 impl<C: Downstream> BodyCopy<'_, C> {
-    /// Ready with `None` when the response is complete, or with the way to close the connection if it cannot be completed.
+    /// Forwards the request and response bodies. Ready with `None` when the response is complete, or with the way to
+    /// close the client connection if the response cannot be completed.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
         if self.state.is_upload_blocked.is_some() {
             return self.poll_rest_of_upload(cx);

@@ -172,16 +172,17 @@ fn header_values<'a>(head: &'a Head, name: &'static [u8]) -> impl Iterator<Item 
 /// The compression state of one response.
 pub(crate) struct Compressor {
     encoder: Encoder,
-    /// How many bytes of the encoder's output were written.
+    /// How many bytes of the compressed output have already been written.
     sent: usize,
-    /// Whether all input so far has been flushed to the output.
+    /// Whether the compressor has flushed all body bytes received so far to its output.
     is_flushed: bool,
     is_done: bool,
-    /// The error of the body source. It is returned only after the earlier input has been flushed and consumed.
+    /// An error from reading the uncompressed body. It is returned only after the bytes read before it have been
+    /// compressed, flushed and consumed.
     source_error: Option<BodyError>,
-    /// How many bytes were compressed in the current time slice.
+    /// How many body bytes were compressed since the task last yielded to other connections.
     slice_bytes: usize,
-    /// How many bytes may be compressed per time slice.
+    /// How many body bytes may be compressed before the task yields to other connections.
     slice_bytes_max: usize,
 }
 

@@ -149,7 +149,8 @@ impl Downstream for Stream {
     }
 }
 
-/// How a connection is to be closed, or what it turns into instead.
+/// How a client connection is to be closed after its last HTTP request, or whether it stays open as an idle connection,
+/// a tunnel or an HTTP/2 connection.
 pub(crate) enum CloseAction {
     /// Lingering close, so that the last response is delivered.
     Linger,
@@ -159,11 +160,13 @@ pub(crate) enum CloseAction {
     Respond(Bytes),
     /// The idle timeout has expired. Close immediately, unless the last response is still in transit.
     Idle,
-    /// Do not close: the connection is idle and stays open without a task, see `parking`.
+    /// Do not close: the idle keep-alive connection stays open without a task until it is needed again (see the
+    /// `parking` module).
     Park,
     /// Reset the connection immediately.
     Reset(CloseReason),
-    /// Reset the connection once everything sent so far is delivered: a truncated response must not look complete.
+    /// Reset the client connection once the response bytes sent so far are delivered: a truncated response must not
+    /// look complete.
     ResetAfterDelivery,
     /// Do not close: the connection becomes a tunnel.
     Tunnel(Box<Tunnel>),
@@ -187,7 +190,8 @@ pub(crate) struct Tunnel {
     pub(crate) log_record: Option<Box<RecordBuilder>>,
 }
 
-/// The state of one client connection. An idle connection keeps no generation alive.
+/// The state of one HTTP client connection. While idle, it holds no reference to a config generation, so old
+/// generations can be freed.
 pub(crate) struct Connection<C> {
     pub(crate) io: C,
     pub(crate) read_buf: ReadBuffer,
@@ -283,7 +287,8 @@ impl<C: Downstream> Connection<C> {
         connection
     }
 
-    /// Serves requests until the connection is to be closed or handed off. `first`: a request that was already read.
+    /// Serves HTTP requests until the client connection is to be closed or handed off. `first` is a request whose head
+    /// was already read, if any.
     pub(crate) async fn run(&mut self, mut first: Option<Box<RequestBuffers>>) -> CloseAction {
         loop {
             let mut bufs = match first.take() {
@@ -318,7 +323,8 @@ impl<C: Downstream> Connection<C> {
         }
     }
 
-    /// Selects the app and the generation for a request. `Err`: no app serves it; the value says how to close.
+    /// Selects the app and the config generation for a request. If no app serves the request, the error says how to
+    /// close the connection.
     pub(crate) fn select_app(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
         if let Some(challenge_response) = self.worker.shared.acme_challenges.http_response(request) {
             return Err(CloseAction::Respond(challenge_response));
@@ -407,7 +413,7 @@ impl<C: Downstream> Connection<C> {
         !C::IS_FRAMED && self.requests_max != 0 && self.requests >= self.requests_max
     }
 
-    /// Applies the timeouts, limits and metrics of the selected generation.
+    /// Applies the timeouts, limits and metrics of the selected config generation to this client connection.
     fn apply_config(&mut self, worker_config: &WorkerConfig) {
         let config = &worker_config.local.generation.config;
         let header = config.timeouts.request_header;
@@ -441,8 +447,8 @@ impl<C: Downstream> Connection<C> {
             && (self.idle_timeout.is_zero() || self.idle_timeout > parking::PARK_AFTER)
     }
 
-    /// Restores the state of a parked connection. `idle_until`: when its idle timeout expires, in milliseconds of the
-    /// worker's clock.
+    /// Restores the state of an idle keep-alive connection that was parked (kept open without a task). `idle_until` is
+    /// when its idle timeout expires, in milliseconds of the worker's clock.
     pub(super) fn resume(&mut self, requests: u32, drain_order: u16, idle_until: u64) {
         (self.requests, self.drain_order) = (requests, drain_order);
         self.deadline.set_hard_deadline(idle_until);
@@ -522,7 +528,8 @@ impl<C: Downstream> Connection<C> {
         Ok(None)
     }
 
-    /// Decides how to close after the deadline has expired, depending on which timeout was running.
+    /// Decides how to close the client connection after its deadline has expired, depending on which timeout was
+    /// running.
     fn on_timeout(&self, expired: Expiry) -> CloseAction {
         match (expired, self.deadline.kind()) {
             (Expiry::Aborted, _) => CloseAction::Reset(CloseReason::Cut),
@@ -541,7 +548,7 @@ impl<C: Downstream> Connection<C> {
         }
     }
 
-    /// Counts and logs a request header timeout, and returns how to close.
+    /// Counts and logs a request header timeout, and returns how to close the client connection.
     pub(super) fn on_header_timeout(&self) -> CloseAction {
         self.worker.limit_metrics.header_timeout.inc();
         self.log_unparsed(408, Reason::ClientTimeout);

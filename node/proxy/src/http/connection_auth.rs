@@ -54,7 +54,8 @@ pub(crate) fn is_connection_based(value: &[u8]) -> bool {
     SCHEMES.iter().any(starts_with)
 }
 
-/// The token that follows a connection-based scheme; `None` for other schemes.
+/// Returns the token in an authentication header with a connection-based scheme, such as NTLM or Negotiate; `None` for
+/// other schemes.
 fn token(value: &[u8]) -> Option<&[u8]> {
     let value = value.trim_ascii_start();
     is_connection_based(value).then(|| {

@@ -20,7 +20,7 @@ const PREFLIGHT_VARY: &[u8] = b"Origin, Access-Control-Request-Method, Access-Co
 #[derive(Debug)]
 pub(crate) struct Cors {
     config: CorsConfig,
-    /// Whether `origins` has `*`. Responses then do not depend on the origin.
+    /// Whether the allowed CORS origins include `*`. Responses then do not depend on the request's origin.
     allows_any_origin: bool,
     expose: String,
 }
@@ -53,7 +53,7 @@ impl Cors {
         Ok(Cors { allows_any_origin, expose: config.expose.join(", "), config: config.clone() })
     }
 
-    /// Builds the response to a preflight request for `method`: a 204, or a 403 that says what is not allowed.
+    /// Builds the response to a CORS preflight request for `method`: a 204, or a 403 that says what is not allowed.
     pub(crate) fn preflight(&self, request: &Head, method: &Method) -> LocalResponse {
         let CorsConfig { methods, headers, credentials, max_age, .. } = &self.config;
         let mut header_lines = Vec::new();
@@ -102,7 +102,7 @@ impl Cors {
         }
     }
 
-    /// Like [`Cors::apply`], for a response that the proxy generates.
+    /// Sets the CORS headers like [`Cors::apply`], but on a response that the proxy generates itself.
     pub(crate) fn apply_to_local(&self, origin: Option<&[u8]>, response: &mut LocalResponse) {
         let mut lines = Vec::new();
         let kept = parse_lines(&response.header_lines).filter(|(name, _)| !self.replaces(name));
@@ -111,15 +111,16 @@ impl Cors {
         response.header_lines = lines;
     }
 
-    /// Whether this policy decides on a response header, so that the target's value is dropped.
+    /// Whether the CORS policy controls this response header, so that the upstream's value is dropped.
     fn replaces(&self, name: &[u8]) -> bool {
         name.eq_ignore_ascii_case(b"access-control-allow-origin")
             || name.eq_ignore_ascii_case(b"access-control-allow-credentials")
             || !self.expose.is_empty() && name.eq_ignore_ascii_case(b"access-control-expose-headers")
     }
 
-    /// Returns the headers of a response. It varies by origin even if the request has none or one that is not allowed:
-    /// a cache would otherwise serve it to an allowed origin (Fetch standard, "CORS protocol and HTTP caches").
+    /// Returns the CORS headers for a response. Unless all origins are allowed, they include `Vary: Origin` even if the
+    /// request has no origin or one that is not allowed: a cache would otherwise serve the response to an allowed
+    /// origin (Fetch standard, "CORS protocol and HTTP caches").
     fn headers<'a>(&'a self, origin: Option<&'a [u8]>) -> impl Iterator<Item = (&'static str, &'a [u8])> {
         let origin = self.allowed_origin(origin);
         let is_allowed = origin.is_some();

@@ -5,7 +5,7 @@ use std::{
     time::SystemTime,
 };
 
-/// The length of a date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
+/// The length in bytes of an HTTP date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
 const DATE_LEN: usize = 29;
 
 /// The current time, formatted as an HTTP date.

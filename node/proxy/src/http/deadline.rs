@@ -26,7 +26,8 @@ pub(crate) struct Deadline {
     kind: TimeoutKind,
     /// The inactivity timeout, in milliseconds. Any progress extends the deadline, but never beyond `hard_deadline`.
     timeout_ms: u64,
-    /// The upper bound for all timeouts, in milliseconds of the worker's clock.
+    /// The absolute deadline that no timeout of this connection or request may exceed, in milliseconds of the worker's
+    /// clock.
     hard_deadline: u64,
 }
 
@@ -48,7 +49,8 @@ impl Deadline {
         self.hard_deadline
     }
 
-    /// Sets the upper bound for all timeouts, in milliseconds of the worker's clock.
+    /// Sets the absolute deadline that no timeout of this connection or request may exceed, in milliseconds of the
+    /// worker's clock.
     pub(crate) fn set_hard_deadline(&mut self, hard_deadline: u64) {
         self.hard_deadline = hard_deadline;
     }

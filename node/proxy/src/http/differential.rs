@@ -20,14 +20,14 @@ use crate::fuzz::body::read_body;
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Message {
     method: String,
-    /// The path and query.
+    /// The path and query of the parsed request.
     path: String,
-    /// The headers, with names in lower case.
+    /// The headers of the parsed HTTP message, with names in lower case.
     headers: Vec<(String, Vec<u8>)>,
     body: Vec<u8>,
 }
 
-/// Parses the message with our parser. `piece`: the body arrives in pieces of this many bytes.
+/// Parses an HTTP message with the proxy's own parser, feeding it the body in pieces of `piece` bytes.
 fn parse_with_proxy(bytes: &[u8], piece: usize) -> Option<Message> {
     let mut head = Head::default();
     let used = head.parse_request(bytes, 64 * 1024).ok()??;
@@ -42,7 +42,7 @@ fn parse_with_proxy(bytes: &[u8], piece: usize) -> Option<Message> {
     Some(Message { method: method.as_str().to_owned(), path, headers, body })
 }
 
-/// Parses the message with hyper.
+/// Parses an HTTP message with hyper, for comparison with the proxy's own parser.
 async fn parse_with_hyper(bytes: &[u8]) -> Option<Message> {
     let (mut client, server) = tokio::io::duplex(64 * 1024);
     client.write_all(bytes).await.expect("the message fits into the pipe");

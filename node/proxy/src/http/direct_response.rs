@@ -29,7 +29,7 @@ pub(crate) enum DirectResponse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalResponse {
     pub(crate) status: u16,
-    /// The headers, as serialised lines.
+    /// The headers of the proxy-generated response, serialised as header lines.
     pub(crate) header_lines: Vec<u8>,
     pub(crate) body: Bytes,
 }
@@ -38,7 +38,8 @@ pub(crate) struct LocalResponse {
 #[derive(Debug)]
 pub(crate) struct Redirect {
     config: RedirectConfig,
-    /// The parsed `config.path`, if it refers to capture groups.
+    /// The redirect's configured path, parsed as a template; `None` unless it refers to capture groups of the route's
+    /// path regex.
     path: Option<Template>,
 }
 
@@ -70,7 +71,8 @@ impl DirectResponse {
         })
     }
 
-    /// `pattern` is the route's path regex, whose groups the path may refer to.
+    /// Validates and compiles a route's redirect. `pattern` is the route's path regex, whose capture groups the
+    /// redirect path may refer to.
     pub(crate) fn redirect(
         config: &RedirectConfig,
         pattern: Option<&Regex>,
@@ -97,8 +99,9 @@ impl DirectResponse {
         Ok(DirectResponse::Redirect(Redirect { config: config.clone(), path }))
     }
 
-    /// Builds the response to a request. Returns `None` for a redirect to the request's host if the request has none.
-    /// `sent_path` is the path as the client sent it, which a redirect preserves; `None` uses the path in `request`.
+    /// Builds a route's fixed response or redirect for a request. Returns `None` if a redirect needs the request's host
+    /// and the request has none. `sent_path` is the path as the client sent it, which a redirect preserves; if it is
+    /// `None`, the path in `request` is used.
     pub(crate) fn response_for(
         &self,
         request: &Head,

@@ -42,13 +42,14 @@ pub(crate) enum ProxyError {
     /// The request was aborted, along with all other requests and connections that still used the same generation of
     /// the app.
     Aborted,
-    /// A tower layer failed, or made a change that is not allowed.
+    /// A tower middleware layer failed, or made a change to the request or response that is not allowed.
     LayerFailed,
-    /// A WebAssembly filter failed, or made a change that is not allowed.
+    /// A WebAssembly filter failed, or made a change to the request or response that is not allowed.
     FilterFailed,
     /// An auth provider could not check the client in time, or the request could not be signed.
     AuthUnavailable,
-    /// Not a failure: a route, an auth provider or a layer responds to the request itself.
+    /// Not a failure: a route, an auth provider or a tower middleware layer responds to the request itself, so it is
+    /// not sent upstream.
     LocalResponse(Arc<LocalResponse>),
 }
 
@@ -226,7 +227,7 @@ impl From<ConnectError> for ProxyError {
     }
 }
 
-/// Converts a failure to read the request body.
+/// Converts a failure to read the request body into the proxy error that ends the request.
 impl From<BodyError> for ProxyError {
     fn from(error: BodyError) -> ProxyError {
         match error {

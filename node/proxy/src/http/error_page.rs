@@ -29,7 +29,7 @@ const BODY_HEADERS: [&[u8]; 7] = [
     b"want-digest",
 ];
 
-/// Checks that the page's content type is a valid header value.
+/// Checks that the content type of a custom error page is a valid header value.
 pub(crate) fn validate(page: &ErrorPageConfig) -> Result<(), String> {
     rewrite::validate_header("Content-Type", &page.content_type)
         .map(drop)

@@ -46,37 +46,39 @@ pub(crate) use instance::{LocalFilter, start_all};
 
 pub(crate) type Instance = flotilla_filter::Instance<FilterContext>;
 
-/// Maximum number of body bytes that a filter may buffer.
+/// Maximum number of body bytes that a WebAssembly filter may buffer.
 const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
-/// The filter state of one request and its response. Dropping it notifies the filters that the request is complete.
+/// The WebAssembly filter state of one request and its response. Dropping it notifies the filters that the request is
+/// complete.
 pub(crate) struct FilterChain {
     worker: Rc<Worker>,
     worker_config: Rc<WorkerConfig>,
     context: Arc<FilterContext>,
     entries: Vec<ChainEntry>,
-    /// The state of the request and response bodies, indexed by [`Direction`].
+    /// The progress of the request and response bodies through the WebAssembly filters, indexed by [`Direction`].
     bodies: [BodyState; 2],
     /// The error with which the filter chain stopped processing the request, if any.
     error: Option<ProxyError>,
 }
 
-/// The state of one filter for one request.
+/// The state of one WebAssembly filter for one request.
 struct ChainEntry {
     local: Rc<LocalFilter>,
     instance: InstanceHandle,
-    /// The context id by which the filter identifies the request.
+    /// The context id by which the WebAssembly filter identifies the request.
     id: i32,
     /// Whether this filter is skipped, for example because it has failed and is configured to fail open.
     is_bypassed: bool,
-    /// Whether the filter has been called with the request headers.
+    /// Whether the WebAssembly filter has been called with the request headers.
     has_seen_request: bool,
-    /// For each [`Direction`], `Some` while the filter has paused the body. The value says whether more data, trailers
-    /// or the end of the body follows the buffered bytes.
+    /// For each [`Direction`] (request or response), `Some` while the WebAssembly filter has paused that body. The
+    /// value says whether more data, trailers or the end of the body follows the buffered bytes.
     paused: [Option<NextPart>; 2],
 }
 
-/// The part of a message that follows the body bytes that the filter chain has received so far.
+/// What follows the body bytes that the WebAssembly filters have received so far: more data, trailers, or the end of
+/// the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextPart {
     /// More body data follows the bytes received so far.
@@ -88,23 +90,24 @@ enum NextPart {
 /// The progress of a body through the filter chain.
 #[derive(Default)]
 struct BodyState {
-    /// Whether the body is passed through the filters.
+    /// Whether the request or response body is passed through the WebAssembly filters.
     is_filtered: bool,
-    /// Bytes that have passed all filters, and how many of them were consumed.
+    /// Body bytes that have passed through all WebAssembly filters, and how many of them were consumed.
     output: Vec<u8>,
     consumed: usize,
-    /// Whether the whole body has entered the first filter.
+    /// Whether the whole body has been passed to the first WebAssembly filter in the chain.
     input_ended: bool,
-    /// Whether the whole body has passed the last filter.
+    /// Whether the whole body has passed through the last WebAssembly filter in the chain.
     is_complete: bool,
-    /// The trailers as header lines.
+    /// The trailers of the filtered body, serialized as header lines.
     trailers: Vec<u8>,
-    /// How many bytes remain, if the body has a `content-length`.
+    /// How many bytes of the filtered body remain, if the message has a `content-length`.
     remaining: Option<u64>,
 }
 
 impl FilterChain {
-    /// Creates a context for the request in each filter, after waiting for any filters that are being restarted.
+    /// Creates a context for the request in each WebAssembly filter, after waiting for any filters that are being
+    /// restarted.
     pub(super) async fn open(
         worker: &Rc<Worker>,
         worker_config: &Rc<WorkerConfig>,
@@ -228,12 +231,13 @@ impl FilterChain {
         Ok(body == Framing::UntilClose)
     }
 
-    /// Whether a filter has a callback for the body of this direction.
+    /// Whether any WebAssembly filter has a body callback for this direction (request or response).
     fn has_body_callback(&self, direction: Direction) -> bool {
         self.entries.iter().any(|entry| !entry.is_bypassed && entry.instance.borrow().reads_body(direction))
     }
 
-    /// Prepares for a body that is received with the framing `received` and forwarded with the framing `body`.
+    /// Prepares the WebAssembly filter chain for a request or response body that arrives with the framing `received`
+    /// and is forwarded with the framing `body`.
     fn prepare_body(&mut self, direction: Direction, received: Framing, body: Framing) {
         self.bodies[direction as usize] = BodyState {
             is_filtered: received != Framing::Length(0) && self.has_body_callback(direction),
@@ -245,18 +249,20 @@ impl FilterChain {
         };
     }
 
-    /// Whether the body must be read through [`FilteredBody`].
+    /// Whether the request or response body passes through WebAssembly filters, and so must be read through
+    /// [`FilteredBody`].
     pub(super) fn filters_body(&self, direction: Direction) -> bool {
         self.bodies[direction as usize].is_filtered
     }
 
-    /// Takes the reason why processing was stopped, after a body has failed with [`BodyError::Filter`].
+    /// Takes the error with which the WebAssembly filter chain stopped the request, after reading a body has failed
+    /// with [`BodyError::Filter`].
     pub(super) fn take_error(&mut self) -> Option<ProxyError> {
         self.error.take()
     }
 
-    /// Ready once a filter has responded or closed the stream on its own, such as after a call that did not pause the
-    /// request. [`FilterChain::take_error`] then returns the outcome.
+    /// Ready once a WebAssembly filter has sent a response or closed the stream asynchronously, such as after an HTTP
+    /// call that did not pause the request. [`FilterChain::take_error`] then returns the outcome.
     pub(super) fn poll_interrupt(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.error.is_none() {
             let verdict =
@@ -274,7 +280,8 @@ impl FilterChain {
         if self.error.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// The index of the filter at `position` (from 0) in the processing order of this direction.
+    /// Returns the chain index of the WebAssembly filter that runs at `position` (from 0) in this direction (request or
+    /// response).
     fn index_at(&self, direction: Direction, position: usize) -> usize {
         match direction {
             Direction::Request => position,
@@ -457,7 +464,7 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Forwards the buffered body data of filters that have resumed.
+    /// Forwards the body data that WebAssembly filters buffered while paused, once they have resumed.
     fn resume(&mut self, direction: Direction, cx: &Context<'_>) -> Result<(), ProxyError> {
         for position in (0..self.entries.len()).rev() {
             let index = self.index_at(direction, position);
@@ -482,7 +489,8 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Ready once bytes have passed all filters, like [`BodySource::poll_bytes`]. `source`: the unfiltered body.
+    /// Ready once body bytes have passed through all WebAssembly filters, like [`BodySource::poll_bytes`]. `source` is
+    /// the unfiltered body.
     pub(super) fn poll_body<S: BodySource + ?Sized>(
         &mut self,
         direction: Direction,
@@ -552,7 +560,7 @@ impl FilterChain {
     }
 }
 
-/// Waits for a filter until the deadline of the request.
+/// Waits for an operation of a WebAssembly filter to complete, and fails if the request's deadline expires first.
 async fn with_deadline<T>(
     worker: &Worker,
     deadline: &Deadline,
@@ -587,7 +595,8 @@ fn frame_request(request: &mut Head, received: Framing, may_change: bool) -> Fra
     length.map_or(Framing::Chunked, Framing::Length)
 }
 
-/// Returns `Ok` if requests may continue without this filter after it has failed.
+/// Returns `Ok` if this WebAssembly filter is configured to fail open, so that requests continue without it after it
+/// has failed.
 fn ensure_fail_open(local: &LocalFilter) -> Result<(), ProxyError> {
     match local.filter.config.failure {
         FilterFailure::Closed => Err(ProxyError::FilterFailed),

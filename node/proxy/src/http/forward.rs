@@ -68,11 +68,11 @@ pub(crate) struct RequestBuffers {
     response_writer: MessageWriter,
     /// Response headers set by an external authorization service.
     pub(super) auth_headers: HeaderMutations,
-    /// `None` unless a policy of the app needs it.
+    /// The per-request state for CORS, JWT authentication and request buffering; `None` unless one of them needs it.
     pub(super) policy_state: Option<Box<RequestPolicyState>>,
 }
 
-/// What CORS, JWT authentication and request buffering keep for one request.
+/// The per-request state of CORS, JWT authentication and request buffering.
 #[derive(Default)]
 pub(super) struct RequestPolicyState {
     /// The request's `Origin` as the client sent it.
@@ -116,7 +116,7 @@ pub(crate) enum KeepAlive {
 /// The state of a request, from its head to the end of its response. Dropping it records the metrics and the access log.
 struct Exchange {
     worker_config: Rc<WorkerConfig>,
-    /// Keeps the generation that serves the request alive.
+    /// A guard that keeps the config generation serving this request alive until the request ends.
     generation_guard: Option<GenerationGuard>,
     /// The request's permit of the app's concurrency limit; `None` if the app has no limit.
     permit: Option<Permit>,
@@ -125,11 +125,12 @@ struct Exchange {
     first_byte: Option<Duration>,
     /// Time from the start of the request to the end of the response, if known without reading the clock again.
     total_time: Option<Duration>,
-    /// The index of the matched route, in file order.
+    /// The index of the matched route, in the order of the app's configuration file.
     route: Option<usize>,
     /// The path as the client sent it, if it differs from the normalised one and is safe to send to the target.
     original_path: Option<Box<OriginalPath>>,
-    /// The cookie that names the chosen pool, if the route is sticky by cookie.
+    /// The affinity cookie that identifies the upstream pool chosen for the request, if the route's traffic split is
+    /// sticky by cookie.
     pool_cookie: Option<Arc<PoolCookie>>,
     /// Whether this is a CORS preflight request, whose response gets no further CORS headers.
     is_preflight: bool,
@@ -139,7 +140,7 @@ struct Exchange {
     max_requests_reached: bool,
     /// Whether the client has signalled that this is its last request, such as with `Connection: close`.
     close_requested: bool,
-    /// Whether the method is HEAD.
+    /// Whether the request method is HEAD.
     is_head: bool,
     /// Whether the client requests a protocol upgrade.
     is_upgrade: bool,
@@ -205,8 +206,8 @@ impl Exchange {
         self.worker_config.local.generation.policies.of(self.route)
     }
 
-    /// Whether the request meets auth providers, WebAssembly filters or tower layers, any of which may check the credentials
-    /// of a request.
+    /// Whether the request passes through auth providers, WebAssembly filters or tower layers, any of which may check
+    /// its credentials.
     fn checks_credentials(&self) -> bool {
         let policy = self.policy();
         !policy.auth.is_empty() || !policy.filters.is_empty() || self.worker_config.local.layers.is_some()
@@ -316,8 +317,8 @@ pub(crate) async fn serve_request<C: Downstream>(
     // Log: dropping the exchange counts and records it, also if the task is cancelled.
 }
 
-/// Passes the request through the tower layers, signs it if configured, sends it to a target and receives the response
-/// head. Also returns the pending layers, which still have to process that head.
+/// Passes the request through the tower middleware layers, signs it if configured, sends it upstream and receives the
+/// response head. Also returns the suspended layers, which still have to process that response head.
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn forward_upstream<C: Downstream>(
     connection: &mut Connection<C>,

@@ -57,7 +57,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An HTTP/2 connection that has sent more than this many bytes closes only after the client has acknowledged a final
 /// PING. A smaller amount fits into the initial flow-control window (RFC 9113 §6.9.2) and is sent immediately.
 const UNCONFIRMED_BYTES_MAX: u64 = 65_535;
-/// How many bytes the receive windows of one connection may grow by. Further streams keep their initial window.
+/// Total number of bytes by which the stream receive windows of one HTTP/2 connection may grow. Once that is used up,
+/// further streams keep their initial window.
 const WINDOW_GROWTH_MAX: u64 = 2 * window::GROWN_BYTES_MAX;
 
 /// Serves one HTTP/2 connection until it closes. `prefix` holds the bytes that were already read from it.
@@ -132,7 +133,8 @@ struct Session {
     /// Whether the connection may close gracefully. False after a connection error; it then waits only briefly, for the
     /// GOAWAY to be written.
     is_graceful: bool,
-    /// Delivery progress of the last responses, once the connection is closing and their requests are done.
+    /// Tracks the delivery of the last responses to the client, once the HTTP/2 connection is closing and all its
+    /// requests have finished.
     linger: Option<Linger>,
     state: ConnectionState,
 }
@@ -184,7 +186,7 @@ impl Session {
         Poll::Ready(Ok(()))
     }
 
-    /// Drives the connection until it is ready to be closed.
+    /// Drives the HTTP/2 connection until it is ready to be closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseMode> {
         self.mux.borrow_mut().begin_poll(cx);
         loop {
@@ -293,7 +295,8 @@ impl Session {
         }
     }
 
-    /// Reads once, checks the flood limits, and returns the number of bytes read.
+    /// Reads once from the HTTP/2 client connection, checks the limits against frame floods, and returns the number of
+    /// bytes read.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let Session { prefix, io, read_buf, flood_guard, mux, linger, state, .. } = self;
         let ConnectionState { worker, streams, .. } = state;
@@ -417,7 +420,8 @@ impl Session {
         }
     }
 
-    /// Shuts down a connection that has served `excess` requests more than its limit.
+    /// Shuts down an HTTP/2 connection that has reached its maximum number of requests. `excess` is the number of
+    /// requests beyond that limit.
     #[cold]
     fn enforce_request_limit(&mut self, excess: u32) {
         if !self.state.is_draining {

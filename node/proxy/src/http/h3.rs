@@ -88,12 +88,12 @@ struct Session {
     limits: Http2Limits,
     cancellations: Rc<CancelCounter>,
     read_estimate: Rc<ReadEstimate>,
-    /// The stream ID that follows the last accepted request.
+    /// The QUIC stream ID that follows that of the last accepted HTTP/3 request.
     next_stream_id: u64,
     state: ConnectionState,
 }
 
-/// An event that the connection task handles.
+/// An event that the task of an HTTP/3 connection handles, such as a new request stream.
 enum Event {
     Request(SendStream, RecvStream),
     UniStream(RecvStream),
@@ -210,7 +210,8 @@ impl Session {
         .await
     }
 
-    /// Spawns a task that handles a new request. Returns the result of [`ConnectionState::count_request`].
+    /// Spawns a task that handles a new HTTP/3 request. Returns the result of [`ConnectionState::count_request`]: the
+    /// excess over the connection's request limit, once that limit is reached.
     fn spawn_request(&mut self, send: SendStream, recv: RecvStream) -> Option<u32> {
         let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
         let header_list_max = usize::try_from(self.limits.header_list_bytes).unwrap_or(usize::MAX);
@@ -269,12 +270,12 @@ impl CancelCounter {
     }
 }
 
-/// The connection state that a request task updates when its request ends.
+/// The state of an HTTP/3 connection that each request's task updates when the request ends.
 struct RequestTracker {
     quic: Quic,
     cancellations: Rc<CancelCounter>,
     read_estimate: Rc<ReadEstimate>,
-    /// Maximum number of requests that the client may cancel per window.
+    /// Maximum number of HTTP/3 requests that the client may cancel per time window before its connection is closed.
     cancellations_max: u32,
     stream_guard: StreamGuard,
 }
@@ -293,7 +294,7 @@ impl RequestTracker {
     }
 }
 
-/// Reads one request and handles it.
+/// Reads one request from an HTTP/3 stream and serves it.
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn handle_request(mut connection: Connection<StreamIo>, tracker: RequestTracker) -> impl Future<Output = ()> {
     async move {

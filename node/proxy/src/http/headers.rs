@@ -228,7 +228,7 @@ pub(crate) fn expects_continue(head: &Head) -> bool {
     head.get(KnownHeader::Expect).is_some_and(|value| value.eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Options for [`sanitize_request`].
+/// Options for [`sanitize_request`], which prepares a request for forwarding upstream.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestOptions<'a> {
     /// Whether to forward the request's protocol upgrade.
@@ -312,7 +312,7 @@ pub(crate) fn set_host(head: &mut Head, host: &str) {
     head.add("Host", &[host.as_bytes()]);
 }
 
-/// Options for [`sanitize_response`].
+/// Options for [`sanitize_response`], which prepares a response for the client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseOptions<'a> {
     /// Whether `Upgrade` is kept: in a 101 that switches protocols, and in a 426.
@@ -395,8 +395,8 @@ pub(crate) fn advertise_http3(head: &mut Head, port: u16) {
     }
 }
 
-/// The header names listed in `Connection`, if any of them would not be removed anyway. Nearly always empty, in which
-/// case it does not allocate.
+/// Returns the header names listed in `Connection`, if any of them is not already removed as a standard hop-by-hop
+/// header. Nearly always empty, in which case it does not allocate.
 ///
 /// `Connection` must not be able to remove a response's framing headers, so callers never look those up in this list.
 fn listed_in_connection(head: &Head) -> Vec<Vec<u8>> {

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Returns the host for an address: `192.0.2.1` or `[2001:db8::1]`. An IPv4-mapped address counts as IPv4.
+/// Formats an IP address as a URL host: `192.0.2.1` or `[2001:db8::1]`. An IPv4-mapped address counts as IPv4.
 pub(crate) fn from_ip(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),

@@ -32,12 +32,14 @@ const QUIET_PERIOD: Duration = Duration::from_secs(2);
 pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Rate at which a slow client is assumed to read acknowledged data, from its own buffers or those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
-/// Maximum time that a client gets to read acknowledged data.
+/// During a lingering close, the maximum time that a client gets to read response data that it has already acknowledged
+/// at the TCP level.
 const READ_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Decides when a closing connection has lingered long enough. Times are milliseconds of the worker's clock.
 pub(super) struct Linger {
-    /// The smallest send queue so far, in bytes; `None` before the first check.
+    /// The smallest size of the socket's send queue seen during the lingering close, in bytes; `None` before the first
+    /// check.
     queued_min: Option<u64>,
     /// When the socket's send queue last shrank, which shows that the client is still receiving the response.
     progress_at: u64,
@@ -72,13 +74,13 @@ impl Linger {
     }
 }
 
-/// Returns how long a slow client takes to read this many bytes.
+/// Estimates how long a slow client takes to read this many response bytes.
 pub(super) fn read_time(bytes: u64) -> Duration {
     Duration::from_millis(bytes / SLOW_READ_BYTES_PER_MILLI)
 }
 
-/// Returns the longest wait for a client that shows no sign of reading. During a shutdown it is no longer than for any
-/// other idle connection.
+/// Returns how long a lingering close waits at most for a client that shows no sign of reading its response. During a
+/// shutdown, this is capped at the timeout for idle connections.
 pub(super) fn read_time_max(worker: &Worker) -> Duration {
     worker.shutdown_idle_timeout().map_or(READ_TIME_MAX, |idle| idle.min(READ_TIME_MAX))
 }
@@ -88,7 +90,8 @@ pub(super) fn read_time_max(worker: &Worker) -> Duration {
 pub(super) struct ReadEstimate(Cell<u64>);
 
 impl ReadEstimate {
-    /// Adds the read time of a response that has just been sent.
+    /// Adds the time that a slow client needs to read a response that has just been sent to the estimate of when it
+    /// will have read all responses.
     pub(super) fn add(&self, worker: &Worker, bytes: u64) {
         let now = worker.clock.now();
         let done_at = self.0.get().max(now) + bytes / SLOW_READ_BYTES_PER_MILLI;
@@ -155,7 +158,7 @@ fn start(worker: &Worker, timer: &Timer) -> Linger {
     Linger::started_before(worker.clock.now(), Duration::ZERO)
 }
 
-/// Ready once the connection has lingered long enough, or is aborted.
+/// Ready once the lingering close of a client connection has waited long enough, or is aborted.
 fn poll_expired(
     linger: &mut Linger,
     io: &impl Downstream,

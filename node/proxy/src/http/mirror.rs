@@ -35,7 +35,7 @@ pub(crate) struct Mirror {
 #[derive(Default)]
 pub(crate) struct MirrorLimiter(Rc<Cell<u32>>);
 
-/// A permit from a [`MirrorLimiter`], released on drop.
+/// A permit for one mirrored request from a [`MirrorLimiter`], released on drop.
 struct Permit(Rc<Cell<u32>>);
 
 impl MirrorLimiter {
@@ -116,7 +116,8 @@ impl MirrorRequest {
         })
     }
 
-    /// Appends body bytes, or discards the body once it exceeds the limit.
+    /// Appends bytes to the buffered body of the mirrored request, or discards that body once it exceeds the mirror's
+    /// size limit.
     pub(crate) fn append_body(&mut self, bytes: &[u8]) {
         if self.is_too_large || self.body.len() + bytes.len() > self.bytes_max {
             self.is_too_large = true;

@@ -22,14 +22,14 @@ use crate::{
 
 /// How long an idle connection stays open after GOAWAY was sent.
 pub(super) const GOAWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Age in milliseconds above which a client may cancel a request without it counting as a rapid reset. This cannot be
-/// used for a flood, because the number of concurrent requests is limited. A request is only guaranteed to be
-/// recognised as old after twice this time.
+/// Age in milliseconds above which a client may cancel an HTTP/2 or HTTP/3 request without it counting towards rapid
+/// reset detection. Such late cancellations cannot cause a flood, because the number of concurrent requests is limited.
+/// Ages are approximate: the exemption is only guaranteed after twice this time.
 const RAPID_RESET_MILLIS: u64 = 500;
 
-/// State shared by all streams of one connection.
+/// State shared by all streams of one HTTP/2 or HTTP/3 client connection.
 pub(super) struct SharedStreamState {
-    /// How many streams are open.
+    /// How many streams are open on the HTTP/2 or HTTP/3 client connection.
     open: Cell<usize>,
     /// Requests that got a response, or were cancelled only after a while, since the client last sent data. Each allows
     /// the client one more stream reset that does not count towards the rapid reset limit.
@@ -39,7 +39,7 @@ pub(super) struct SharedStreamState {
     checkpoints: Cell<[(u64, u32); 2]>,
     /// The timer for timeouts of the connection as a whole, as opposed to those of its streams.
     pub(super) timer: Timer,
-    /// Deadlines of finished streams, kept for reuse.
+    /// The deadline timers of finished HTTP/2 or HTTP/3 streams, kept for reuse by new streams.
     deadline_pool: RefCell<Vec<Deadline>>,
     /// Upstream connections on which this client has authenticated with NTLM or Negotiate.
     pub(super) private_conns: PrivateConnections,
@@ -88,7 +88,7 @@ impl SharedStreamState {
     }
 }
 
-/// Counts a stream as open until it is dropped.
+/// A guard that counts an HTTP/2 or HTTP/3 stream as open until the guard is dropped.
 pub(super) struct StreamGuard(pub(super) Rc<SharedStreamState>);
 
 impl StreamGuard {
@@ -145,8 +145,8 @@ impl ConnectionState {
         }
     }
 
-    /// Counts a request against `max`, the app's `max_requests_per_connection`. Returns by how many the limit is exceeded,
-    /// once it is reached.
+    /// Counts a request against `max`, the app's `max_requests_per_connection`. Returns `None` below that limit, and
+    /// otherwise the number of requests beyond it.
     pub(super) fn count_request(&mut self, max: u32) -> Option<u32> {
         self.requests = self.requests.saturating_add(1);
         if max == HTTP1_REQUESTS_PER_CONNECTION || max == 0 {
@@ -159,8 +159,8 @@ impl ConnectionState {
         Some(excess)
     }
 
-    /// Whether the client should open another connection, because the node or the app is closing or its address is no
-    /// longer allowed.
+    /// Whether the client connection should be drained, because the node or the app is shutting down, or the client's
+    /// address is no longer allowed.
     pub(super) fn should_drain(&self) -> bool {
         let is_closing = || {
             let local = self.listener.binding.current_config(&self.worker);

@@ -49,12 +49,14 @@ const UNPARK_BATCH_SIZE: usize = 256;
 /// The parked connections of one worker: idle keep-alive connections that stay open without a task.
 #[derive(Default)]
 pub(crate) struct ParkedConnections {
-    /// The epoll set of parked sockets. Created when the first connection is parked.
+    /// The epoll set that watches the sockets of parked connections (idle, without a task). Created when the first
+    /// connection is parked.
     epoll: OnceCell<Registry>,
     slots: RefCell<Slab<Slot>>,
 }
 
-/// A parked connection. The fields that the periodic check needs are stored inline, so that it touches little memory.
+/// A parked connection (idle, without a task). The fields that the periodic timeout check needs are stored inline, so
+/// that the check touches little memory.
 struct Slot {
     /// When the idle timeout expires, in milliseconds of the worker's clock.
     idle_deadline: u64,
@@ -79,7 +81,8 @@ pub(super) fn should_park_eagerly(worker: &Worker) -> bool {
     worker.shared.admission.open_connections() > EAGER_PARK_THRESHOLD
 }
 
-/// Parks an idle connection that has no buffered bytes. If it cannot be registered, it continues in a task.
+/// Parks an idle connection that has no buffered bytes, so that it stays open without a task. If it cannot be
+/// registered with epoll, it continues in a task.
 pub(super) fn park<C: Downstream>(connection: Connection<C>, guard: AdmittedConnection) {
     let Connection {
         io,
@@ -144,7 +147,8 @@ impl ParkedConnections {
         Ok(self.epoll.get_or_init(|| registry))
     }
 
-    /// Unparks each connection whose idle timeout has expired or that is due to be drained.
+    /// Resumes each parked connection (idle, without a task) whose idle timeout has expired or that is due to be
+    /// drained.
     pub(crate) fn wake_due(&self, worker: &Rc<Worker>) {
         let now = worker.clock.now();
         let is_due = |slot: &Slot| slot.idle_deadline <= now || worker.should_drain(slot.drain_order);
@@ -177,7 +181,8 @@ impl ParkedConnections {
     }
 }
 
-/// Waits for events on parked connections, and unparks them. Runs until the runtime shuts down.
+/// Waits for socket events on parked connections (idle, without a task), and resumes each one that has an event. Runs
+/// until the runtime shuts down.
 async fn poll_parked(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
     let mut events = Events::with_capacity(UNPARK_BATCH_SIZE);
     // Waiting fails only when the runtime shuts down.
@@ -195,7 +200,7 @@ async fn poll_parked(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
     }
 }
 
-/// Resumes a parked connection in a new task.
+/// Resumes a parked connection (idle, without a task) in a new task.
 fn unpark(worker: &Rc<Worker>, slot: Slot) {
     let Slot { idle_deadline, drain_order, parked } = slot;
     let ParkedConnection { stream, listener, client_info, requests, private_conns, guard, .. } = *parked;

@@ -25,8 +25,8 @@ const RESERVED: &[u8] = b"!$&'()*+,=:@[]^|";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OriginalPath {
     pub(crate) sent: String,
-    /// The normalised form of the path that the client sent. If the request head later has a different path, a filter
-    /// or a layer has replaced it.
+    /// The normalised form of the path that the client sent. If the request head later has a different path, a
+    /// WebAssembly filter or a tower layer has replaced it.
     pub(crate) normalized: String,
 }
 
@@ -48,7 +48,8 @@ impl OriginalPath {
     }
 }
 
-/// Whether a path is normalised and has only one interpretation. For most requests this scan is the only cost.
+/// Whether a request path is already normalised and cannot be interpreted differently by different upstream servers.
+/// For most requests, this scan is the only cost of path normalisation.
 pub(crate) fn is_plain(path: &(impl AsRef<[u8]> + ?Sized)) -> bool {
     static ORDINARY: ByteSet = ByteSet::range(0..=0x7f).without(b"%\\;/");
     let path = path.as_ref();
@@ -80,7 +81,7 @@ pub(crate) fn escapes_root(path: &str) -> bool {
         && resolve_all(path).is_none_or(|mut all| all.any(|resolved| resolved.escapes_root))
 }
 
-/// The number of segments that some server interprets as `.` or `..`.
+/// Returns the number of segments in a request path that some upstream server may interpret as `.` or `..`.
 pub(crate) fn count_dot_segments(path: &str) -> usize {
     if path.starts_with('/') && is_plain(path) {
         return 0;
@@ -88,7 +89,8 @@ pub(crate) fn count_dot_segments(path: &str) -> usize {
     finest_segments(&normalize_escapes(path)).filter(|segment| matches!(*segment, "." | "..")).count()
 }
 
-/// Whether some server interprets the path as starting with `//` and a name, which is either its first segment or a host.
+/// Whether some upstream server may interpret the request path as `//name`, where `name` could be either the first
+/// segment or a host.
 pub(crate) fn has_empty_first_segment(path: &str) -> bool {
     let path = normalize_escapes(path);
     let mut segments = finest_segments(&path);
@@ -138,7 +140,8 @@ pub(crate) fn contains_encoded_tilde(pattern: &str) -> bool {
         .any(|part| ["%7E", "%7e", "%7[Ee]", "%7[eE]"].iter().any(|tilde| part.contains(tilde)))
 }
 
-/// The path with every `~` encoded, in upper and in lower case. Empty if it has none.
+/// Returns two variants of the path, with every `~` encoded as `%7E` and as `%7e`. Returns nothing if the path has no
+/// `~`.
 pub(crate) fn encode_tildes(path: &str) -> impl Iterator<Item = String> {
     let escapes: &[&str] = if path.contains('~') { &["%7E", "%7e"] } else { &[] };
     escapes.iter().map(|escape| path.replace('~', escape))
@@ -292,8 +295,8 @@ impl Interpretation {
     }
 }
 
-/// The parts of a pattern outside its negated character classes. A class such as `[^/;]` lists what the path must not
-/// contain.
+/// Returns the parts of a path regex outside its negated character classes. A class such as `[^/;]` lists what the path
+/// must not contain.
 fn outside_negated_classes(pattern: &str) -> impl Iterator<Item = &str> {
     let mut parts = pattern.split("[^");
     let first = parts.next();

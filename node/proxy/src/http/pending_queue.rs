@@ -49,7 +49,7 @@ pub(super) async fn acquire_app_permit<F: RequestSource>(
         .map(Some)
 }
 
-/// Waits for the first endpoint that has capacity.
+/// Waits until an upstream endpoint has capacity for the queued request, and returns the first one that does.
 pub(super) async fn wait_for_endpoint<F: RequestSource>(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -74,7 +74,8 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
     })
 }
 
-/// Ready with an error once the client has disconnected, the wait has timed out, or the request is aborted.
+/// Ready with an error once a queued request should stop waiting: its client has disconnected, the wait has timed out,
+/// or the request is aborted.
 fn poll_abandoned<F: RequestSource>(
     worker: &Worker,
     deadline: &Deadline,

@@ -22,10 +22,11 @@ mod template;
 
 pub(crate) use template::{Template, TemplateInput};
 
-/// Longest header value, in bytes. Servers accept 8 KiB for all headers together (Apache, nginx).
+/// Maximum length of a header value that a route sets, in bytes. Servers accept 8 KiB for all headers together (Apache,
+/// nginx).
 const VALUE_BYTES_MAX: usize = 4 * 1024;
-/// Maximum number of header changes per message. A message may have a hundred headers, so this leaves enough for those
-/// of clients and endpoints.
+/// Maximum number of header changes that a route may apply to one message. A message may have a hundred headers, so
+/// this leaves enough room for the headers of clients and endpoints.
 const EDITS_MAX: usize = 50;
 
 /// Why a route's header change, path rewrite, direct response or redirect is invalid.
@@ -66,7 +67,7 @@ pub(crate) enum EditError {
 pub(crate) struct SecretHeaders(Vec<(Box<str>, SecretValue)>);
 
 impl SecretHeaders {
-    /// Resolves those of `headers` whose values refer to a secret.
+    /// Selects the configured headers whose values refer to a secret, and resolves those secrets.
     pub(crate) fn compile<'a>(
         headers: impl Iterator<Item = &'a (String, String)>,
     ) -> Result<Self, EditError> {
@@ -97,13 +98,15 @@ pub(crate) struct HeaderEdits {
     to_remove: Vec<HeaderName>,
     /// Headers to add, with their values.
     to_add: Vec<(Box<str>, Box<str>)>,
-    /// Headers whose values come from secrets. They are added after the plain headers in `to_add`.
+    /// Headers to add whose values come from secrets. They are added after the headers with plain values.
     secrets: SecretHeaders,
-    /// For requests: the parsed template of each value in `to_add`; `None` for a value without placeholders.
+    /// For request header changes, the parsed template of each header value to add; `None` for a value without
+    /// placeholders.
     templates: Vec<Option<Template>>,
-    /// For requests: the distinct names in `to_remove`, `to_add` and `secrets`.
+    /// For request header changes, the distinct names of all headers that are removed or added, including those with
+    /// secret values.
     protected: Vec<Box<str>>,
-    /// For requests: whether a value has the placeholder `{request_id}`.
+    /// For request header changes, whether any header value has the placeholder `{request_id}`.
     pub(crate) uses_request_id: bool,
 }
 
@@ -152,7 +155,7 @@ impl HeaderEdits {
         self.to_remove.is_empty() && self.to_add.is_empty() && self.secrets.is_empty()
     }
 
-    /// Whether a header with this name is added or removed.
+    /// Whether this set of header changes adds or removes a header with this name.
     pub(crate) fn modifies(&self, name: &str) -> bool {
         self.to_remove.iter().any(|removed| removed == name)
             || self.to_add.iter().any(|(added, _)| added.eq_ignore_ascii_case(name))
@@ -174,7 +177,8 @@ impl HeaderEdits {
         self.secrets.for_each(|name, value| head.add(name, &[value]));
     }
 
-    /// Applies the changes to a request. As in nginx, a header that is empty after placeholder expansion is not sent.
+    /// Applies a route's header changes to a request. As in nginx, a header that is empty after placeholder expansion
+    /// is not sent.
     pub(crate) fn apply_to_request(&self, request: &mut Head, input: TemplateInput<'_>) {
         self.protected.iter().for_each(|name| request.protect(name.as_bytes()));
         // No placeholder stands for a header that a route may change, so the order of the changes does not matter.
@@ -224,13 +228,14 @@ pub(crate) fn is_editable(name: &HeaderName) -> bool {
 /// A rewrite of the request path.
 #[derive(Debug, Default)]
 pub(crate) struct Rewrite {
-    /// The prefix to remove, without a trailing `/`.
+    /// The prefix to remove from the request path, without a trailing `/`.
     strip: Option<Box<str>>,
-    /// The prefix to prepend, without a trailing `/`.
+    /// The prefix to prepend to the request path, without a trailing `/`.
     add: Option<Box<str>>,
     /// A pattern to match in the path, and its replacement.
     replace: Option<(Regex, Box<[u8]>)>,
-    /// Whether the `Location` and `Set-Cookie` headers of responses are mapped back.
+    /// Whether the path rewrite is reversed in the `Location` and `Set-Cookie` headers of responses, so that they refer
+    /// to the paths that the client uses.
     pub(crate) is_reversed: bool,
 }
 
@@ -363,7 +368,7 @@ impl Rewrite {
     }
 }
 
-/// Replaces the first match in a path. `None`: the path is unchanged.
+/// Replaces the first match of a regex in a request path. Returns `None` if the path is unchanged.
 fn replace(path: &str, pattern: &Regex, text: &[u8]) -> Option<String> {
     let std::borrow::Cow::Owned(path) = pattern.replace(path.as_bytes(), text) else { return None };
     // The result is valid UTF-8 unless the pattern splits a multi-byte character; the path is then left unchanged.

@@ -45,13 +45,13 @@ pub(crate) const HOST_BYTES_MAX: usize = 255;
 pub(crate) struct Router {
     /// The routing rules in file order. The per-host lookup tables hold indexes into this list.
     rules: Vec<Rule>,
-    /// Rules for an exact host name.
+    /// Indexes of the routing rules with an exact host name, keyed by that name.
     exact: HashMap<Box<str>, RuleList>,
     /// Indexes of the routing rules with a leading wildcard host, keyed by suffix: `example.com` for `*.example.com`.
     by_suffix: HashMap<Box<str>, RuleList>,
     /// Indexes of the routing rules with a trailing wildcard host, keyed by prefix: `api` for `api.*`.
     by_prefix: HashMap<Box<str>, RuleList>,
-    /// Rules without a host condition.
+    /// Indexes of the routing rules without a host condition.
     any_host: RuleList,
     /// The index of the pool for requests that match no route, if there is one.
     default: Option<usize>,
@@ -74,7 +74,7 @@ pub(crate) struct Route<'a> {
 /// The destination of a request: a pool, or a direct response.
 #[derive(Clone, Copy)]
 pub(crate) enum RouteDestination<'a> {
-    /// A pool, by its index in the list given to [`Router::compile`].
+    /// An upstream pool, identified by its index in the list given to [`Router::compile`].
     Pool(usize),
     /// One of several pools, chosen by weight.
     Split(&'a Split),
@@ -120,11 +120,11 @@ pub(crate) enum CompileError {
 #[derive(Debug)]
 struct Rule {
     name: Box<str>,
-    /// Conditions of which the path must meet one; empty = any path.
+    /// The route's path conditions, of which the request path must match at least one; empty = any path.
     paths: Box<[PathCondition]>,
     methods: Vec<Method>,
     accepts_connect: bool,
-    /// Conditions other than host, path and method. Boxed, because most routes have none.
+    /// The route's header, query and CEL conditions. Boxed, because most routes have none.
     matchers: Option<Box<Matchers>>,
     action: RuleAction,
     route_filters: Option<Box<RouteFilters>>,
@@ -267,8 +267,8 @@ impl Router {
         self.rules.get(index)?.route_filters.as_deref()
     }
 
-    /// Returns the index of the first matching rule among those whose host condition matches the request, applying
-    /// [`Router::first_match`] to each list of them.
+    /// Returns the index of the first routing rule that matches the request, applying [`Router::first_match`] to each
+    /// rule list whose host condition matches.
     fn first_match_by_host(&self, mut first: usize, request: &RouteRequest<'_>) -> usize {
         let mut lower = [0; HOST_BYTES_MAX];
         let Some(host) = normalize_host(request.host_name(), &mut lower) else { return first };
@@ -286,15 +286,15 @@ impl Router {
         first
     }
 
-    /// The index of the first rule of `list` that matches the request and comes before the index `before`, else
-    /// `before`.
+    /// Returns the index of the first routing rule in `list` that matches the request, if that index is below `before`;
+    /// otherwise returns `before`.
     fn first_match(&self, list: &RuleList, before: usize, request: &RouteRequest<'_>) -> usize {
         list.first_match(&self.rules, before, request)
     }
 }
 
 impl Route<'_> {
-    /// The route's pool; `None` for a split or a direct response.
+    /// Returns the index of the route's upstream pool; `None` for a traffic split or a direct response.
     pub(crate) fn pool(&self) -> Option<usize> {
         match self.destination {
             RouteDestination::Pool(pool) => Some(pool),

@@ -24,7 +24,7 @@ pub(super) const BYTES_MIN: u64 = 24 * 1024;
 /// How many bytes one body splices before it yields to other connections.
 const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
-/// How much of a body has been spliced.
+/// Whether `splice(2)` has forwarded a whole HTTP body or only part of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SpliceProgress {
     /// The whole body has been forwarded with `splice(2)`.
@@ -49,7 +49,8 @@ struct Splice<'a> {
     sent: &'a LocalCounter,
 }
 
-/// Writes as much of a message as possible. Ready once everything is written.
+/// Writes as much of an HTTP message as possible, using `splice(2)` for large parts of the body. Ready once everything
+/// is written.
 pub(super) fn poll_send<S: BodySource, W: BodyIo>(
     cx: &mut Context<'_>,
     pipes: &PipePool,
@@ -84,7 +85,8 @@ pub(super) fn poll_send<S: BodySource, W: BodyIo>(
 }
 
 impl Splice<'_> {
-    /// Splices as much as possible. `out` holds a pipe only while there are bytes in it.
+    /// Forwards as much of the body as possible with `splice(2)`. The message writer `out` keeps a pipe only while
+    /// there are bytes in it.
     fn poll(
         &self,
         cx: &mut Context<'_>,

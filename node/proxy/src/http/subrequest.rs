@@ -20,7 +20,8 @@ use super::{
 };
 use crate::{generation::state::WorkerConfig, worker::Worker};
 
-/// The request source of a subrequest. The whole body is available from the start, and interim responses are ignored.
+/// Supplies the body of a request that the proxy originates itself. The whole body is available from the start, and
+/// interim responses are ignored.
 pub(super) struct SubrequestBody<'a, G> {
     body: &'a [u8],
     poll_cancelled: G,
@@ -89,9 +90,9 @@ pub(super) struct Subrequest<'a> {
 /// The response to a [`Subrequest`], without its body.
 pub(super) struct SubrequestResponse {
     pub(super) response: Head,
-    /// The trailers, as serialised header lines.
+    /// The trailers of the subrequest's response, serialised as header lines.
     pub(super) trailers: Vec<u8>,
-    /// Whether the body was read to its end.
+    /// Whether the body of the subrequest's response was read to its end.
     pub(super) is_complete: bool,
 }
 

@@ -58,11 +58,12 @@ use replay_body::ReplayBody;
 
 /// The originator of an upstream request: supplies the request body and receives interim (1xx) responses.
 pub(crate) trait RequestSource: BodySource {
-    /// Ready once the originator has stopped waiting for the response. Called only while the body is not being read.
+    /// Ready once the originator of the upstream request, such as a client, has stopped waiting for the response.
+    /// Called only while the request body is not being read.
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()>;
-    /// Forwards an interim (1xx) response to the originator.
+    /// Forwards an interim (1xx) response to the originator of the upstream request, such as a client.
     fn send_interim(&mut self, response: &mut Head);
-    /// Signals the originator to send the request body (`100 Continue`).
+    /// Signals the originator of the upstream request, such as a client, to send the request body (`100 Continue`).
     fn send_continue(&mut self);
     /// Signals that the upstream connection accepts trailers even after a body of known length.
     fn expect_trailers(&mut self) {}
@@ -74,7 +75,7 @@ pub(crate) trait RequestSource: BodySource {
 pub(crate) struct UpstreamRequest<'a> {
     /// The index of the pool that serves the request.
     pub(crate) pool: usize,
-    /// The source of the timeouts and the retry policy.
+    /// The route or app policy that supplies the timeouts and retry settings for this upstream request.
     pub(crate) policy: &'a Policy,
     /// The hash by which a hash-based balancer picks the endpoint; `None` for other balancers.
     pub(crate) hash_key: Option<u64>,
@@ -84,7 +85,7 @@ pub(crate) struct UpstreamRequest<'a> {
     /// The buffer into which the upstream response head is parsed.
     pub(crate) response: &'a mut Head,
     pub(crate) has_body: bool,
-    /// Whether the request is idempotent and entirely contained in `request_writer`.
+    /// Whether the request can be resent: it is idempotent and entirely contained in its write buffer.
     pub(crate) is_replayable: bool,
     /// Whether sending the request twice has the same effect as sending it once (RFC 9110 §9.2.2).
     pub(crate) is_idempotent: bool,
@@ -99,7 +100,7 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) owner: Option<ConnectionOwner<'a>>,
 }
 
-/// An upstream response whose head has been read. Its body is the next data on `conn`.
+/// An upstream response whose head has been read. Its body is the next data on the upstream connection.
 pub(crate) struct UpstreamResponse {
     pub(crate) conn: UpstreamConn,
     pub(crate) in_flight: InFlight,
@@ -112,8 +113,8 @@ pub(crate) struct UpstreamResponse {
 }
 
 impl UpstreamResponse {
-    /// Returns the connection to its pool or owner if it is reusable, and closes it otherwise. `keep_alive`: the
-    /// response was read completely and does not close the connection.
+    /// Returns the upstream connection to its pool, or to the client that it is dedicated to, if it is reusable;
+    /// otherwise closes it. `keep_alive` means that the response was read completely and does not close the connection.
     pub(crate) fn release(self, worker: &Worker, keep_alive: bool) {
         let UpstreamResponse { mut conn, in_flight, upload, lease, .. } = self;
         conn.read_buf.release_if_empty(&worker.buffers);
@@ -132,9 +133,9 @@ impl UpstreamResponse {
 pub(crate) enum UploadState {
     /// The client holds back the body until it receives `100 Continue`.
     AwaitingContinue,
-    /// The request is being sent.
+    /// The request is still being written to the upstream endpoint.
     Sending,
-    /// The whole request has been sent.
+    /// The whole request, including its body, has been sent upstream.
     Done,
     /// Writing to the endpoint failed. It may still have sent a response.
     Aborted,
@@ -518,7 +519,7 @@ impl RetryPolicy<'_> {
         self.config.attempts <= 1
     }
 
-    /// Counts the request in the retry budget. Returns the number of the first attempt.
+    /// Counts the request in the retry budget. Returns 1, the number of the first upstream attempt.
     fn record_request(&self, worker: &Worker) -> u32 {
         if !self.is_disabled() {
             self.budget.record_request(worker.clock.now());
@@ -526,7 +527,7 @@ impl RetryPolicy<'_> {
         1
     }
 
-    /// Returns whether to retry. If so, the retry is deducted from the budget.
+    /// Returns whether to retry the upstream request. If so, the retry is deducted from the app's retry budget.
     fn try_retry(
         &self,
         worker: &Worker,
@@ -547,7 +548,7 @@ impl RetryPolicy<'_> {
         is_within_budget
     }
 
-    /// Waits before the next attempt. The delay grows with each attempt.
+    /// Waits for the backoff delay before retrying an upstream request. The delay grows with each attempt.
     async fn backoff(
         &self,
         worker: &Worker,

@@ -36,7 +36,7 @@ pub(crate) struct Admission {
     last_warning_millis: AtomicU64,
 }
 
-/// Permit for one connection under the node's limits. Dropping it releases the permit.
+/// A permit for one client connection under the node's total and per-source connection limits, released on drop.
 pub(crate) struct ConnectionPermit {
     admission: Arc<Admission>,
     source: Option<SourcePermit>,
@@ -148,7 +148,8 @@ impl Default for SourceCounts {
 }
 
 impl SourceCounts {
-    /// Acquires a permit; `None` if the source already has `max` connections. 0 = no limit.
+    /// Acquires a connection permit for a client address; `None` if that address already has `max` open connections. A
+    /// `max` of 0 means no limit.
     pub(crate) fn try_acquire(self: &Arc<Self>, source: IpAddr, max: usize) -> Option<SourcePermit> {
         // A client that reaches a dual-stack socket over IPv4 is the same source as on an IPv4 socket.
         let source = source.to_canonical();
@@ -197,7 +198,7 @@ pub(crate) struct ConnectionLimit(AtomicUsize);
 pub(crate) struct Permit(Arc<ConnectionLimit>);
 
 impl ConnectionLimit {
-    /// Acquires a permit; `None` if `max` connections are already open. 0 = no limit.
+    /// Acquires a connection permit; `None` if `max` connections are already open. A `max` of 0 means no limit.
     pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
         try_increment(&self.0, max).then(|| Permit(Arc::clone(self)))
     }

@@ -98,7 +98,8 @@ impl Quota {
         Quota { interval, burst: interval.saturating_mul(u64::from(burst.max(1))) }
     }
 
-    /// Returns when the burst will be fully replenished after this request, or `Err` with the time to wait, in nanoseconds.
+    /// Checks one request against the GCRA rate limit. Returns when the burst allowance will be fully replenished after
+    /// this request, or `Err` with the time to wait, both in nanoseconds.
     fn check(self, full_at: u64, now: u64) -> Result<u64, u64> {
         let next = full_at.max(now).saturating_add(self.interval);
         let ahead = next - now;
@@ -106,7 +107,8 @@ impl Quota {
     }
 }
 
-/// A hashed key and the time at which its burst is fully replenished. After that time the entry can be reused.
+/// A rate limiter entry: a hashed key and the time at which its burst allowance is fully replenished. After that time
+/// the entry can be reused.
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
     key: u64,
@@ -121,7 +123,8 @@ struct Table {
 }
 
 impl Table {
-    /// Returns the entry of a key, adding it if there is none, and whether an entry that was still in use was replaced.
+    /// Returns the rate limiter's entry for a key, adding one if there is none, and whether that evicted an entry that
+    /// was still in use.
     fn entry(&mut self, key: u64, now: u64, sets_max: usize) -> (&mut Entry, bool) {
         if self.sets.is_empty() {
             self.sets.push(Default::default());
@@ -150,7 +153,7 @@ impl Table {
         (entry, is_evicted)
     }
 
-    /// Doubles the table by splitting each set in two. No key is lost.
+    /// Doubles the rate limiter's set-associative hash table by splitting each set in two. No key is lost.
     fn grow(&mut self) {
         let half = self.sets.len();
         self.sets.resize(half * 2, Default::default());

@@ -7,7 +7,8 @@ use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 pub struct Family {
     pub kind: Kind,
     pub name: &'static str,
-    /// The labels in order, each with all its possible values. [`ANY`] stands for names that come from specs and settings.
+    /// The metric's labels in order, each with all its possible values. [`ANY`] marks a label whose values are names
+    /// from app specs and settings.
     pub labels: &'static [(&'static str, &'static [&'static str])],
     pub help: &'static str,
 }
@@ -19,7 +20,7 @@ pub enum Kind {
     Histogram,
 }
 
-/// Marks a label whose values are not a fixed set, but names of apps, ports, targets and the like.
+/// Marks a metric label whose values are not a fixed set, but names of apps, ports, targets and the like.
 pub const ANY: &[&str] = &[];
 
 pub const fn counter(name: &'static str, labels: &'static [Label], help: &'static str) -> Family {

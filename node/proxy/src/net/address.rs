@@ -12,7 +12,7 @@ use socket2::SockAddr;
 /// Prefix of a target that is a Unix socket.
 const UNIX_PREFIX: &str = "unix:";
 
-/// Address of an endpoint. Cloning is cheap: neither kind allocates.
+/// The address of an upstream endpoint: an IP address and port, or a Unix socket path. Cloning it does not allocate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Address {
     /// An IP address and a port.

@@ -25,13 +25,14 @@ pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(30);
 /// Interval between TCP keep-alive probes.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Number of unacknowledged probes after which the client counts as disconnected.
+/// Number of unacknowledged TCP keep-alive probes after which the client counts as disconnected.
 pub(crate) const PROBE_RETRIES: u32 = 6;
 
 /// A future that completes when the connection is reset.
 pub(crate) type Disconnected = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Watches a connection that is no longer read for a reset. Returns `None` if it cannot be watched.
+/// Returns a future that detects a reset of a TCP connection that is no longer being read; `None` if the connection
+/// cannot be watched.
 pub(crate) fn watch_for_reset(stream: &TcpStream) -> Option<Disconnected> {
     let socket = SockRef::from(stream);
     if !socket.keepalive().unwrap_or(true) {
@@ -61,8 +62,8 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     fn is_framed(&self) -> bool {
         false
     }
-    /// Sends some of `bytes`, and returns how many. If the third argument is `Some`, these are the last bytes of the
-    /// body, and it holds the trailers as header lines.
+    /// Sends some of `bytes` as body data on an HTTP/2 or HTTP/3 stream, and returns how many. If the third argument is
+    /// `Some`, these are the last bytes of the body, and it holds the trailers as header lines.
     fn poll_send_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -75,9 +76,9 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(self).poll_write(cx, bytes)
     }
-    /// Appends the trailers of a framed body to the vector, as header lines.
+    /// Appends the trailers of an HTTP/2 or HTTP/3 body to the given vector, as header lines.
     fn take_trailers(&mut self, _: &mut Vec<u8>) {}
-    /// Ready once the peer of a framed stream has stopped waiting for data.
+    /// Ready once the peer of an HTTP/2 or HTTP/3 stream has stopped waiting for data.
     fn poll_peer_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
@@ -112,7 +113,7 @@ impl BodyIo for Stream {
     }
 }
 
-/// Writes the queued frames to `io`.
+/// Writes the queued HTTP/2 frames to the connection `io`.
 pub(crate) fn poll_flush_frames(
     mux: &mut Mux,
     cx: &mut Context<'_>,

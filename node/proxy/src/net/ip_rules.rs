@@ -55,7 +55,7 @@ pub(crate) struct IpAccessList {
 }
 
 impl IpAccessList {
-    /// Compiles the rules; `None` if both lists are empty.
+    /// Compiles the allow and deny lists of client IP networks; `None` if both lists are empty.
     pub(crate) fn new(allow: &[IpNet], deny: &[IpNet]) -> Option<IpAccessList> {
         if allow.is_empty() && deny.is_empty() {
             return None;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crate::config::{PortConfig, TransportProtocol};
 
-/// Identifies a port on this machine. Keys that differ only by address sort next to each other.
+/// Identifies a listening port on the local host. Keys that differ only by IP address sort next to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PortKey {
     pub(crate) port: u16,

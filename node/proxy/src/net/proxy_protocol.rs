@@ -18,7 +18,8 @@ pub(crate) const V2_BYTES_MAX: usize = 4096;
 pub(crate) const HEADER_BYTES_MAX: usize = V2_PREFIX + V2_BYTES_MAX;
 
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Size of the fixed part of a version 2 header (signature, version and command, family, length), in bytes.
+/// Size of the fixed part of a PROXY protocol version 2 header (signature, version and command, family, length), in
+/// bytes.
 const V2_PREFIX: usize = 16;
 
 const ALPN: u8 = 0x01;
@@ -27,10 +28,10 @@ const CRC32C: u8 = 0x03;
 const NOOP: u8 = 0x04;
 const UNIQUE_ID: u8 = 0x05;
 const SSL: u8 = 0x20;
-/// Flag in the first byte of the `SSL` TLV: the client connected over TLS.
+/// Flag in the first byte of the PROXY protocol `SSL` TLV: the client connected over TLS.
 const CLIENT_SSL: u8 = 0x01;
 const NETNS: u8 = 0x30;
-/// Maximum length of the `UNIQUE_ID` TLV's value, in bytes (§2.2.5).
+/// Maximum length of the value of the PROXY protocol `UNIQUE_ID` TLV, in bytes (§2.2.5).
 const UNIQUE_ID_BYTES_MAX: usize = 128;
 
 /// A parsed PROXY header.
@@ -39,7 +40,7 @@ pub(crate) struct Header {
     /// The client address and the address that it connected to. `None` if the load balancer opened the connection on
     /// its own behalf (LOCAL, UNKNOWN), or if the client did not use TCP.
     pub(crate) addresses: Option<(SocketAddr, SocketAddr)>,
-    /// The TLVs that follow the addresses, validated but unchanged.
+    /// The TLVs that follow the addresses in the PROXY protocol header, validated but unchanged.
     pub(crate) tlvs: Bytes,
 }
 
@@ -179,7 +180,7 @@ fn split_addresses(family: u8, body: &[u8]) -> Result<(Addresses, &[u8]), ParseE
     Ok((addresses, tlvs))
 }
 
-/// Checks that the TLVs fill the rest of the header exactly, and verifies the checksum if there is one.
+/// Checks that the TLVs fill the rest of the PROXY protocol header exactly, and verifies the checksum if there is one.
 fn check_tlvs(tlvs: &[u8], header: &[u8]) -> Result<(), ParseError> {
     let mut at = 0;
     while at < tlvs.len() {
@@ -207,7 +208,7 @@ fn tlv_at(tlvs: &[u8], at: usize) -> Option<(u8, &[u8])> {
     Some((kind, tlvs.get(at + 3..at + 3 + length)?))
 }
 
-/// Whether the client used TLS to reach the balancer that sent these TLVs (§2.2.6).
+/// Whether the client used TLS to reach the load balancer that sent these PROXY protocol TLVs (§2.2.6).
 pub(crate) fn is_tls(tlvs: &[u8]) -> bool {
     let mut at = 0;
     while let Some((kind, value)) = tlv_at(tlvs, at) {
@@ -333,8 +334,8 @@ fn write_tlvs(header: &mut Vec<u8>, tlvs: &Tlvs<'_>) {
     }
 }
 
-/// Converts both addresses to the same family, as a header has only one. An IPv4 address paired with an IPv6 one
-/// becomes an IPv4-mapped address.
+/// Converts the source and destination addresses to the same family, because a PROXY protocol header has only one. An
+/// IPv4 address paired with an IPv6 one becomes an IPv4-mapped address.
 fn same_family(from: SocketAddr, to: SocketAddr) -> (SocketAddr, SocketAddr) {
     let (from_ip, to_ip) = match (from.ip().to_canonical(), to.ip().to_canonical()) {
         (IpAddr::V4(from), IpAddr::V6(to)) => (from.to_ipv6_mapped().into(), to.into()),

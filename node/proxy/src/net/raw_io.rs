@@ -13,7 +13,7 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Equivalent to `AsyncRead::poll_read` on a `TcpStream`.
+/// Reads from a TCP socket into a buffer; equivalent to `AsyncRead::poll_read` on a `TcpStream`.
 pub(crate) fn poll_read(
     from: &TcpStream,
     cx: &mut Context<'_>,

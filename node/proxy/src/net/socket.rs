@@ -50,7 +50,8 @@ const UDP_BUFFER_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub(crate) struct PortSockets {
     sockets: Vec<Socket>,
-    /// The Unix socket to the old process after a hot restart, on a port with HTTP/3.
+    /// The Unix socket over which QUIC datagrams are forwarded to the old process after a hot restart, on a port with
+    /// HTTP/3.
     old_process: Option<Socket>,
     /// Whether another process shares these sockets, and will serve the port after this one closes it.
     is_handed_off: AtomicBool,
@@ -101,7 +102,7 @@ impl PortSockets {
         self.is_handed_off.load(Relaxed)
     }
 
-    /// Returns an empty placeholder for a port that receives its sockets later.
+    /// Returns an empty set of listening sockets, as a placeholder for a port that receives its sockets later.
     pub(crate) fn placeholder() -> PortSockets {
         PortSockets::new(Vec::new())
     }
@@ -120,7 +121,8 @@ impl PortSockets {
         address.ok_or_else(|| io::Error::other("a listening socket has no address"))
     }
 
-    /// Starts to listen. On sockets that already listen, changes the backlog and keeps the queued connections.
+    /// Starts listening on the port's sockets. On sockets that already listen, changes the backlog and keeps the queued
+    /// connections.
     pub(crate) fn listen(&self, backlog: u32) -> io::Result<()> {
         let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
         match self.transport() {
@@ -243,8 +245,8 @@ fn open_like(like: &Socket) -> io::Result<Socket> {
     Socket::new(domain, like.r#type()?, None)
 }
 
-/// Drops all datagrams until [`take_datagrams`] is called. A socket that is only bound would queue them until the first
-/// read, and by then their senders have timed out.
+/// Makes a UDP socket drop all datagrams until [`take_datagrams`] is called. A socket that is only bound would queue
+/// them until the first read, and by then their senders have timed out.
 #[cfg(target_os = "linux")]
 fn drop_datagrams(socket: &Socket) -> io::Result<()> {
     const RETURN: u16 = 0x06;

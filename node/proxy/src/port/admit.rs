@@ -21,13 +21,14 @@ use crate::{
 /// An app's access rules: allowed client addresses, and the connection limit per client.
 pub(crate) struct AccessRules {
     access: Option<IpAccessList>,
-    /// Open connections per client across all generations of the app, and the limit per client.
+    /// The open connections per client address across all config generations of the app, and the maximum allowed per
+    /// address.
     sources: Option<(Arc<SourceCounts>, usize)>,
 }
 
 impl AccessRules {
-    /// Compiles the rules; `None` if the app has none. `sources` is created by the first generation that limits
-    /// connections per client.
+    /// Compiles an app's IP access lists and per-client connection limit; `None` if the app has neither. `sources`, the
+    /// connection counts per client, is created by the first config generation that has such a limit.
     pub(crate) fn compile(
         app: &AppConfig,
         routes: &RouteOverrides,
@@ -44,7 +45,7 @@ impl AccessRules {
 /// Why a connection is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RejectReason {
-    /// The memory budget is nearly used up.
+    /// The connection is rejected because the proxy's memory budget is nearly used up.
     Overload,
     NodeLimit,
     /// The client address has reached the node's per-source connection limit.
@@ -58,7 +59,8 @@ pub(crate) enum RejectReason {
     ClientClosed,
 }
 
-/// Admits a connection on a port without listener filters. `None` if it was rejected.
+/// Applies the connection limits and access rules to a new connection on a port without listener filters, such as TLS
+/// or the PROXY protocol. Returns `None` if the connection was rejected.
 pub(crate) fn admit(
     worker: &Worker,
     binding: &LocalBinding,
@@ -95,7 +97,8 @@ pub(crate) fn acquire_node_permit(
     Ok(permit?)
 }
 
-/// Checks an app's access rules, and acquires the permits of the app, its port and its group for a connection.
+/// Checks a new connection against an app's access rules, and acquires permits under the connection limits of the app,
+/// its port and its app group.
 pub(crate) fn admit_to_app(
     binding: &LocalBinding,
     worker_config: &WorkerConfig,
@@ -199,7 +202,7 @@ pub(crate) fn reject(
 }
 
 impl RejectReason {
-    /// Whether a retry would be rejected as well.
+    /// Whether a connection rejected for this reason would be rejected again if the client retried.
     pub(crate) fn is_permanent(self) -> bool {
         match self {
             RejectReason::Overload
@@ -211,7 +214,8 @@ impl RejectReason {
         }
     }
 
-    /// Whether another generation of the app might have accepted the connection.
+    /// Whether this reason for rejecting a connection depends on the app's settings, so that another config generation
+    /// might have accepted it.
     fn is_app_specific(self) -> bool {
         match self {
             RejectReason::Overload | RejectReason::NodeLimit | RejectReason::ClientClosed => false,
@@ -223,7 +227,7 @@ impl RejectReason {
         }
     }
 
-    /// Returns the name of the setting behind this rejection, if it is a per-source limit.
+    /// Returns the name of the setting that caused a connection to be rejected, if it is a per-source connection limit.
     fn source_limit_setting(self) -> Option<&'static str> {
         match self {
             RejectReason::NodeSourceLimit => Some("max_connections_per_source of the node"),

@@ -32,8 +32,8 @@ pub(crate) struct ConnectionInfo {
 }
 
 impl DownstreamInfo {
-    /// Builds the connection details for filters. `local_address` reads the socket's address, and is called only on a
-    /// wildcard listener.
+    /// Builds the connection details that WebAssembly filters can read. `local_address` reads the socket's address, and
+    /// is called only on a wildcard listener.
     pub(crate) fn connection_info(
         &self,
         listener: &ListenerState,
@@ -71,7 +71,7 @@ pub(crate) struct DownstreamInfo {
     pub(crate) peer: SocketAddr,
     /// Address that the client connected to, if a trusted proxy reported it.
     pub(crate) local: Option<SocketAddr>,
-    /// TLVs of the PROXY header.
+    /// The TLVs of the PROXY protocol header received on the client connection.
     pub(crate) tlvs: Bytes,
     pub(crate) tls: Option<TlsSession>,
 }
@@ -81,7 +81,7 @@ pub(crate) struct DownstreamInfo {
 pub(crate) struct TlsSession {
     pub(crate) alpn: Option<Vec<u8>>,
     pub(crate) version: Option<TlsVersion>,
-    /// `None` for QUIC, whose library does not report the cipher suite.
+    /// The negotiated TLS cipher suite; `None` for QUIC, whose library does not report it.
     pub(crate) cipher: Option<rustls::CipherSuite>,
     /// Server name (SNI) that the client sent.
     pub(crate) name: Option<String>,
@@ -119,7 +119,8 @@ impl DownstreamInfo {
     }
 }
 
-/// Returns the traffic split key for a connection of which only the peer address is known.
+/// Returns the key that assigns a connection to a config generation during a traffic split, when only its peer address
+/// is known.
 pub(crate) fn peer_split_key(worker: &Worker, address: SocketAddr) -> SplitKey {
     let is_balancer = worker.shared.admission.is_balancer(address.ip());
     let kind = if is_balancer { AddressKind::Balancer } else { AddressKind::Peer };

@@ -28,11 +28,12 @@ pub(crate) struct HostTable {
     by_suffix: ShardedMap<Arc<PortBinding>>,
     /// The apps for wildcard host names like `api.*`, keyed by `api`.
     by_prefix: ShardedMap<Arc<PortBinding>>,
-    /// The apps for claims like `example.com/api`, keyed by `example.com`.
+    /// The apps that serve a path prefix of a host, such as `example.com/api`, keyed by the host name (`example.com`).
     by_path: ShardedMap<PathPrefixes>,
 }
 
-/// The error for a path that belongs to different apps, depending on how a server interprets it.
+/// The error for a request path that could be routed to different apps, depending on how an upstream server interprets
+/// it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct AmbiguousPath;
 
@@ -69,8 +70,8 @@ impl HostTable {
         }
     }
 
-    /// Finds the app for the whole of `host`, which may be in any case and have a port. An exact name is preferred, then
-    /// the longest suffix, then the longest prefix.
+    /// Finds the app that serves all paths of `host`, which may be in upper or lower case and have a port. An exact
+    /// name is preferred, then the longest wildcard suffix, then the longest wildcard prefix.
     pub(crate) fn find(&self, host: &str) -> Option<&Arc<PortBinding>> {
         let mut lower = [0; HOST_BYTES_MAX];
         let host = normalize_host(without_port(host), &mut lower)?;
@@ -134,7 +135,7 @@ impl<T: Clone> ShardedMap<T> {
         self.shards[self.shard(name)].get(name)
     }
 
-    /// Sets the value of a name, or removes the name for `None`.
+    /// Sets the value for a host name in the sharded map, or removes the name if `value` is `None`.
     fn set(&mut self, name: &str, value: Option<T>) {
         if self.shards.is_empty() {
             self.shards = vec![Arc::default(); SHARDS];
@@ -158,7 +159,7 @@ impl<T: Clone> ShardedMap<T> {
 mod tests {
     use super::*;
 
-    /// Builds a table from whitespace-separated `app=name` pairs.
+    /// Builds a test table that maps host names to apps, from whitespace-separated `app=name` pairs.
     fn host_table(claims: &str) -> HostTable {
         let mut table = HostTable::default();
         for claim in claims.split_whitespace() {

@@ -8,7 +8,8 @@ use crate::{
     tls::Tls,
 };
 
-/// The steps that a port runs before the application protocol starts. A port that needs none has no `ListenerFilters`.
+/// The steps, such as PROXY protocol parsing and TLS, that a port runs on a new connection before the application
+/// protocol starts. A port that needs none has no `ListenerFilters`.
 pub(crate) struct ListenerFilters {
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) proxy_protocol: ProxyProtocol,

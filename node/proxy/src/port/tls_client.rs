@@ -49,18 +49,19 @@ pub(crate) struct TlsClient {
 /// The details of a verified client certificate that are forwarded to targets. All values are printable ASCII.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// The value of `Client-Cert` (RFC 9440 §2.2).
+    /// The client certificate, encoded as the value of the `Client-Cert` header (RFC 9440 §2.2).
     pub(crate) certificate: String,
-    /// The subject in the form of RFC 4514.
+    /// The subject of the client certificate, as a distinguished name in the form of RFC 4514.
     pub(crate) subject: String,
-    /// The subject alternative names, as in `DNS:a.example,URI:spiffe://example/a`.
+    /// The subject alternative names of the client certificate, as in `DNS:a.example,URI:spiffe://example/a`.
     pub(crate) san: String,
-    /// The SHA-256 of the certificate in hexadecimal digits.
+    /// The SHA-256 fingerprint of the client certificate, in hexadecimal digits.
     pub(crate) fingerprint: String,
 }
 
 impl TlsClient {
-    /// Registers a client whose handshake with the app of `binding` has satisfied `policy`.
+    /// Registers a TLS client whose handshake with an app has satisfied that app's client certificate policy, so that
+    /// the client can be checked again when the policy changes.
     pub(crate) fn register(
         worker: &Worker,
         binding: &Arc<PortBinding>,
@@ -87,7 +88,7 @@ impl TlsClient {
         self.abort_handle.replace(Some(timer.abort_handle()));
     }
 
-    /// Whether the client certificate policy of the app configuration `active` allows a request on this connection.
+    /// Whether the client certificate policy in the app's active configuration allows a request on this TLS connection.
     #[inline]
     pub(crate) fn is_admitted(&self, binding: &Arc<PortBinding>, active: &ActiveConfig) -> bool {
         active.tls().is_none_or(|tls| tls.policy_id() == self.last_policy.get() || self.admit(binding, tls))
@@ -216,7 +217,8 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> String {
     names.collect::<Vec<_>>().join(",")
 }
 
-/// Escapes a value as in RFC 4514 §2.4, so that it cannot be read as several values or break out of a header.
+/// Escapes an attribute value of a distinguished name as in RFC 4514 §2.4, so that it cannot be read as several values
+/// or break out of an HTTP header.
 fn escape(value: &[u8]) -> String {
     let mut escaped = String::with_capacity(value.len());
     for (index, &byte) in value.iter().enumerate() {

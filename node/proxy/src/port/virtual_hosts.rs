@@ -19,7 +19,8 @@ pub(crate) enum HostClaim {
     Suffix(Box<str>),
     /// A host name with a trailing wildcard, such as `api.*`, stored as `api`.
     Prefix(Box<str>),
-    /// The requests to a host name below a path prefix, stored as written: `example.com/api`.
+    /// A host name with a path prefix, which matches the requests below that prefix. Stored as written:
+    /// `example.com/api`.
     Path(Box<str>),
 }
 
@@ -118,7 +119,8 @@ impl SharedSettings<'_> {
         }
     }
 
-    /// Returns the reason why two apps cannot share a port even temporarily; `None` if they can.
+    /// Returns the reason why two apps cannot share a port even temporarily, because their protocol or use of TLS
+    /// differs; `None` if they can.
     pub(crate) fn conflict(&self, other: &SharedSettings<'_>) -> Option<&'static str> {
         if self.protocol != other.protocol {
             return Some("one uses HTTP and the other TCP");

@@ -25,11 +25,12 @@ const OWNER_BYTES: usize = 4;
 /// connection ID is computed.
 const SAMPLE_BYTES: usize = 16;
 
-/// The worker and the process that own a connection.
+/// The worker thread and the process that own a QUIC connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) worker: u16,
-    /// Distinguishes this process from the old one, which may still have connections on the port after a hot restart.
+    /// The process id encoded in a QUIC connection ID. It distinguishes this process from the old one, which may still
+    /// have connections on the port after a hot restart.
     pub(crate) process: u8,
 }
 
@@ -86,11 +87,12 @@ impl CidKey {
     }
 }
 
-/// Generates the connection IDs of one worker.
+/// Generates the QUIC connection IDs of one worker thread.
 pub(crate) struct CidGenerator {
     pub(crate) key: Arc<CidKey>,
     pub(crate) owner: Owner,
-    /// Whether a new process is taking over in a hot restart. It may own connections that are unknown here.
+    /// Whether a new process is taking over in a hot restart. It may own QUIC connections that this process does not
+    /// know.
     pub(crate) has_new_process: Arc<AtomicBool>,
 }
 

@@ -22,15 +22,15 @@ const META_BYTES: usize = 37;
 /// any datagram on a typical network.
 const MESSAGE_BYTES_MAX: usize = 2048;
 
-/// The new process's end of the channel to the old process.
+/// The new process's end of the channel over which it forwards QUIC datagrams to the old process during a hot restart.
 pub(crate) struct OldProcess(Socket);
 
-/// Result of forwarding a datagram to the old process.
+/// The result of forwarding a QUIC datagram to the old process during a hot restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForwardResult {
     /// The datagram was forwarded, or dropped because the channel was full, as on a congested network.
     Sent,
-    /// The old process has exited.
+    /// The QUIC datagram was not forwarded, because the old process of the hot restart has exited.
     ProcessExited,
 }
 
@@ -45,7 +45,8 @@ pub(crate) fn open(router: &DatagramRouter) -> io::Result<(Socket, OwnedFd)> {
 }
 
 impl OldProcess {
-    /// Takes the new process's end of the channel, and notifies the old process that the new one now reads the sockets.
+    /// During a hot restart, takes the new process's end of the channel for forwarding QUIC datagrams, and notifies the
+    /// old process that the new one now reads the UDP sockets.
     pub(crate) fn attach(channel: Socket) -> OldProcess {
         // If the old process has exited, forwarding the next datagram detects it.
         let _ignored = channel.send(&[0]);
@@ -63,7 +64,8 @@ impl OldProcess {
     }
 }
 
-/// Delivers the datagrams that the new process forwards to the workers, until that process exits.
+/// During a hot restart, receives the QUIC datagrams that the new process forwards and delivers them to this process's
+/// workers, until the new process exits.
 pub(crate) async fn receive_forwarded(router: Arc<DatagramRouter>, channel: Socket) {
     let channel = match UnixDatagram::from_std(OwnedFd::from(channel).into()) {
         Ok(channel) => channel,

@@ -38,13 +38,13 @@ const INBOX_CAPACITY: usize = 1024;
 pub(crate) struct DatagramRouter {
     inboxes: Box<[Inbox]>,
     key: Arc<CidKey>,
-    /// The number that identifies this process in connection IDs.
+    /// The number that identifies this process in QUIC connection IDs.
     process: u8,
     /// Channel to the process that owned the port before a hot restart, if it still has connections.
     old_process: Option<OldProcess>,
-    /// Whether this process reads the sockets. False once the new process of a hot restart reads them.
+    /// Whether this process reads the port's UDP sockets. False once the new process of a hot restart reads them.
     is_reading: AtomicBool,
-    /// Whether the sockets were handed to a new process that is still running.
+    /// Whether the port's UDP sockets were handed to a new process in a hot restart, and that process is still running.
     pub(crate) has_new_process: Arc<AtomicBool>,
     /// Key for stateless reset tokens.
     pub(crate) reset_key: hmac::Key,
@@ -53,17 +53,18 @@ pub(crate) struct DatagramRouter {
 /// The worker or process to which a received QUIC datagram must be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
-    /// The receiving worker: it owns the connection, or the datagram starts a connection or has no known owner.
+    /// The QUIC datagram stays with the worker that received it: that worker owns the connection, or the datagram
+    /// starts a connection or has no known owner.
     Local,
     Worker(usize),
     OldProcess,
 }
 
-/// Datagrams that are queued for one worker.
+/// QUIC datagrams that were forwarded to one worker and are queued until it reads them.
 #[derive(Default)]
 struct Inbox {
     queue: Mutex<VecDeque<Datagram>>,
-    /// Length of the queue, so that a worker can skip the lock when it is empty.
+    /// The number of QUIC datagrams in a worker's queue, so that the worker can skip the lock when the queue is empty.
     count: AtomicUsize,
     waker: AtomicWaker,
 }
@@ -94,13 +95,14 @@ impl DatagramRouter {
         }
     }
 
-    /// Sets whether this process reads the sockets. If not, the new process does, and forwards this process's datagrams.
+    /// Sets whether this process reads the port's UDP sockets. If not, the new process of a hot restart reads them, and
+    /// forwards the QUIC datagrams that belong to this process.
     pub(crate) fn set_reading(&self, is_reading: bool) {
         self.is_reading.store(is_reading, Relaxed);
         self.inboxes.iter().for_each(|inbox| inbox.waker.wake());
     }
 
-    /// Returns the destination of a datagram that `worker` has received.
+    /// Returns the worker or process that must handle a QUIC datagram that `worker` has received.
     fn destination(&self, worker: usize, datagram: &[u8]) -> Destination {
         /// High bits of the first byte of a Handshake packet (RFC 9000 §17.2).
         const HANDSHAKE: u8 = 0xe0;
@@ -116,7 +118,8 @@ impl DatagramRouter {
         }
     }
 
-    /// Forwards a datagram to its owner, unless `worker` must handle it. Returns true if `worker` keeps it.
+    /// Forwards a QUIC datagram to the worker or process that owns its connection, unless the receiving `worker` must
+    /// handle it. Returns true if `worker` keeps it.
     fn keep_or_forward(&self, worker: usize, meta: &RecvMeta, datagram: &[u8]) -> bool {
         match self.destination(worker, datagram) {
             Destination::Local => return true,
@@ -150,7 +153,7 @@ impl DatagramRouter {
         inbox.waker.wake();
     }
 
-    /// Dequeues datagrams for `worker`, one per buffer. Returns how many.
+    /// Dequeues the QUIC datagrams that were forwarded to `worker`, one per buffer. Returns how many.
     fn dequeue(
         &self,
         worker: usize,
@@ -287,7 +290,7 @@ impl fmt::Debug for WorkerSocket {
     }
 }
 
-/// Lets one connection wait until the socket is writable again.
+/// Lets one QUIC connection wait until the worker's UDP socket is writable again.
 struct WritablePoller {
     socket: Arc<WorkerSocket>,
     /// The future that waits until the UDP socket is writable. Each waiting connection needs its own, because the

@@ -12,7 +12,7 @@ use std::{
 use flotilla_http::pool::FreeList;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// Size of a buffer in bytes, which is the most that one direction of a session has in transit.
+/// Size of a pooled read buffer in bytes, which is the most that one direction of a session has in transit.
 pub(crate) const BUFFER_BYTES: usize = 32 * 1024;
 
 /// A read buffer of fixed capacity. It dereferences to the bytes that were read into it, and never to older ones.

@@ -38,19 +38,19 @@ pub(crate) struct Clock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
     Deadline,
-    /// The timer was aborted, for example because the control plane force-closed everything that still uses a config
-    /// generation.
+    /// The wait ended because its timer was aborted, for example when the control plane force-closed all sessions and
+    /// requests that still use a config generation.
     Aborted,
 }
 
 /// A resettable deadline in the worker's timer wheel, owned by one task.
 pub(crate) struct Timer(Rc<TimerEntry>);
 
-/// The part of a timer that the wheel holds. It may remain there for a while after the `Timer` is dropped.
+/// The part of a timer that the timer wheel holds. It may remain in the wheel for a while after the `Timer` is dropped.
 struct TimerEntry {
     deadline: Cell<u64>,
-    /// Number of the tick whose slot holds this timer; `NEVER` if none does. An entry found in another slot is stale,
-    /// left over from before the deadline was moved earlier.
+    /// Number of the clock tick whose slot in the timer wheel holds this timer; `NEVER` if none does. An entry found in
+    /// another slot is stale, left over from before the deadline was moved earlier.
     scheduled: Cell<u64>,
     is_aborted: Cell<bool>,
     /// Id of the config generation that the timer's task currently uses, for [`Clock::abort_generation`]; 0 = none.
@@ -128,8 +128,8 @@ impl Clock {
         }
     }
 
-    /// Whether the clock has ticked since the first call with this `start_tick`. That first call registers `waker` for
-    /// the next tick.
+    /// Whether the worker's clock has ticked since the tick recorded in `start_tick`. The first call records the
+    /// current tick there, and registers `waker` for the next tick.
     pub(crate) fn has_ticked(&self, start_tick: &mut Option<u64>, waker: &Waker) -> bool {
         let since = *start_tick.get_or_insert_with(|| {
             self.tick_waiters.borrow_mut().push(waker.clone());
@@ -138,7 +138,7 @@ impl Clock {
         self.ticks.get() > since
     }
 
-    /// Aborts every timer whose task uses `generation`.
+    /// Aborts every timer whose task uses the config generation `generation`.
     pub(crate) fn abort_generation(&self, generation: u64) {
         let wheel = self.wheel.borrow();
         for entry in wheel.iter().flatten().filter(|entry| entry.generation.get() == generation) {
@@ -242,7 +242,8 @@ impl AbortHandle {
 }
 
 impl Drop for Timer {
-    /// Drops the waker, which would otherwise keep the memory of its task while the wheel holds the entry.
+    /// Drops the timer's waker, which would otherwise keep its task's memory allocated for as long as the timer wheel
+    /// holds the entry.
     fn drop(&mut self) {
         self.0.waker.take();
     }

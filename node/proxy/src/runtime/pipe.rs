@@ -11,8 +11,8 @@ use std::{
     rc::Rc,
 };
 
-/// Requested size of a pipe in bytes: the maximum for an unprivileged user (`fs.pipe-max-size`). With 16 streams, a GiB
-/// costs 0.29 CPU-seconds through 1 MiB and 0.55 through 256 KiB.
+/// Requested size of a `splice(2)` pipe in bytes: the maximum for an unprivileged user (`fs.pipe-max-size`). With 16
+/// streams, forwarding a GiB costs 0.29 CPU-seconds with 1 MiB pipes and 0.55 with 256 KiB pipes.
 const PIPE_BYTES: usize = 1024 * 1024;
 /// Smallest useful size of a pipe in bytes, which is its default. A user with too much data in pipes
 /// (`fs.pipe-user-pages-soft`, 64 MiB) gets only one or two pages; copying is better than that.
@@ -25,13 +25,13 @@ const PIPES_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct PipePool {
     free: RefCell<Vec<Pipe>>,
-    /// Number of pipes that exist, in use or free.
+    /// Number of splice pipes that this worker has open, in use or free.
     total: Rc<Cell<usize>>,
     /// Whether opening a pipe has failed. No new one is opened until the next [`PipePool::reset_open_failure`].
     open_failed: Cell<bool>,
 }
 
-/// A pipe, and the number of bytes in it.
+/// A kernel pipe used for `splice(2)`, and the number of bytes in it.
 pub(crate) struct Pipe {
     ends: kernel::Ends,
     buffered: usize,
@@ -73,7 +73,7 @@ impl PipePool {
         (self.total.get(), self.free.borrow().len())
     }
 
-    /// Allows opening pipes again after a failure, as descriptors or pages may be free by now.
+    /// Allows opening splice pipes again after a failure, as file descriptors or pipe memory may be available by now.
     pub(crate) fn reset_open_failure(&self) {
         self.open_failed.set(false);
     }

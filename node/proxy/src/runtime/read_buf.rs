@@ -10,7 +10,7 @@ use tokio::io::AsyncRead;
 
 use crate::runtime::buffers::{Buffer, ReadBufferPool};
 
-/// Bytes read ahead from one connection.
+/// A buffer of bytes that were read from one connection but not yet consumed.
 #[derive(Default)]
 pub(crate) struct ReadBuffer {
     pub(crate) buffer: Option<Buffer>,
@@ -36,7 +36,8 @@ impl ReadBuffer {
         self.buffer.as_ref().is_some_and(|buffer| self.start == 0 && buffer.is_full())
     }
 
-    /// Reads once and returns the number of bytes read; 0 at end of stream. The buffer must not be full.
+    /// Reads once from the connection into the read buffer, and returns the number of bytes read; 0 at end of stream.
+    /// The buffer must not be full.
     pub(crate) fn poll_fill<R: AsyncRead + Unpin>(
         &mut self,
         cx: &mut Context<'_>,

@@ -5,7 +5,8 @@ use std::cell::RefCell;
 
 use tokio::task::yield_now;
 
-/// Number of items that a sweep visits before it yields to other tasks. One such batch takes a few microseconds.
+/// Number of list items that a periodic cleanup pass visits before it yields to other tasks. One such batch takes a few
+/// microseconds.
 const BATCH_SIZE: usize = 32;
 
 pub(crate) struct SweepList<T>(RefCell<Vec<T>>);

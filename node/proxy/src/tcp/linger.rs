@@ -10,7 +10,8 @@ use tokio::{io::AsyncWrite, net::TcpStream};
 
 use crate::{net::stream::Stream, runtime::clock::Timer, worker::Worker};
 
-/// How long the peer may acknowledge no data at all before it is reset anyway.
+/// While waiting for sent data to be delivered before closing a connection, how long the peer may acknowledge nothing
+/// before the connection is reset anyway.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum and maximum interval between two polls of the send queue; it doubles each time. The kernel has no event for
 /// an empty send queue.
@@ -30,7 +31,8 @@ pub(crate) fn undelivered(to: &TcpStream) -> u32 {
 pub(crate) struct SendQueues(u32);
 
 impl SendQueues {
-    /// Samples the number of queued bytes. Returns whether it is non-zero and differs from the last sample.
+    /// Samples the number of bytes in a session's socket send queues. Returns whether they are still draining: the
+    /// number is non-zero and differs from the last sample.
     pub(crate) fn are_draining(&mut self, queued: [u32; 2]) -> bool {
         let queued = queued[0].saturating_add(queued[1]);
         std::mem::replace(&mut self.0, queued) != queued && queued > 0

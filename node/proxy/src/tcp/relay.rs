@@ -36,8 +36,9 @@ use crate::{
 /// Number of reads after which one direction of a TCP session yields to other tasks: 1 MiB if the buffers are full.
 const YIELD_AFTER_READS: u32 = 32;
 
-/// Copies in both directions until both have ended, with splice(2) if neither connection uses TLS. `prefixes` are sent
-/// before anything is read: the first to the upstream, the second to the client.
+/// Copies data between the client and the upstream until both directions have ended, with splice(2) if neither
+/// connection uses TLS. `prefixes` are sent before anything is read: the first to the upstream, the second to the
+/// client.
 pub(crate) async fn copy_streams(
     worker: &Worker,
     timer: &Timer,
@@ -63,7 +64,7 @@ pub(crate) trait UpstreamIo: AsyncRead + AsyncWrite + Unpin {
     fn undelivered(&self) -> u32 {
         0
     }
-    /// Makes the close appear to the peer as a reset.
+    /// Makes closing the upstream connection or stream appear to the peer as a reset.
     fn reset(&self);
 }
 
@@ -81,7 +82,8 @@ impl UpstreamIo for Stream {
     }
 }
 
-/// Copies in both directions through a buffer until both have ended. `prefixes`: as for [`copy_streams`].
+/// Copies data between the client and the upstream through a buffer until both directions have ended. `prefixes` are
+/// sent before anything is read, as for [`copy_streams`].
 pub(crate) async fn relay<U: UpstreamIo>(
     worker: &Worker,
     timer: &Timer,
@@ -147,7 +149,8 @@ pub(crate) async fn relay<U: UpstreamIo>(
 /// One direction of a relayed session: client to upstream, or upstream to client.
 struct Direction<'a> {
     prefix: Bytes,
-    /// Buffer for bytes that were read; held only while there are any.
+    /// The copy buffer of one direction of a relayed session; held only while it contains bytes that were read but not
+    /// yet written.
     buffer: Option<Buffer>,
     filled: std::ops::Range<usize>,
     state: DirectionState,
@@ -175,7 +178,8 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Copies as much as possible. Ready once the source has reached EOF and that has been propagated to the sink.
+    /// Relays as much data as possible in one direction of a session. Ready once the source has reached EOF and the EOF
+    /// has been propagated to the destination.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -280,7 +284,8 @@ impl<'a> Direction<'a> {
 /// Lets an HTTP/2 stream be the upstream side of a session. An incomplete stream is reset when it is dropped (RFC 9113
 /// §5.4.2).
 impl UpstreamIo for ClientStreamIo {
-    /// RST_STREAM follows the data in order, so data can be lost only when the process exits.
+    /// Waits until the data written to the HTTP/2 stream is delivered, but only during a shutdown: RST_STREAM follows
+    /// the data in order, so data can be lost only when the process exits.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
         if worker.is_stopping() {
             let delivered = poll_fn(|cx| self.poll_delivered(cx));

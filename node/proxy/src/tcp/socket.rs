@@ -26,7 +26,7 @@ const UNREGISTERED_READS_MAX: u8 = 4;
 /// A client connection without TLS, registered with the reactor on demand.
 pub(crate) struct LazySocket {
     unregistered: Cell<Option<UnregisteredStream>>,
-    /// Set once the connection is registered with the reactor.
+    /// The tokio stream of the client connection, set once the connection is registered with the reactor.
     registered: OnceCell<TcpStream>,
 }
 
@@ -35,8 +35,8 @@ struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
-    /// The clock tick at the first call of `poll_registered`, if any. The connection is registered with the reactor
-    /// after that tick.
+    /// The clock tick at which the connection was first polled for registration with the tokio reactor, if any. It is
+    /// registered after that tick.
     first_polled_tick: Option<u64>,
 }
 

@@ -46,7 +46,8 @@ async fn pair() -> (TcpStream, TcpStream) {
     (far.unwrap(), near.unwrap().0)
 }
 
-/// Sends bulk data from the client to the upstream, and returns the bytes that the app has counted: received and sent.
+/// Sends bulk data through a TCP session from the client to the upstream, and returns the received and sent byte counts
+/// from the app's metrics.
 async fn send_bulk(worker: &Worker) -> (u64, u64) {
     let (mut client, client_near) = pair().await;
     let (mut upstream, upstream_near) = pair().await;

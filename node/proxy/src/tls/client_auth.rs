@@ -39,9 +39,9 @@ pub(crate) struct Policy {
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientPolicy {
     pub mode: ClientAuth,
-    /// The content of [`TlsConfig::client_ca`].
+    /// The content of the client CA bundle file named by [`TlsConfig::client_ca`].
     pub ca: Vec<u8>,
-    /// The content of [`TlsConfig::client_crl`].
+    /// The content of the certificate revocation list file named by [`TlsConfig::client_crl`].
     pub crls: Option<Vec<u8>>,
 }
 
@@ -84,7 +84,8 @@ impl Policy {
         self.verifier.as_ref().is_some_and(|verifier| verifier.client_auth_mandatory())
     }
 
-    /// Whether a client that has presented `chain`, which may be empty, would be admitted now.
+    /// Whether the current client certificate policy accepts a client that has presented the certificate chain `chain`,
+    /// which may be empty.
     pub(crate) fn admits(&self, chain: &[CertificateDer<'_>]) -> bool {
         self.verify(chain).is_ok()
     }
@@ -101,7 +102,7 @@ impl Policy {
     }
 }
 
-/// Checks that a file can be loaded as `client_crl`.
+/// Checks that a file can be loaded as the certificate revocation lists of the `client_crl` setting.
 pub(crate) fn validate_crls(path: &Path) -> Result<(), String> {
     client_verifier::validate_crls(parse_crls(path, &read(path)?)?)
         .map_err(|reason| format!("{}: {reason}", DisplayPath(path)))

@@ -215,14 +215,14 @@ fn without_revoked<'a>(cas: Vec<Ca<'a>>, parsed_crls: &[ParsedCrl<'_>]) -> Vec<C
     trusted
 }
 
-/// A self-signed certificate of the bundle, which a client may present as its own.
+/// A self-signed certificate in the client CA bundle, which a client may present as its own.
 ///
 /// `openssl req -x509` marks these as CAs, and webpki rejects a CA as an end entity. Accepting one grants nothing new:
 /// the holder of its key can issue any client certificate with it.
 #[derive(Debug)]
 struct SelfSigned {
     der: CertificateDer<'static>,
-    /// Start of the validity period, in seconds since the Unix epoch.
+    /// Start of the self-signed certificate's validity period, in seconds since the Unix epoch.
     not_before: i64,
     not_after: i64,
     rejection: Option<CertificateError>,
@@ -248,7 +248,7 @@ impl SelfSigned {
 )]
 struct CaAsClient;
 
-/// Same as `Display`, because rustls formats verifier errors with `Debug`.
+/// Formats the certificate error with its `Display` message, because rustls formats verifier errors with `Debug`.
 impl fmt::Debug for CaAsClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -260,8 +260,8 @@ struct BundleVerifier {
     /// The client certificate verifier built from all CAs and CRLs. If two CAs have the same subject name, it may find
     /// the CRL of the wrong CA first and then reject a valid client.
     all: Verifier,
-    /// One verifier for each CA that shares its name with another, as during a key rollover. Each lacks the CRLs of the
-    /// other CAs of that name.
+    /// One client certificate verifier for each trusted CA that shares its name with another, as during a key rollover.
+    /// Each verifier omits the CRLs of the other CAs of that name.
     same_name_cas: Vec<Verifier>,
     self_signed: Vec<SelfSigned>,
 }

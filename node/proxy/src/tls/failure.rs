@@ -10,7 +10,7 @@ use crate::metrics::{self, families::HANDSHAKE_FAILURE_REASONS};
 /// cause failures constantly.
 const LOG_INTERVAL_MS: u64 = 1_000;
 
-/// Why a handshake failed.
+/// The reason why a TLS handshake with a client failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureReason {
     NotTls,

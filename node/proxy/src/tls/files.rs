@@ -30,7 +30,7 @@ pub(super) enum CertificateLocation {
     Stored(Arc<Entry>),
 }
 
-/// Returns the raw content of the file with the private key of the first certificate.
+/// Returns the raw content of the private key file of the first certificate in a TLS configuration.
 pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
     match find(config).ok()?.into_iter().next()? {
         CertificateLocation::Files { chain, key, .. } => watch::read_raw(&key.unwrap_or(chain)).ok(),
@@ -51,7 +51,7 @@ pub(super) fn find(config: &TlsConfig) -> Result<Vec<CertificateLocation>, Strin
     Ok(found)
 }
 
-/// The error for a configuration that has no certificate at all.
+/// Returns the error message for a TLS configuration that has no certificate at all.
 pub(super) fn no_certificate_error(config: &TlsConfig) -> String {
     match config.certificates.last() {
         Some(CertificateSource::Directory(directory)) => {
@@ -163,7 +163,7 @@ fn watched_paths(source: &CertificateSource, paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns the state of every file and directory that the configuration depends on, for change detection.
+/// Returns the state of every file and directory that a TLS configuration depends on, for change detection.
 pub(super) fn file_stamps(config: &TlsConfig) -> Vec<FileStamp> {
     let mut paths: Vec<PathBuf> = config.client_ca.as_deref().map(ca_path).into_iter().collect();
     paths.extend(config.client_crl.as_deref().map(ca_path));

@@ -30,7 +30,7 @@ const DEFAULTS_MAX: usize = 16;
 pub(super) struct Resolver {
     /// The certificates listed in the configuration, in order.
     listed: Vec<Arc<Entry>>,
-    /// The listed certificates, indexed by host name or wildcard.
+    /// The certificates listed in the TLS configuration, indexed by host name or wildcard.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
     stores: Vec<StoreHosts>,
 }
@@ -45,7 +45,8 @@ struct StoreHosts {
 }
 
 impl Resolver {
-    /// Loads the certificates in `config`. Fails if there is none at all, of any kind, for the hosts of the port.
+    /// Loads the certificates of a port's TLS configuration. Fails if no certificate of any kind is available for the
+    /// port's hosts.
     pub(super) fn load(config: &TlsConfig) -> Result<Resolver, String> {
         let listed = load::load(config)?;
         for entry in &listed {
@@ -102,7 +103,7 @@ impl Resolver {
         }
     }
 
-    /// Whether any certificate covers this host or IP address.
+    /// Whether any of the port's TLS certificates covers the given host name or IP address.
     pub(super) fn covers(&self, host: &str) -> bool {
         !self.covering(host, certificate::now()).is_empty()
     }

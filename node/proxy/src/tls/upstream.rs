@@ -30,7 +30,7 @@ pub(crate) struct UpstreamTransport {
     skip_verification: bool,
     /// The HTTP version configured for the pool.
     pub(crate) protocol: UpstreamProtocol,
-    /// The current TLS settings; `None`: no TLS.
+    /// The current TLS client config for upstream connections; `None` if they do not use TLS.
     tls: Option<ArcSwap<ClientConfig>>,
     /// The ALPN protocols offered in the TLS handshake.
     alpn: Vec<Vec<u8>>,

@@ -31,7 +31,7 @@ const CONTROL_BYTES: usize = 128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LocalAddr {
     ip: IpAddr,
-    /// The interface index, for link-local addresses; 0 = any.
+    /// The network interface index of a link-local address; 0 = any interface.
     interface: u32,
 }
 
@@ -39,10 +39,10 @@ pub(crate) struct LocalAddr {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecvMeta {
     pub(crate) from: SocketAddr,
-    /// The destination address; `None` if the socket is bound to a specific address.
+    /// The destination address of a received datagram; `None` if the socket is bound to a specific address.
     pub(crate) to: Option<LocalAddr>,
     pub(crate) length: usize,
-    /// Length of each datagram; the last one may be shorter.
+    /// Length in bytes of each of the datagrams that GRO has coalesced; the last one may be shorter.
     pub(crate) segment: usize,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Reply {
     pub(crate) length: usize,
     pub(crate) segment: usize,
     pub(crate) to: SocketAddr,
-    /// Source address to send from; `None` = the address of the socket.
+    /// Source address of the outgoing datagram; `None` = the address that the socket is bound to.
     pub(crate) from: Option<LocalAddr>,
 }
 
@@ -76,7 +76,8 @@ pub(crate) struct Batch {
     names: Box<[libc::sockaddr_storage]>,
     controls: Box<[ControlBuffer]>,
     vectors: Box<[libc::iovec]>,
-    /// The message headers. They point into the other buffers of the batch, and are rewritten for each system call.
+    /// The `mmsghdr` structures for sending or receiving a batch of datagrams. They point into the batch's other
+    /// buffers, and are rewritten for each system call.
     headers: Box<[libc::mmsghdr]>,
     received: [Option<RecvMeta>; BATCH],
 }
@@ -111,12 +112,13 @@ impl Batch {
         &self.bytes[slot * SLOT_BYTES..][..received][..length]
     }
 
-    /// Discards all datagrams, before another port uses the batch.
+    /// Discards all datagrams in the receive batch, before another UDP port reuses its buffers.
     pub(crate) fn clear(&mut self) {
         self.received.fill(None);
     }
 
-    /// Receives up to `count` datagrams into the slots from `first` on, and returns how many there were.
+    /// Receives up to `count` datagrams into the batch's buffers, starting at index `first`, and returns how many were
+    /// received.
     pub(crate) fn receive(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -213,7 +215,7 @@ fn count_of(count: usize) -> libc::c_uint {
     libc::c_uint::try_from(count.min(BATCH)).expect("a batch is small")
 }
 
-/// Sends through a connected socket: one datagram, or several that are `segment` bytes long each.
+/// Sends `bytes` through a connected UDP socket, as one datagram or as several of `segment` bytes each.
 pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], segment: usize) -> io::Result<()> {
     if segment >= bytes.len() {
         return send_one(socket.as_raw_fd(), bytes, None);
@@ -359,7 +361,7 @@ fn write_control(
     }
 }
 
-/// Appends a control message after the first `used` bytes.
+/// Appends a socket control message (cmsg) to a control buffer whose first `used` bytes are already filled.
 fn append_control<T>(
     control: &mut ControlBuffer,
     used: &mut usize,

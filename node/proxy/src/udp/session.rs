@@ -23,7 +23,7 @@ const RETRY_BYTES_MAX: usize = 2_048;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
-    /// The address that the client has sent to, if the port listens on several.
+    /// The local address that the client sent its datagrams to, if the UDP port listens on several addresses.
     pub(super) local: Option<LocalAddr>,
     /// The endpoint and the config generation of a UDP session that lasts for a single request; `None` if the session
     /// forwards all datagrams of its client.
@@ -35,11 +35,12 @@ pub(super) struct FlowKey {
 pub(super) struct Session {
     pub(super) flow: FlowKey,
     pub(super) socket: mio::net::UdpSocket,
-    /// The state of the running session; `None` once it has ended.
+    /// The state of the running UDP session; `None` once the session has ended.
     pub(super) state: Option<Box<SessionState>>,
     /// Time of the session's last activity, in milliseconds of the worker's clock.
     pub(super) last_active: u64,
-    /// Sequence number assigned when the session last ended, to detect stale entries in the idle socket queue.
+    /// Sequence number assigned when the UDP session last ended, to detect stale entries in the queue of idle sockets
+    /// kept for reuse.
     pub(super) close_seq: u64,
 }
 
@@ -153,7 +154,7 @@ impl SessionState {
         }
     }
 
-    /// Whether all expected responses have arrived.
+    /// Whether the UDP session has received all the response datagrams that it expects from its target.
     pub(super) fn is_done(&self) -> bool {
         self.responses_per_request > 0 && self.pending_responses == 0
     }
@@ -197,7 +198,7 @@ impl SessionState {
 }
 
 impl RetrySession {
-    /// Ends the session, because no target accepts its datagram.
+    /// Ends the UDP session as failed, because no target accepts the client's datagram.
     pub(super) fn fail(self) {
         if let Some(mut admitted) = self.admitted {
             admitted.set_close_reason(CloseReason::NoTarget);

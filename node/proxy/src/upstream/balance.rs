@@ -23,8 +23,8 @@ pub struct Candidates<'a> {
     /// Expected response time of an endpoint in microseconds: a peak EWMA in which failures count as slow responses.
     /// `None` before its first response, and for every endpoint unless [`Balance::wants_latency`].
     pub latency: &'a dyn Fn(usize) -> Option<f64>,
-    /// Hash of the configured request attribute. `None` if the request lacks that attribute, and always unless
-    /// [`Balance::wants_key`].
+    /// Hash of the request attribute that is configured for hash-based load balancing. `None` if the request lacks that
+    /// attribute, and always `None` unless [`Balance::wants_key`] returns true.
     pub key: Option<u64>,
     /// Endpoints that this session has tried already and must not get again, as indexes into `set.endpoints`.
     pub tried: &'a [u32],
@@ -34,7 +34,7 @@ pub struct Candidates<'a> {
 
 /// A load balancing strategy with its per-worker state. It runs on the hot path and must not allocate, lock or block.
 pub trait Balance {
-    /// Chooses one of `set.available` that is not in `tried`, and returns its index into `set.endpoints`; `None` if
+    /// Picks an available endpoint that has not been tried yet, and returns its index in the endpoint set; `None` if
     /// there is none.
     fn pick(&self, candidates: &Candidates<'_>) -> Option<u32>;
 
@@ -43,13 +43,13 @@ pub trait Balance {
         false
     }
 
-    /// Whether the strategy needs [`Candidates::key`].
+    /// Whether the load balancing strategy needs the request's hash key, [`Candidates::key`].
     fn wants_key(&self) -> bool {
         false
     }
 }
 
-/// Function that creates a strategy instance for one worker and one pool.
+/// Function that creates an instance of a load balancing strategy for one worker and one pool.
 pub type Factory = Arc<dyn Fn() -> Box<dyn Balance> + Send + Sync>;
 
 /// Function that builds the lookup data for an endpoint set, such as a Maglev table or a hash ring. It runs once on the
@@ -88,7 +88,8 @@ impl Default for Strategies {
 }
 
 impl Strategies {
-    /// Registers a strategy. An existing strategy of that name is replaced for pools that are compiled from now on.
+    /// Registers a load balancing strategy. An existing strategy of the same name is replaced for pools that are
+    /// compiled from now on.
     pub fn register(
         &mut self,
         name: impl Into<String>,
@@ -109,7 +110,8 @@ impl Strategies {
         self.0.insert(name.into(), Strategy { factory: Arc::new(factory), layout: Some(layout) });
     }
 
-    /// Creates an instance of the named strategy for one worker and one pool; `None` if the name is not registered.
+    /// Creates an instance of the named load balancing strategy for one worker and one pool; `None` if the name is not
+    /// registered.
     pub fn get(&self, name: &str) -> Option<Box<dyn Balance>> {
         self.0.get(name).map(|strategy| (strategy.factory)())
     }
@@ -126,7 +128,8 @@ impl Strategies {
     }
 }
 
-/// Picks a weighted random entry of `available`, excluding `except` and the endpoints that were already tried.
+/// Picks an available endpoint at random by weight, and returns its position in the list of available endpoints. The
+/// position `except` and endpoints that were already tried are excluded.
 fn sample(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Option<usize> {
     let EndpointSet { available, weighted_index, .. } = candidates.set;
     if candidates.tried.is_empty() {

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use crate::config::BreakerConfig;
 
 const BUCKETS: u32 = 10;
-/// Number of requests that a half-open circuit lets through. All of them must succeed.
+/// Number of trial requests that a half-open circuit breaker lets through. All of them must succeed for the circuit to
+/// close.
 pub(super) const TRIAL_REQUESTS: u32 = 3;
 
 /// The state of an endpoint's circuit breaker.
@@ -69,7 +70,7 @@ pub(super) enum Transition {
 }
 
 impl Circuit {
-    /// Returns the latest time by which `update` must be called again.
+    /// Returns the time by which the circuit breaker's state must next be updated.
     pub(super) fn next_update_at(&self) -> Option<Instant> {
         match self.state {
             CircuitState::Open { until } => Some(until),
@@ -77,7 +78,7 @@ impl Circuit {
         }
     }
 
-    /// Updates the state from the cumulative (requests, errors) totals.
+    /// Updates the circuit breaker's state from the endpoint's cumulative (requests, errors) totals.
     pub(super) fn update(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
         match self.state {
             CircuitState::Closed => self.update_window(totals, config, now),
@@ -139,7 +140,8 @@ impl Circuit {
         self.next_bucket_at = Some(now + (config.window / BUCKETS).max(Duration::from_millis(1)));
     }
 
-    /// Returns the (requests, errors) counted since the start of the oldest bucket.
+    /// Returns the (requests, errors) counted in the circuit breaker's sliding window, since the start of its oldest
+    /// bucket.
     fn window_counts(&self, (all, errors): (u64, u64)) -> (u64, u64) {
         let (all_before, errors_before) = self.bucket_totals.first().copied().unwrap_or((all, errors));
         (all.wrapping_sub(all_before), errors.wrapping_sub(errors_before))
@@ -164,7 +166,8 @@ mod tests {
             fixture
         }
 
-        /// Lets one second pass in which `good` requests succeed and `bad` ones fail.
+        /// Simulates one second in which `good` requests succeed and `bad` ones fail, and checks the circuit breaker's
+        /// state transition.
         #[track_caller]
         fn check(&mut self, good: u64, bad: u64, expected: Transition) {
             let config = BreakerConfig {

@@ -23,7 +23,7 @@ use crate::{config::AppConfig, net::address::Address};
 pub(crate) struct ConcurrencyLimits {
     /// Limits the number of HTTP requests in flight; each holds one permit.
     pub(crate) requests: Arc<Semaphore>,
-    /// All queued requests and sessions, whichever limit they are waiting for.
+    /// Counts all of an app's queued requests and sessions, whichever concurrency limit they are waiting on.
     pending: Arc<Semaphore>,
     pools: Mutex<BTreeMap<String, Weak<PoolLimits>>>,
 }
@@ -49,7 +49,7 @@ pub(crate) struct Permit(Arc<Semaphore>);
 /// A FIFO queue of requests waiting for capacity. Only the first waiter may acquire a released permit.
 #[derive(Default)]
 pub(crate) struct WaitQueue {
-    /// The number of waiters in the queue, kept outside `state` so that it can be read without the lock.
+    /// The number of waiters in the queue, kept in an atomic so that it can be read without locking the queue.
     length: AtomicUsize,
     state: Mutex<WaitQueueState>,
 }
@@ -61,7 +61,8 @@ struct WaitQueueState {
     waiters: VecDeque<(u64, Waker)>,
 }
 
-/// The position of one request or session in a queue. Dropping it leaves the queue.
+/// The position of one request or session in a concurrency limit's wait queue. Dropping it removes the entry from the
+/// queue.
 struct Waiter {
     queue: Arc<WaitQueue>,
     id: u64,
@@ -132,8 +133,8 @@ impl WaitQueue {
         self.length.load(SeqCst) == 0
     }
 
-    /// Wakes the first waiter, because capacity may be available. A request that is enqueued after this check finds the
-    /// capacity itself.
+    /// Wakes the first request in the wait queue, because a concurrency permit may be available. A request that is
+    /// enqueued later needs no wakeup, because it checks for a free permit itself.
     fn wake_first(&self) {
         if !self.is_empty()
             && let Some((_, first)) = lock(&self.state).waiters.front()

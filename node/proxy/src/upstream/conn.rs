@@ -37,7 +37,7 @@ const HEAD_READ_BYTES_MAX: usize = 16 * 1024;
 pub(crate) struct UpstreamConn {
     pub(crate) stream: UpstreamIo,
     pub(crate) read_buf: ReadBuffer,
-    /// Whether any response byte has been received since the request started.
+    /// Whether any response byte has been received on this upstream connection since the current request started.
     has_received: bool,
     /// Guard that counts the upstream connection as open in the metrics. `None` for an HTTP/2 stream, whose shared
     /// connection is counted only once.

@@ -26,7 +26,8 @@ mod multiplexed;
 
 pub(crate) use multiplexed::{MultiplexedPool, PendingConnect};
 
-/// The endpoints of one app on one worker. Several may have the same address while settings change.
+/// One worker's state for the upstream endpoints of one app, by address. Several endpoints may have the same address
+/// while their settings change.
 #[derive(Default)]
 pub(crate) struct LocalEndpoints(HashMap<Address, Vec<Rc<LocalEndpoint>>>);
 
@@ -68,10 +69,12 @@ impl LocalEndpoints {
 const RENEWAL_MILLIS: u64 = 1_000;
 /// How long preconnecting is suspended after a failed preconnect, in milliseconds. Requests still try the endpoint.
 const PRECONNECT_BACKOFF_MILLIS: u64 = 2_000;
-/// How long the other HTTP version is used after an endpoint has rejected one version, in milliseconds.
+/// How long to fall back to the other HTTP version (HTTP/1.1 or HTTP/2) after an endpoint has rejected one of the two,
+/// in milliseconds.
 const PROTOCOL_FALLBACK_MILLIS: u64 = 60_000;
 
-/// The settings by which two endpoints with the same address differ.
+/// The connection settings of an upstream endpoint. Endpoints with the same address but different settings are kept
+/// separate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EndpointSettings {
     pub(crate) max_idle: usize,
@@ -103,9 +106,9 @@ impl EndpointSettings {
         self.transport.as_ref().is_some_and(|transport| transport.is_secure())
     }
 
-    /// Returns the HTTP version for a request that needs `wanted`. The configured version takes precedence, then the
-    /// one negotiated by ALPN (`Auto`). Without TLS nothing is negotiated, and only gRPC requires HTTP/2. Protocol
-    /// upgrades exist only in HTTP/1.1, which can be requested by ALPN.
+    /// Returns the upstream HTTP version for a request that requires the version `wanted`. The pool's configured
+    /// version takes precedence, then the one negotiated by ALPN (`Auto`). Without TLS nothing is negotiated, and only
+    /// gRPC requires HTTP/2. Protocol upgrades exist only in HTTP/1.1, which can be requested by ALPN.
     fn protocol(&self, wanted: UpstreamProtocol) -> UpstreamProtocol {
         match (self.protocol, wanted) {
             (UpstreamProtocol::Auto, UpstreamProtocol::Http1) => UpstreamProtocol::Http1,
@@ -141,10 +144,10 @@ pub(crate) struct LocalEndpoint {
     /// Lowest number of idle connections since the last connection pool cleanup, which is the number that were never
     /// needed in that period.
     min_idle_since_sweep: Cell<usize>,
-    /// The target as the user wrote it.
+    /// The upstream target that this endpoint was resolved from, as written in the configuration.
     pub(crate) target: Arc<str>,
     pub(crate) multiplexed: MultiplexedPool,
-    /// Whether the most recent connection on which HTTP/2 was possible actually uses HTTP/2.
+    /// Whether the endpoint used HTTP/2 on the most recent connection where HTTP/2 was possible.
     is_http2: Cell<bool>,
     /// Time until which gRPC requests use HTTP/1.1, because the endpoint does not support HTTP/2.
     force_h1_until: Cell<u64>,
@@ -152,7 +155,8 @@ pub(crate) struct LocalEndpoint {
     force_h2_until: Cell<u64>,
     /// Time until which requests use HTTP/1.1 if they can, because the endpoint has sent HTTP_1_1_REQUIRED.
     http1_required_until: Cell<u64>,
-    /// Time until which another address of the same host is preferred, because it was faster.
+    /// Time until which this address is avoided, because another address of the same host won a Happy Eyeballs race
+    /// against it.
     slow_until: Cell<u64>,
     /// Number of connections that are being opened in advance.
     pending_preconnects: Cell<usize>,
@@ -227,7 +231,7 @@ impl LocalEndpoint {
         self.slow_until.set(until);
     }
 
-    /// Returns the expected response time in microseconds.
+    /// Returns the endpoint's expected response time in microseconds.
     pub(crate) fn latency(&self, now: u64) -> Option<f64> {
         self.latency.get().expected_micros(now)
     }
@@ -238,7 +242,8 @@ impl LocalEndpoint {
         self.latency.set(latency);
     }
 
-    /// Returns the version of HTTP for a request that needs `wanted`; `Auto` = whatever the connection has negotiated.
+    /// Returns the HTTP version to use with this endpoint for a request that requires the version `wanted`; `Auto` =
+    /// whichever version the connection has negotiated.
     pub(crate) fn protocol(&self, wanted: UpstreamProtocol, now: u64) -> UpstreamProtocol {
         if wanted == UpstreamProtocol::Http1 && self.is_h2_forced(now) {
             return UpstreamProtocol::Http2;
@@ -252,7 +257,7 @@ impl LocalEndpoint {
         }
     }
 
-    /// Returns the HTTP version to offer by ALPN for a request that needs `wanted`.
+    /// Returns the HTTP version to offer to the endpoint by ALPN, for a request that requires the version `wanted`.
     pub(crate) fn alpn_protocol(&self, wanted: UpstreamProtocol, now: u64) -> UpstreamProtocol {
         let has_choice = wanted == UpstreamProtocol::Auto && self.settings.protocol == UpstreamProtocol::Auto;
         let is_required = now < self.http1_required_until.get() && !self.is_h2_forced(now);
@@ -302,7 +307,7 @@ impl LocalEndpoint {
         }
     }
 
-    /// Returns how many connections to open in advance.
+    /// Returns how many more connections to this endpoint should be opened in advance.
     pub(crate) fn preconnects_needed(&self, now: u64) -> usize {
         let EndpointSettings { preconnect, idle_timeout, .. } = self.settings;
         // A multiplexed connection carries all requests, so no further one is needed.
@@ -335,7 +340,8 @@ impl LocalEndpoint {
         self.settings.preconnect_protocol()
     }
 
-    /// Registers a pending connect that other requests can wait for, if the connection is expected to use HTTP/2.
+    /// Registers an upstream connection attempt so that other requests can wait for it and share the connection, if it
+    /// is expected to use HTTP/2.
     pub(crate) fn begin_h2_connect(self: &Rc<Self>, protocol: UpstreamProtocol) -> Option<PendingConnect> {
         let is_multiplexed =
             protocol == UpstreamProtocol::Http2 || protocol == UpstreamProtocol::Auto && self.is_http2.get();

@@ -56,7 +56,8 @@ use crate::{
 #[cfg(target_os = "linux")]
 use socket2::SockRef;
 
-/// How long to wait for one address before the other family is tried as well (RFC 8305 §5, Connection Attempt Delay).
+/// How long to wait for a connection to one address before also trying the other IP address family (RFC 8305 §5,
+/// Connection Attempt Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// How long to prefer the IP address family (IPv4 or IPv6) that won a Happy Eyeballs race. RFC 6555 §4.2 suggests ten
 /// minutes, for a client that may have moved to another network since.
@@ -104,7 +105,8 @@ pub(crate) struct Attempts<'a> {
     pub(crate) attempt_log: Option<&'a AttemptLog>,
 }
 
-/// When the socket options of a new connection are set. Each option costs a system call.
+/// Selects whether the socket options of a new upstream connection are set before or after connecting. Each option
+/// costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SocketOptionTiming {
     /// The socket options are set before the socket connects. This is for pooled connections.
@@ -122,9 +124,9 @@ pub(crate) struct PendingGuard(
 
 /// The reason why a wait for capacity ended without an endpoint.
 pub(crate) enum QueueError<E> {
-    /// The maximum number of requests is already queued.
+    /// The queue of requests waiting for upstream capacity is full.
     Full,
-    /// There is no endpoint left to wait for.
+    /// The pool has no endpoint left whose capacity the queued request could wait for.
     NoEndpoint,
     Cancelled(E),
 }
@@ -185,11 +187,12 @@ type IndexAndPermit = (u32, Option<Permit>);
 pub(crate) struct PickedEndpoint {
     pub(crate) in_flight: InFlight,
     index: u32,
-    /// When the endpoint was picked, if response times are measured.
+    /// When the load balancer picked the endpoint; `None` unless response times are measured.
     picked_at: Option<Instant>,
 }
 
-/// The endpoint of an established session: holds its in-flight count and permit, and reports the outcome later.
+/// The upstream endpoint of an established session. It holds the session's in-flight count and concurrency permit, and
+/// is used to report the session's success or failure later.
 pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
     stats: Option<Arc<EndpointStats>>,
@@ -254,7 +257,8 @@ impl<'a> Attempts<'a> {
         self.required_protocol = protocol;
     }
 
-    /// Excludes the endpoints with these addresses, because other copies of the request are sent there.
+    /// Excludes the endpoints with these addresses from load balancing, because the same request or datagram has
+    /// already been sent to them.
     pub(crate) fn exclude(&mut self, addresses: &[Address]) {
         let endpoints = (0_u32..).zip(&self.view.set.endpoints);
         let excluded = endpoints.filter(|(_, candidate)| addresses.contains(&candidate.address));
@@ -273,7 +277,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Undoes [`Attempts::restrict_to`] after the first pick, so that a failed connect can be retried elsewhere.
+    /// Lifts the restriction to one endpoint that [`Attempts::restrict_to`] set, after the first pick, so that a failed
+    /// connect can be retried on another endpoint.
     pub(crate) fn lift_restriction(&mut self) {
         self.tried.clear();
     }
@@ -310,8 +315,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Returns the picked endpoint if its circuit is closed or grants this request a trial permit. Otherwise picks
-    /// another endpoint for which that is true.
+    /// Returns the picked endpoint if its circuit breaker is closed, or is half-open and admits this request as a
+    /// trial. Otherwise picks another endpoint that meets this condition.
     fn pick_with_trial_permit(
         &self,
         services: &Services,
@@ -377,7 +382,7 @@ impl<'a> Attempts<'a> {
         self.pick_bypassing_queue(services).ok()
     }
 
-    /// Sets the connect deadline, for an endpoint that was picked after a wait.
+    /// Sets the connect deadline for an endpoint that was picked after the request had to wait.
     pub(crate) fn set_deadline(&mut self, deadline: u64) {
         self.deadline = deadline;
     }
@@ -475,8 +480,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Picks any endpoint again after a backoff that doubles each time. Returns `None` if time has run out or too many
-    /// requests are already backing off.
+    /// After every endpoint has refused the connection, picks an endpoint again following an exponential backoff.
+    /// Returns `None` if time has run out or too many requests are already backing off.
     async fn pick_after_backoff(&mut self, services: &Services, timer: &Timer) -> Option<PickedEndpoint> {
         let delay = if self.backoff.is_zero() { REFUSED_BACKOFF_MIN } else { self.backoff * 2 };
         if delay * 2 > REFUSED_RETRY_MAX {
@@ -491,9 +496,9 @@ impl<'a> Attempts<'a> {
         self.pick_bypassing_queue(services).ok()
     }
 
-    /// Connects to `picked` and, after `ATTEMPT_DELAY`, also to an address of the host's other family. `picked` is
-    /// updated to the endpoint that connected, or to the last one that failed. The failure of the other endpoint is
-    /// reported.
+    /// Runs a Happy Eyeballs race: connects to the endpoint `picked` and, after the Connection Attempt Delay, also to
+    /// an address of the same host in the other IP family. `picked` is updated to the endpoint that connected, or to
+    /// the last one that failed. If the other endpoint failed, that failure is reported.
     async fn race(
         &mut self,
         services: &Services,

@@ -80,7 +80,7 @@ pub(super) fn parse_target(target: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Runs the discovery source of a target until the target has no subscribers.
+/// Runs the service discovery source of a target until no pool is subscribed to the target's addresses.
 pub(super) async fn run_source(
     shared: Arc<ResolverState>,
     resolver_query: Query,

@@ -35,7 +35,8 @@ struct WorkerCounts {
 }
 
 impl EndpointStats {
-    /// Creates the counters; `None` if the pool uses neither outlier detection nor a circuit breaker.
+    /// Creates an endpoint's request outcome counters; `None` if the pool uses neither outlier detection nor a circuit
+    /// breaker.
     pub(super) fn for_pool(
         pool: &PoolConfig,
         workers: usize,
@@ -92,7 +93,7 @@ impl EndpointStats {
         self.consecutive_failures.store(0, Relaxed);
     }
 
-    /// Returns the number of sessions and requests so far, and how many of them failed.
+    /// Returns the total number of sessions and requests recorded for the endpoint, and how many of them failed.
     pub(super) fn totals(&self) -> (u64, u64) {
         let sum = |counter: fn(&WorkerCounts) -> &AtomicU64| {
             self.counts.iter().fold(0_u64, |sum, counts| sum.wrapping_add(counter(counts).load(Relaxed)))

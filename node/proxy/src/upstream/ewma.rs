@@ -21,7 +21,7 @@ pub(crate) struct Latency {
 }
 
 impl Latency {
-    /// Records the duration of a response or failure.
+    /// Adds the duration of a response or a failed request to the endpoint's moving average of response times.
     pub(crate) fn observe(&mut self, now_millis: u64, elapsed_micros: f64, is_failure: bool) {
         let expected = self.micros * self.decay_factor(now_millis);
         let sample = match is_failure {
@@ -39,13 +39,14 @@ impl Latency {
         self.updated_at_millis = now_millis;
     }
 
-    /// Returns the expected response time. A peak decays even without new requests, so that the endpoint is eventually
-    /// picked again.
+    /// Returns the endpoint's expected response time (peak EWMA). A peak decays even without new requests, so that the
+    /// endpoint is eventually picked again.
     pub(crate) fn expected_micros(&self, now_millis: u64) -> Option<f64> {
         (self.micros > 0.0).then(|| self.micros * self.decay_factor(now_millis))
     }
 
-    /// Returns the weight, from 0 to 1, that the stored average still has at this time.
+    /// Returns the decay factor of the response time EWMA: the weight, from 0 to 1, that the stored average still has
+    /// at the given time.
     fn decay_factor(&self, now_millis: u64) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "an age is far below 2^52 ms")]
         let age = now_millis.saturating_sub(self.updated_at_millis) as f64;
@@ -57,7 +58,8 @@ impl Latency {
 mod tests {
     use super::*;
 
-    /// Takes observations as (milliseconds, microseconds, failed), and checks the expected time at the last of them.
+    /// Feeds samples of (time in milliseconds, response time in microseconds, failed) to a peak EWMA, and checks its
+    /// response time estimate at the last sample.
     #[track_caller]
     fn check(observations: &[(u64, f64, bool)], expected: f64) {
         let mut latency = Latency::default();

@@ -30,8 +30,8 @@ struct HealthCheckResponse {
     status: i32,
 }
 
-/// Checks over a new connection whether `service` is serving; an empty name means the server as a whole. The error is a
-/// short human-readable reason. The caller must apply a timeout.
+/// Runs a gRPC health check for `service` over a new connection; an empty name means the server as a whole. The error
+/// is a short human-readable reason. The caller must apply a timeout.
 pub async fn grpc_health<S>(stream: S, authority: &str, service: &str) -> Result<(), String>
 where
     S: AsyncRead + AsyncWrite + Unpin,

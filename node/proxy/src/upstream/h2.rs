@@ -60,7 +60,7 @@ impl ClientStreamIo {
         self.is_tunnel
     }
 
-    /// Sends the head of a request.
+    /// Sends the request head to the endpoint on this HTTP/2 stream.
     pub(crate) fn send_request(&mut self, head: &Head) -> Result<(), HeadError> {
         let SharedState { streams, is_secure, .. } = &mut *self.state.borrow_mut();
         if streams.mux.peer_supports_websockets {
@@ -88,7 +88,8 @@ impl ClientStreamIo {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready once the endpoint has read everything that was sent before the first call, or the stream was reset.
+    /// Polls until the endpoint has read all data that was sent on this HTTP/2 stream before the first poll, or the
+    /// stream is reset.
     pub(crate) fn poll_delivered(&mut self, cx: &Context<'_>) -> Poll<()> {
         let Some(slot) = self.slot else { return Poll::Ready(()) };
         let streams = &mut self.state.borrow_mut().streams;
@@ -96,7 +97,7 @@ impl ClientStreamIo {
         streams.poll_acked(slot, cx, offset)
     }
 
-    /// Sends some of `bytes`, as [`BodyIo::poll_send_frame`] does.
+    /// Sends some of `bytes` as body data on the upstream HTTP/2 stream, as [`BodyIo::poll_send_frame`] does.
     fn poll_send(&mut self, cx: &Context<'_>, bytes: &[u8], end: Option<&[u8]>) -> Poll<io::Result<usize>> {
         let Some(slot) = self.slot.filter(|_| self.is_sending) else { return Poll::Ready(Ok(bytes.len())) };
         let n = ready!(self.state.borrow_mut().streams.mux.poll_send_body(slot, cx, bytes, end))?;

@@ -11,14 +11,14 @@ use super::weighted_index::scale;
 pub(super) struct Health {
     /// Whether the endpoint is available; `None` until the first result.
     available: Option<bool>,
-    /// Number of consecutive health check results that contradict the current state in `available`: failures while up,
-    /// or passes while down.
+    /// Number of consecutive health check results that contradict the endpoint's current state: failures while it is
+    /// up, or passes while it is down.
     opposite_streak: u32,
     last_error: Option<String>,
 }
 
 impl Health {
-    /// Returns the state of an endpoint that has no checks and is always available.
+    /// Returns the health state of an endpoint that has no health checks and is therefore always available.
     pub(super) fn unchecked() -> Self {
         Self { available: Some(true), ..Self::default() }
     }
@@ -32,7 +32,7 @@ impl Health {
         self.available
     }
 
-    /// Returns the reason why the last check failed; `None` after a check that passed.
+    /// Returns the reason why the endpoint's last health check failed; `None` if it passed.
     pub(super) fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
     }
@@ -72,8 +72,8 @@ pub(super) fn next_check_delay(interval: Duration, is_first: bool, random: u64) 
 mod tests {
     use super::*;
 
-    /// Takes results (`+` = pass, `-` = failure) and checks the state after each (`U` = up, `D` = down), with a rise of
-    /// 2 and a fall of 3.
+    /// Applies a sequence of health check results (`+` = pass, `-` = failure) and asserts the endpoint's state after
+    /// each (`U` = up, `D` = down), with a rise of 2 and a fall of 3.
     #[track_caller]
     fn check(results: &str, states: &str) {
         let mut health = Health::default();

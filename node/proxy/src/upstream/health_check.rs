@@ -41,9 +41,10 @@ pub(super) struct Probe {
     /// Text that the response body of an HTTP check must contain; empty = the body is not read.
     pub(super) body: String,
     pub(super) address: Address,
-    /// Host of the target as the user wrote it. It is the `Host` header unless the check configures one.
+    /// The target's host as written in the configuration. It is sent as the `Host` header unless the health check
+    /// configures one.
     pub(super) host: Arc<str>,
-    /// Timeout of the whole check: connect, request and response.
+    /// Timeout of the whole health check, including the connect, the request and the response.
     pub(super) timeout: Duration,
     /// PROXY header that the endpoint expects at the beginning of every connection.
     pub(super) send_proxy: Option<ProxyVersion>,
@@ -109,8 +110,8 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
     }
 }
 
-/// Sends a datagram and waits for a response that contains `expect`. If `expect` is empty, no response also passes, and
-/// only an error such as ICMP port unreachable fails the check.
+/// Runs a UDP health check: sends a datagram and waits for a response that contains `expect`. If `expect` is empty, the
+/// check also passes without a response, and only an error such as ICMP port unreachable fails it.
 async fn check_udp(
     address: SocketAddr,
     send: &[u8],
@@ -209,8 +210,8 @@ mod tests {
         }
     }
 
-    /// Checks a server that reads a request head, sends `response`, and closes. Returns the result of the check and the
-    /// request that the server read.
+    /// Runs a health check against a test server that reads a request head, sends `response`, and closes. Returns the
+    /// result of the check and the request that the server read.
     async fn check(kind: CheckKind, response: &'static str) -> (Result<(), String>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -356,15 +357,16 @@ mod tests {
     enum ServerBehavior {
         CloseBeforeRead,
         CloseAfterRead,
-        /// Sends these bytes and then nothing more.
+        /// The test server sends these bytes in response to the HTTP/2 preface, and nothing more.
         Write(&'static [u8]),
         WriteAndClose(&'static [u8]),
     }
 
     const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
-    /// A GOAWAY frame without an error, before any stream.
+    /// A test server's HTTP/2 output: empty SETTINGS, then a GOAWAY with NO_ERROR before any stream is processed.
     const GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
-    /// A HEADERS frame on stream 1 with a status and without END_STREAM.
+    /// A test server's HTTP/2 output: empty SETTINGS, then a HEADERS frame on stream 1 with status 200 and without
+    /// END_STREAM.
     const HEADERS: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\x04\0\0\0\x01\x88";
 
     async fn run_server(listener: TcpListener, behavior: ServerBehavior) {

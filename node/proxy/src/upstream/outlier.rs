@@ -27,7 +27,7 @@ impl Ejection {
     }
 
     /// Ejects the endpoint for the base ejection time multiplied by its ejection count. The count decreases by one for
-    /// each base ejection time that the endpoint has served since it was last restored.
+    /// each base ejection time that the endpoint has been in service since its last ejection ended.
     pub(super) fn eject(&mut self, config: &OutlierConfig, now: Instant) {
         let served = self.restored_at.map_or(Duration::ZERO, |since| now - since);
         let decay = served.as_millis() / config.ejection.as_millis().max(1);

@@ -35,7 +35,7 @@ pub(crate) struct LocalPool {
     pub(crate) config: Arc<PoolConfig>,
     transport: Option<Arc<UpstreamTransport>>,
     balance: Box<dyn Balance>,
-    /// Whether the strategy needs the response times of endpoints.
+    /// Whether the pool's load balancing strategy needs the response times of endpoints.
     pub(crate) tracks_latency: bool,
     /// Whether the app records request outcomes per target.
     pub(crate) has_target_metrics: bool,
@@ -53,7 +53,7 @@ struct EndpointLimits {
     hard: usize,
 }
 
-/// The reason why no endpoint was chosen.
+/// The reason why the load balancer could not pick an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PickError {
     NoEndpoint,
@@ -67,7 +67,7 @@ pub(crate) struct EndpointView {
     pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,
     /// Requests and sessions in progress at each endpoint, across all workers; empty if they are not limited.
     semaphores: Vec<Arc<Semaphore>>,
-    /// The cookie values of the endpoints; `None` unless the pool has sticky sessions.
+    /// The sticky session cookie value of each endpoint; `None` unless the pool has sticky sessions.
     pub(crate) sticky: Option<Box<StickySessions>>,
 }
 
@@ -135,8 +135,8 @@ impl LocalPool {
         Rc::clone(&view)
     }
 
-    /// Returns the `Host` for a request without one: the host of the HTTP health check, or else the first target as
-    /// configured.
+    /// Returns the `Host` header for a request that has none: the host of the pool's HTTP health check, or else the
+    /// pool's first target as configured.
     pub(crate) fn default_host(&self) -> &str {
         let checked = match &self.config.check.kind {
             CheckKind::Http { host, .. } => host.as_deref(),
@@ -159,7 +159,8 @@ impl LocalPool {
         self.config.sticky_cookie.is_some()
     }
 
-    /// Returns the balancing key of the request's sticky session; `None` if it has none in this pool.
+    /// Returns the load balancing key that pins the request to the endpoint in its sticky session cookie; `None` if it
+    /// has no sticky session in this pool.
     #[inline]
     pub(crate) fn sticky_session(&self, services: &Services, request: &Head) -> Option<u64> {
         self.config.sticky_cookie.as_ref()?;
@@ -171,8 +172,8 @@ impl LocalPool {
         self.limits.as_ref().map(|bounds| &bounds.pool.queue)
     }
 
-    /// Picks an endpoint that was not tried yet, and acquires a permit for it if concurrency is limited. `key` is
-    /// that of a sticky session, or the hash key.
+    /// Picks an endpoint that was not tried yet, and acquires a permit for it if concurrency is limited. `key`
+    /// identifies the request's sticky session, or else is its hash for hash-based load balancing.
     pub(crate) fn pick(
         &self,
         services: &Services,
@@ -257,7 +258,7 @@ pub(crate) struct RunningPool {
 }
 
 impl RunningPool {
-    /// Returns a worker's view of one of the endpoints.
+    /// Returns a worker's local state for one of the pool's endpoints.
     pub(crate) fn endpoint(
         &self,
         services: &Services,

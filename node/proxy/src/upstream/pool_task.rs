@@ -40,9 +40,10 @@ use crate::{
 
 /// Maximum number of concurrent health checks per pool. Further checks start when a running one finishes.
 const CHECKS_PER_UPSTREAM_MAX: usize = 64;
-/// Why an endpoint that is one of its own app's listeners gets no traffic.
+/// The status message that explains why an endpoint gets no traffic when its address is one of the app's own listeners.
 const LOOP_REASON: &str = "the address is a port of the app itself, which would cause a forwarding loop";
-/// Why an endpoint outside the networks of the app's group gets no traffic and no checks.
+/// The status message that explains why an endpoint gets no traffic and no health checks when it is outside the
+/// networks that the app's group may connect to.
 const DENIED_REASON: &str = "the address is outside the target networks that are granted to the app";
 /// Limits the concurrent health checks of the process, so that starting a node with 10,000 apps does not exhaust the
 /// file descriptors. Further checks wait here, before their timeout starts.
@@ -62,12 +63,13 @@ pub(super) struct PoolTask {
     workers: usize,
     /// Notified by workers when an endpoint reaches its consecutive failure limit or a trial request finishes.
     outcome_notify: Arc<Notify>,
-    /// Number of endpoints that are ejected.
+    /// Number of the pool's endpoints that outlier detection currently has ejected.
     ejected: usize,
     targets: Vec<Target>,
     /// The endpoints by address. Targets may share an endpoint, which is still checked and chosen only once.
     endpoints: BTreeMap<Address, EndpointState>,
-    /// When each endpoint is to be checked next. Every endpoint with checks is either here or in `checking`.
+    /// When each endpoint's next health check is due. Every health-checked endpoint is listed here, except while its
+    /// check is running.
     due: BTreeSet<(Instant, Address)>,
     /// Endpoints whose health check is running. An endpoint that is removed and re-added in the meantime does not get a
     /// second, concurrent check.
@@ -75,11 +77,11 @@ pub(super) struct PoolTask {
     random: RandomState,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
-    /// Weight overrides, which replace the configured weights.
+    /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
     weights: Arc<Weights>,
     /// Messages about endpoint state changes since the last notification, for the app's log.
     log_messages: Vec<String>,
-    /// Keeps the resolver alive, whose tasks publish the addresses of the targets.
+    /// Keeps the DNS resolver alive, because its tasks publish the addresses of the pool's targets.
     _resolver: Option<Arc<Resolver>>,
 }
 
@@ -103,7 +105,8 @@ struct TargetAddress {
     address: Address,
     /// Index of the host that this address belongs to, among the hosts that its target resolves to.
     host: u16,
-    /// Priority of the SRV record. Only the lowest one with an endpoint that can serve is used.
+    /// Priority of the address's SRV record. Only the lowest priority value that has an available endpoint gets
+    /// traffic.
     priority: u16,
     family: FamilyPreference,
     weight: u32,
@@ -128,11 +131,11 @@ struct EndpointState {
     health: Health,
     /// Whether the endpoint is one of the app's own listeners, which would cause a forwarding loop.
     is_loop: bool,
-    /// Whether the app may not connect to the endpoint.
+    /// Whether the endpoint is outside the networks that the app is allowed to connect to.
     is_denied: bool,
     /// When the endpoint's slow start began; `None` if it was present from the start or has reached its full weight.
     slow_start_since: Option<Instant>,
-    /// Host of the first target that has this address.
+    /// Host name of the first configured target that resolves to this endpoint's address.
     host: Arc<str>,
     target: Arc<str>,
     stats: Option<Arc<EndpointStats>>,
@@ -269,7 +272,8 @@ impl PoolTask {
         self.reconcile();
     }
 
-    /// Returns the weight of an address: its override if one is set, otherwise its share of the target's weight.
+    /// Returns the load balancing weight of an endpoint address: its override if one is set, otherwise its share of its
+    /// target's weight.
     fn weight(&self, target_address: &TargetAddress) -> u32 {
         if !self.upstream.listen_addresses().is_empty() && self.endpoints[&target_address.address].is_loop {
             // Otherwise panic mode would send traffic to it.
@@ -359,7 +363,8 @@ impl PoolTask {
         ))
     }
 
-    /// Returns when ejections and circuit breakers must next be evaluated, unless a worker notifies the task earlier.
+    /// Returns when the pool's background task must next evaluate outlier ejections and circuit breakers, unless a
+    /// worker wakes it earlier.
     fn next_evaluation_at(&self) -> Option<Instant> {
         if self.ejected == 0 && self.config.breaker.is_none() {
             return None;
@@ -541,7 +546,8 @@ impl PoolTask {
         self.check.kind != CheckKind::None
     }
 
-    /// Returns all endpoints without duplicates, and the selection of those that may be picked now.
+    /// Returns all of the pool's endpoints without duplicates, and the subset that the load balancer may currently
+    /// pick.
     fn select_endpoints(&self) -> (Vec<Endpoint>, Selection) {
         let now = Instant::now();
         let mut seen = HashSet::new();
@@ -597,8 +603,8 @@ impl PoolTask {
             .unwrap_or(0)
     }
 
-    /// Returns the hosts that use their preferred address family, because it has an available endpoint or neither
-    /// family has one.
+    /// Returns the target's dual-stack hosts that use their preferred IP address family, either because that family has
+    /// an available endpoint or because neither family has one.
     fn hosts_on_preferred_family(&self, target: &Target) -> HashSet<u16> {
         if target.addresses.iter().all(|target_address| target_address.family != FamilyPreference::Fallback) {
             return HashSet::new();
@@ -665,7 +671,7 @@ impl PoolTask {
 }
 
 impl EndpointState {
-    /// Whether the endpoint passes its checks and is not ejected.
+    /// Whether the endpoint passes its health checks and is not ejected by outlier detection.
     fn is_usable(&self) -> bool {
         self.health.available() == Some(true) && !self.ejection.is_ejected()
     }
@@ -739,7 +745,7 @@ impl Target {
 }
 
 impl TargetAddress {
-    /// Creates the entry for a target that has a single, literal address.
+    /// Creates the address entry for an upstream target that is a single literal address and needs no DNS lookup.
     fn single(address: Address, weight: u32) -> TargetAddress {
         TargetAddress { address, host: 0, priority: 0, family: FamilyPreference::SingleStack, weight }
     }
@@ -791,7 +797,7 @@ fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec
     addresses
 }
 
-/// Waits for the next resolver update of one name.
+/// Waits until the DNS resolver publishes a new result for one target's name.
 async fn next_name_update(
     mut name: watch::Receiver<NameState>,
     target: usize,

@@ -40,14 +40,15 @@ mod resolv_conf;
 pub(crate) use dial::connect_within;
 pub use dial::{connect, connect_from};
 
-/// Minimum time for which an answer is cached. Both a record's TTL and `min_ttl` may be 0; this prevents a busy loop.
+/// Minimum time for which a DNS answer is cached. It prevents a busy loop of lookups when both the record's TTL and the
+/// configured `min_ttl` are 0.
 const TTL_FLOOR: Duration = Duration::from_millis(100);
-/// Backoff after the first failed lookup; doubled for each further consecutive failure.
+/// Backoff after the first failed DNS lookup; doubled for each further consecutive failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Maximum backoff while no DNS server responds at all: the network may come up at any moment, and queries are cheap.
 const NO_RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Timeout of a whole lookup. It bounds the sum of the timeouts of all servers, attempts and search domains.
+/// Timeout of a whole DNS lookup. It bounds the sum of the timeouts of all servers, attempts and search domains.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A name to resolve, with its resolver settings. Apps with equal queries share one task and its lookups.
@@ -68,7 +69,8 @@ pub(super) enum QueryKind {
     Host,
     /// A service name, whose SRV records point to host names.
     Srv,
-    /// A whole target string, resolved by a discovery source that the embedding program has registered.
+    /// The query is a whole target string, which is resolved not by DNS but by a service discovery source that the
+    /// embedding program has registered.
     Source,
 }
 
@@ -105,7 +107,7 @@ impl From<IpAddr> for ResolvedAddress {
     }
 }
 
-/// The current resolution state of a name, as published to its subscribers.
+/// The current DNS resolution state of a name, as published to the upstream pools that subscribe to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NameState {
     pub(super) resolution: Resolution,
@@ -129,9 +131,9 @@ impl NameState {
     }
 }
 
-/// Selects which addresses of an answer to use. `First` uses a single host, with one address of each family if it has
-/// both, so that one is a fallback for the other. DNS servers rotate their answers, so the current addresses are kept
-/// for as long as they are part of the answer.
+/// Selects which addresses of a DNS answer to use. The resolve mode `First` uses a single host, with one address of
+/// each IP family if it has both, so that one is a fallback for the other. DNS servers rotate their answers, so the
+/// current addresses are kept for as long as they are part of the answer.
 pub(super) fn select_addresses(
     mode: ResolveMode,
     answer: &[ResolvedAddress],
@@ -168,7 +170,7 @@ pub(super) struct ResolverState {
 }
 
 impl ResolverState {
-    /// Removes a query if it has no subscribers. Returns whether it was removed.
+    /// Removes a DNS query from the resolver if nothing subscribes to its results. Returns whether it was removed.
     pub(super) fn remove_if_unused(&self, query: &Query, sender: &watch::Sender<NameState>) -> bool {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         // No subscriber can be added while the lock is held, but one may have been added just before.
@@ -211,7 +213,8 @@ impl Resolver {
         Self::with_config(Some(server), Sources::default())
     }
 
-    /// Creates a resolver that queries `server`, or the system's DNS servers, and uses `sources` for targets outside DNS.
+    /// Creates a DNS resolver that queries `server`, or else the system's DNS servers. Targets that do not use DNS are
+    /// resolved by the service discovery sources in `sources`.
     pub(crate) fn with_config(server: Option<SocketAddr>, sources: Sources) -> Arc<Self> {
         let (system, watch_files) = files::watch_config(server.map(ResolvConf::with_server));
         let mut tasks = JoinSet::new();
@@ -285,10 +288,10 @@ fn log_change(host: &str, before: &Resolution, state: &NameState) {
     }
 }
 
-/// The cached answer and failure count of one name, kept between lookups.
+/// The cached DNS answer and the count of failed lookups for one name, kept between lookups.
 #[derive(Debug, Default)]
 struct CacheEntry {
-    /// The last good answer, and when its TTL expires.
+    /// The addresses of the last successful DNS answer, and when its TTL expires.
     last_good: Option<(Arc<[ResolvedAddress]>, Instant)>,
     failures: u32,
 }

@@ -7,7 +7,7 @@ use std::{cell::Cell, time::Duration};
 
 use crate::config::{RetryConfig, RetryMethods, RetryOn};
 
-/// The reason why an attempt has failed.
+/// The reason why an attempt to forward a request to an endpoint failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryReason {
     /// No endpoint could be reached; nothing was sent.
@@ -16,7 +16,7 @@ pub(crate) enum RetryReason {
     RefusedStream,
     /// The endpoint reset or closed the connection before it had sent a complete response head.
     Reset,
-    /// No response head arrived in time.
+    /// The endpoint did not send a response head before the timeout.
     Timeout,
     Status(u16),
 }
@@ -28,7 +28,7 @@ pub(crate) struct RetryContext {
     pub(crate) is_idempotent: bool,
     /// Whether the whole request, including its body, is still available to be sent again.
     pub(crate) is_replayable: bool,
-    /// Number of attempts so far, including this one.
+    /// Number of attempts to forward the request so far, including the current one.
     pub(crate) attempts: u32,
 }
 

@@ -8,7 +8,7 @@
 pub(super) struct Candidate {
     pub(super) weight: u32,
     pub(super) is_backup: bool,
-    /// Whether the endpoint is in the zone of this proxy, or the zone does not matter.
+    /// Whether the endpoint is in the same zone as this proxy; also true if zones do not affect its selection.
     pub(super) is_local_zone: bool,
     /// Whether the endpoint passes its health checks; `None` before the first check.
     pub(super) is_passing: Option<bool>,
@@ -20,14 +20,14 @@ pub(super) struct Candidate {
     pub(super) slow_start_tenths: u32,
 }
 
-/// The `slow_start_tenths` of an endpoint that is not in slow start.
+/// The share of its weight, in tenths, that an endpoint gets when it is not in slow start: the full weight.
 pub(super) const FULL_WEIGHT_TENTHS: u32 = 10;
 
 /// The endpoints of a pool that the load balancer may choose from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Selection {
-    /// Indexes of the endpoints that may be chosen, ascending, with their effective weights. The weights can only be
-    /// compared with each other.
+    /// Indexes of the endpoints that the load balancer may pick, ascending, with their effective weights. The weights
+    /// are relative and have no absolute scale.
     pub(super) chosen: Vec<(u32, u32)>,
     /// Indexes of fallback endpoints, which retries use once all regular endpoints have been tried.
     pub(super) reserve: Vec<u32>,
@@ -115,7 +115,7 @@ fn select_by_zone<'a>(
     Selection { chosen: available.iter().copied().map(scale_weight).collect(), reserve, is_panic: false }
 }
 
-/// Returns the configured weights, reduced for endpoints in slow start.
+/// Returns the effective load balancing weights: the configured ones, reduced for endpoints in slow start.
 fn effective_weights(chosen: &[(u32, &Candidate)]) -> Vec<(u32, u32)> {
     let all_at_full_weight =
         chosen.iter().all(|(_, candidate)| candidate.slow_start_tenths == FULL_WEIGHT_TENTHS);
@@ -167,7 +167,8 @@ mod tests {
         text.split_whitespace().map(parse_word).collect()
     }
 
-    /// Checks the chosen endpoints as `index:weight`, then the reserve after `|`, with `!` in front for panic mode.
+    /// Asserts which endpoints are selected for load balancing. `expected` lists them as `index:weight`, then the
+    /// fallback endpoints after `|`, with a leading `!` for panic mode.
     #[track_caller]
     fn check(text: &str, expected: &str) {
         let Selection { chosen, reserve, is_panic } = select(&candidates(text), 30);

@@ -12,16 +12,17 @@ use ring::hmac;
 use super::EndpointSet;
 use crate::{config::StickyCookieConfig, net::address::Address};
 
-/// The value of a cookie: an HMAC-SHA-256, truncated to half its length (RFC 2104 §5).
+/// The value of a sticky session cookie: an HMAC-SHA-256, truncated to half its length (RFC 2104 §5).
 type Token = [u8; 16];
 
-/// The cookie values of one endpoint set.
+/// The sticky session cookie values for the endpoints of one endpoint set.
 pub(crate) struct StickySessions {
     cookie: StickyCookie,
     key: [u8; 32],
-    /// The cookie value of each endpoint.
+    /// The sticky session cookie value of each endpoint, by address.
     tokens: HashMap<Address, Token>,
-    /// The index and the cookie value of each endpoint that keeps its sessions, by [`session_key`].
+    /// The index and cookie value of each endpoint that can still serve its sticky sessions, keyed by the
+    /// [`session_key`] of that cookie value.
     endpoints: HashMap<u64, (u32, Token)>,
 }
 
@@ -45,12 +46,13 @@ impl StickySessions {
         sessions
     }
 
-    /// Whether the values were computed with the current key.
+    /// Whether the sticky session cookie values were computed with the current HMAC key.
     pub(crate) fn is_current(&self, config: &StickyCookieConfig) -> bool {
         self.key == config.key.current()
     }
 
-    /// Returns the balancing key of the request's session; `None` unless it has the cookie of a usable endpoint.
+    /// Returns the load balancing key of the request's sticky session; `None` unless the request has the cookie of a
+    /// usable endpoint.
     pub(crate) fn session_of(&self, request: &Head) -> Option<u64> {
         let mut pairs =
             request.get_all_named(b"cookie").flat_map(|header| header.split(|byte| *byte == b';'));
@@ -63,12 +65,13 @@ impl StickySessions {
         })
     }
 
-    /// Returns the index of the endpoint that a key from [`Self::session_of`] belongs to.
+    /// Returns the index of the endpoint that a sticky session key from [`Self::session_of`] is pinned to.
     pub(crate) fn endpoint(&self, key: u64) -> Option<u32> {
         self.endpoints.get(&key).map(|(index, _)| *index)
     }
 
-    /// Sets the cookie for the endpoint that sent `response`, unless the request with the balancing key `key` had it.
+    /// Adds a sticky session cookie to `response` for the endpoint that sent it, unless the request's load balancing
+    /// key `key` shows that the client already has that cookie.
     pub(crate) fn set_cookie(
         &self,
         key: Option<u64>,
@@ -96,7 +99,8 @@ impl StickySessions {
     }
 }
 
-/// Returns the balancing key of a session. It depends on the HMAC key, so no client can choose a hash key that equals it.
+/// Derives the load balancing key of a sticky session from its cookie value. The key depends on the HMAC key, so no
+/// client can choose a request hash key that collides with it.
 fn session_key(token: &Token) -> u64 {
     u64::from_le_bytes(*token.first_chunk().expect("a token has 16 bytes"))
 }

@@ -11,7 +11,7 @@ use crate::config::{
 const POOL_CONTEXT: PoolContext<'_> =
     PoolContext { app: "app", pool: "default", zone: Some("a"), workers: 1 };
 
-/// A running upstream, with a channel to wait for its change notifications.
+/// A test fixture with a running upstream pool, and a channel to wait for the pool's change notifications.
 struct Fixture {
     upstream: Arc<Upstream>,
     changes: watch::Receiver<u32>,
@@ -38,8 +38,8 @@ impl Fixture {
         Self { upstream, changes, tasks, stop }
     }
 
-    /// Waits for a change that makes the condition true. The condition is re-evaluated only after a change
-    /// notification, so a change without one fails the test.
+    /// Waits for a change of the upstream pool that makes the condition true. The condition is re-evaluated only after
+    /// a change notification, so a change without one fails the test.
     async fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&Upstream) -> bool) {
         let wait = async {
             while !condition(&self.upstream) {
@@ -359,7 +359,7 @@ async fn each_srv_host_has_its_own_family_preference() {
     assert!(host("10.0.0.1:81").is_some() && host("10.0.0.1:81") != host("10.0.0.1:84"));
 }
 
-/// Listens on the same port over IPv4 and IPv6.
+/// Binds two test listeners to the same port, one on IPv4 and one on IPv6.
 async fn dual_stack_origin() -> [(TcpListener, SocketAddr); 2] {
     loop {
         let (v4, v4_address) = origin().await;

@@ -27,7 +27,7 @@ impl WeightedIndex {
         Self { cumulative_weights, is_uniform }
     }
 
-    /// Returns the sum of all weights; 0 if there are no entries.
+    /// Returns the sum of all weights in the index for weighted random selection; 0 if it has no entries.
     pub(super) fn total_weight(&self) -> u64 {
         self.cumulative_weights.last().copied().unwrap_or(0)
     }
@@ -43,7 +43,7 @@ impl WeightedIndex {
         (start, self.cumulative_weights[entry] - start)
     }
 
-    /// Whether all weights are equal.
+    /// Whether all entries in the index for weighted random selection have the same weight.
     pub(super) fn is_uniform(&self) -> bool {
         self.is_uniform
     }

@@ -33,7 +33,8 @@ impl RequestCounts {
         Arc::clone(self.apps().entry(Arc::clone(app)).or_default())
     }
 
-    /// Returns the counts of all apps that have had a client on this node, and removes those of deleted apps.
+    /// Returns the request and session count of each app that has had a client on this node, and removes the counters
+    /// of deleted apps.
     pub(crate) fn counts(&self, app_exists: impl Fn(&str) -> bool) -> Vec<(Arc<str>, u64)> {
         let mut apps = self.apps();
         apps.retain(|app, count| Arc::strong_count(count) > 1 || app_exists(app));
@@ -52,7 +53,7 @@ struct LocalApp {
     endpoints: LocalEndpoints,
 }
 
-/// The apps that one worker has served.
+/// One worker's local state for each app that it has served.
 pub(crate) struct LocalApps {
     apps: RefCell<HashMap<Arc<str>, LocalApp>>,
     sweep_list: SweepList<Arc<str>>,

@@ -15,7 +15,8 @@ use std::{
 
 use flotilla_http::window_budget::WindowBudget;
 
-/// Interval between memory samples. A sample takes about ten microseconds.
+/// Interval between samples of the process's memory usage, for overload protection. A sample takes about ten
+/// microseconds.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Percentages of the memory budget at which new connections are rejected, and below which they are accepted again. The
 /// gap provides hysteresis; without it, every second connection would be rejected.
@@ -27,7 +28,7 @@ pub(crate) struct Overload {
     is_shedding: AtomicBool,
     /// Memory that connections may use, in bytes; `None` = no limit.
     pub(crate) budget: Option<u64>,
-    /// The part of the memory budget that flow-control windows may grow by.
+    /// The part of the process's memory budget that is available for growing flow-control windows.
     pub(crate) windows: Arc<WindowBudget>,
 }
 

@@ -27,7 +27,7 @@ const CONCURRENT_PRECONNECTS_MAX: usize = 64;
 /// Timeout of one preconnect, including the TLS handshake.
 const PRECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens connections in advance for the registered pools, on one worker.
+/// Opens upstream connections in advance for the pools that are registered with it, on one worker.
 #[derive(Default)]
 pub(crate) struct Preconnector {
     pools: RefCell<Vec<PreconnectPool>>,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a worker may go without a heartbeat before it counts as stalled. It normally has ten per second.
+/// How long a worker thread may go without a heartbeat before it counts as stalled. A worker normally records ten
+/// heartbeats per second.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tracks the last heartbeat of each worker.
@@ -17,12 +18,12 @@ struct HeartbeatState {
     beat: u64,
     since: Instant,
     is_reported: bool,
-    /// Number of consecutive checks that found no new heartbeat.
+    /// Number of consecutive watchdog checks that found no new heartbeat from the worker.
     missed_checks: u32,
 }
 
 impl Watchdog {
-    /// Returns the workers that have stalled. Each stall is reported only once.
+    /// Returns the worker threads whose heartbeat has stalled. Each stall is reported only once.
     pub(crate) fn check(&mut self, beats: impl Iterator<Item = u64>, now: Instant) -> Vec<usize> {
         let mut stalled = Vec::new();
         for (worker, beat) in beats.enumerate() {

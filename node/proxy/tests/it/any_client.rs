@@ -30,7 +30,7 @@ pub(crate) enum Version {
 
 pub(crate) const VERSIONS: [Version; 3] = [Version::Http1, Version::Http2, Version::Http3];
 
-/// A proxy with one app that accepts all three HTTP versions.
+/// A test proxy with one app that accepts HTTP/1.1, HTTP/2 and HTTP/3.
 pub(crate) struct Site {
     pub(crate) proxy: Proxy,
     pub(crate) app: AppConfig,

@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 
 use crate::support::*;
 
-/// Serves HTTP from `count` origins that respond with `a`, `b`, …, after applying `change` to the app's config.
+/// Starts a proxy for an HTTP app with `count` test origins, which respond with `a`, `b` and so on. `change` modifies
+/// the app's config before it is served.
 async fn serve_lettered_origins(
     count: usize,
     change: impl FnOnce(&mut AppConfig),
@@ -135,7 +136,7 @@ async fn a_client_keeps_its_target_over_connections_and_generations() {
 #[tokio::test]
 async fn a_custom_strategy_picks_the_endpoint() {
     use flotilla_proxy::upstream::balance::{Balance, Candidates};
-    /// A strategy that always chooses the last endpoint in the list, whatever the key is.
+    /// A test load balancing strategy that always picks the last endpoint in the list, regardless of the hash key.
     struct Last;
     impl Balance for Last {
         fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {

@@ -27,7 +27,8 @@ impl Drop for Balancer {
     }
 }
 
-/// Starts the program `name`, with `LISTEN` and `DIR` substituted in `config`. Returns `None` if it is not installed.
+/// Starts the load balancer program `name` (HAProxy or nginx), after replacing the placeholders `LISTEN` and `DIR` in
+/// its configuration text. Returns `None` if it is not installed.
 pub(crate) async fn start(name: &str, arguments: &[&str], config: &str) -> Option<Balancer> {
     let program = program(name)?;
     let (address, directory) = (free_addr(), TempDir::new().unwrap());
@@ -50,7 +51,7 @@ pub(crate) async fn start(name: &str, arguments: &[&str], config: &str) -> Optio
     Some(balancer)
 }
 
-/// Sends a request from 127.0.2.`client` on a new connection.
+/// Sends an HTTP request on a new connection from the source address 127.0.2.N, where N is `client`.
 async fn get_from(client: u8, address: SocketAddr) -> (u16, String) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(SocketAddr::from(([127, 0, 2, client], 0))).unwrap();

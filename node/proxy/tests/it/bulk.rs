@@ -48,7 +48,8 @@ pub(crate) fn assert_same(got: &[u8], want: &[u8], what: &str) {
     assert_eq!(at, None, "{what}");
 }
 
-/// Starts an origin that sends `bytes` while it receives. The channel yields what it has received.
+/// Starts a test origin that sends `bytes` and reads from the connection at the same time. The returned channel yields
+/// the data that it has read.
 async fn duplex_origin(bytes: Vec<u8>) -> (Origin, tokio::sync::mpsc::Receiver<Vec<u8>>) {
     let (tx, rx) = tokio::sync::mpsc::channel(64);
     let origin = Origin::new(move |stream| {

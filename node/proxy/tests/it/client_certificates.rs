@@ -20,7 +20,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{h3, support::*, tls_support::*};
 
-/// Two CAs: one for the servers, and one for the clients `ann` and `bob`.
+/// Two test CAs: one issues the server certificates, and the other the client certificates of the users `ann` and
+/// `bob`.
 struct Pki {
     servers: TestCa,
     staff: TestCa,
@@ -52,7 +53,7 @@ impl Pki {
     }
 }
 
-/// An origin that sends each request head back as the body, and echoes after an upgrade.
+/// A test origin that returns each request head as the response body, and echoes all data after a protocol upgrade.
 async fn head_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {

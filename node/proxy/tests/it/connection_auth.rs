@@ -60,11 +60,12 @@ impl Login {
 #[derive(Default)]
 struct Counts {
     requests: AtomicUsize,
-    /// Open connections that have carried credentials.
+    /// Number of open connections to the test target on which NTLM credentials have been sent.
     with_login: AtomicUsize,
 }
 
-/// A target that responds with the user of the connection, before it reads the request body.
+/// Starts a test target that responds with the name of the user who authenticated the connection with NTLM, before it
+/// reads the request body.
 async fn target() -> (Origin, Arc<Counts>) {
     let counts = Arc::<Counts>::default();
     let shared = Arc::clone(&counts);

@@ -76,7 +76,7 @@ impl Random {
     }
 }
 
-/// Returns a text of `bytes` bytes that is unique to this request number.
+/// Returns test data of length `bytes` that is unique to the request with this sequence number.
 fn marker_text(number: u64, bytes: usize) -> String {
     format!("{number:08}").repeat(bytes.div_ceil(8))[..bytes].to_owned()
 }
@@ -188,7 +188,8 @@ fn random_request(number: u64, random: &mut Random) -> String {
     }
 }
 
-/// Reads the next final response. Returns its request number, if it is from the origin, and its body.
+/// Reads the next final (non-1xx) response. Returns the request number that the test origin echoed in it, if the origin
+/// sent it, and its body.
 async fn read_numbered_response(
     stream: &mut (impl AsyncBufReadExt + Unpin),
 ) -> std::io::Result<(Option<u64>, Vec<u8>)> {

@@ -67,7 +67,7 @@ impl DnsFixture {
     }
 }
 
-/// Sends data on every session, and returns how many sessions do not echo it.
+/// Sends data on each TCP session, and returns the number of sessions on which it is not echoed back.
 async fn count_broken(sessions: &mut [TcpStream], round: u8) -> usize {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut broken = 0;

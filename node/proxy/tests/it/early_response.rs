@@ -21,10 +21,10 @@ use crate::{
 const FRAME_BYTES: usize = 16 << 10;
 const UNAUTHORIZED: &str = "HTTP/1.1 401 Unauthorized\r\ncontent-length: 3\r\n\r\n";
 
-/// An upload on stream 1 whose client reads from its socket only when it has to.
+/// A test client's HTTP/2 upload on stream 1. The client reads from its socket only when it has to.
 struct Upload {
     raw: RawH2Conn,
-    /// The send windows of the connection and of the stream.
+    /// The HTTP/2 flow-control send windows of the connection and of the stream.
     windows: [usize; 2],
     body: Vec<u8>,
     has_head: bool,
@@ -65,7 +65,7 @@ impl Upload {
         }
     }
 
-    /// Sends `length` bytes unless the stream is reset, and returns how many were sent.
+    /// Sends `length` bytes of the HTTP/2 request body unless the stream is reset, and returns how many were sent.
     async fn send(&mut self, length: usize) -> usize {
         let mut sent = 0;
         while sent < length && self.reset.is_none() {
@@ -85,7 +85,7 @@ impl Upload {
         self.raw.send(&frame(DATA, END_STREAM, 1, &[])).await;
     }
 
-    /// Returns once the proxy has handled all frames so far.
+    /// Sends an HTTP/2 PING and waits for its ACK, which shows that the proxy has handled all earlier frames.
     async fn ping(&mut self) {
         self.raw.send(&frame(PING, 0, 0, &[0; 8])).await;
         while self.receive().await != PING {}

@@ -15,7 +15,7 @@ use crate::{
     tls_support::{TestCa, tls},
 };
 
-/// The imports, data and exports that all test filters share.
+/// The imports, data and exports that all test Wasm filters share, in WebAssembly text format.
 const COMMON: &str = r#"
     (import "env" "proxy_add_header_map_value" (func $add (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_remove_header_map_value" (func $remove (param i32 i32 i32) (result i32)))
@@ -197,7 +197,8 @@ async fn a_module_that_is_not_a_filter_is_rejected_before_serving() {
     assert!(error.contains("filter `guard`: not a proxy-wasm filter"), "{error}");
 }
 
-/// A headers callback that sets one header, and traps on an error as the Rust SDK does. `side`: `request` or `response`.
+/// Returns the source of a Wasm filter's headers callback that sets one header, and traps on an error as the proxy-wasm
+/// Rust SDK does. `side` is `request` or `response`.
 fn set_header_callback(side: &str, name: &str, value: &str) -> String {
     let (map, at) = if side == "request" { (0, 256) } else { (2, 512) };
     let escaped: String = [name, value].concat().bytes().map(|byte| format!("\\{byte:02x}")).collect();

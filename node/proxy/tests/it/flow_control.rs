@@ -24,7 +24,8 @@ use crate::{
     tls_support::{TestCa, tls},
 };
 
-/// More bytes than can be in flight with the initial window of 64 KiB.
+/// A byte count larger than the initial flow-control window of 64 KiB allows in flight, used to detect that the window
+/// has grown.
 const GROWN_WINDOW_BYTES: usize = 128 << 10;
 /// The flow-control window of the test's clients and targets, large enough never to limit a transfer.
 const PEER_WINDOW: u32 = 32 << 20;
@@ -83,7 +84,7 @@ enum Client {
 }
 
 impl Client {
-    /// Uploads `up` bytes, and downloads a response of `down` bytes.
+    /// Sends a request with a body of `up` bytes through the proxy, and downloads a response of `down` bytes.
     async fn transfer(&self, up: usize, down: usize) {
         let request = Request::post(format!("https://web.test/{down}")).header("content-length", up);
         let (request, body) = (request.body(()).unwrap(), Bytes::from(vec![0; up]));

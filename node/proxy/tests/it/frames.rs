@@ -29,7 +29,7 @@ pub(crate) const END_HEADERS: u8 = 4;
 pub(crate) const PADDED: u8 = 8;
 pub(crate) const PRIORITIZED: u8 = 0x20;
 
-/// Encodes a frame (RFC 9113 §4.1).
+/// Encodes an HTTP/2 frame (RFC 9113 §4.1).
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
@@ -57,10 +57,10 @@ pub(crate) fn post_header_block(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     header_block(&[&post, more].concat())
 }
 
-/// How the peer reacted to the frames that were sent.
+/// How the HTTP/2 peer reacted to the raw frames that a test sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// GOAWAY with this error code; 0 if the connection was closed without GOAWAY.
+    /// The peer ended the HTTP/2 connection: GOAWAY with this error code, or 0 if it closed without GOAWAY.
     Connection(u32),
     /// The peer reset the stream: RST_STREAM with this error code.
     Stream(u32),
@@ -80,7 +80,8 @@ impl RawH2Conn {
         RawH2Conn(stream)
     }
 
-    /// Sends bytes. Errors are ignored, because the next read shows whether the peer has closed the connection.
+    /// Writes raw bytes to the HTTP/2 connection. Errors are ignored, because the next read shows whether the peer has
+    /// closed the connection.
     pub(crate) async fn send(&mut self, bytes: &[u8]) {
         let _ended = self.0.write_all(bytes).await;
     }
@@ -100,7 +101,8 @@ impl RawH2Conn {
         Some((kind, flags, u32::from_be_bytes([s, t, u, v]), payload))
     }
 
-    /// Waits for the first GOAWAY, close, RST_STREAM or response. With `until_ping_ack`, a PING ACK counts as well.
+    /// Waits for the HTTP/2 peer's first reaction: a GOAWAY, a connection close, an RST_STREAM or a response. If
+    /// `until_ping_ack` is set, a PING ACK also ends the wait.
     pub(crate) async fn outcome(&mut self, until_ping_ack: bool) -> Outcome {
         let all = async {
             loop {

@@ -52,10 +52,10 @@ fn test_message(number: u64, text: impl Into<String>) -> TestMessage {
 type MessageStream = Pin<Box<dyn Stream<Item = Result<TestMessage, Status>> + Send>>;
 
 /// The gRPC service of the tests: `Say` responds once, `List` streams a given number of messages, `Chat` responds to
-/// each message, `Wait` responds once `released` is set, and `Fail` returns an error status without a message.
+/// each message, `Wait` responds once the test releases it, and `Fail` returns an error status without a message.
 #[derive(Clone, Default)]
 struct TestService {
-    /// Number of calls that were cancelled before they completed.
+    /// Number of gRPC calls to the test service that were cancelled before they completed.
     cancelled: Arc<AtomicUsize>,
     waiting: Arc<AtomicUsize>,
     released: Arc<AtomicBool>,
@@ -183,7 +183,7 @@ impl Service<http::Request<Body>> for TestService {
     }
 }
 
-/// A server, and the proxy in front of it.
+/// A test fixture with a gRPC server and the proxy in front of it.
 struct Fixture {
     service: TestService,
     proxy: Proxy,
@@ -223,7 +223,7 @@ impl Fixture {
         Fixture { service, proxy, app, listen, ca, is_secure, _server: server }
     }
 
-    /// A client with one connection of its own.
+    /// Returns a gRPC test client with its own connection.
     async fn client(&self) -> Grpc<Channel> {
         let listen = self.listen;
         let endpoint = Endpoint::from_static("http://web.test");
@@ -328,7 +328,7 @@ async fn calls_of_every_kind_are_proxied_with_their_status() {
     }
 }
 
-/// Returns a bounded channel whose receiver is a stream.
+/// Returns a bounded channel for gRPC test messages, with the receiver wrapped as an async stream.
 fn message_channel(
     capacity: usize,
 ) -> (tokio::sync::mpsc::Sender<TestMessage>, impl Stream<Item = TestMessage> + Send + 'static) {

@@ -68,7 +68,7 @@ impl Client {
         Ok((response.status().as_u16(), body))
     }
 
-    /// Drops the request sender, and returns how the connection ended.
+    /// Drops the HTTP/2 client's request handle so that the connection closes, and returns the connection's result.
     async fn close(mut self) -> Result<(), h2::Error> {
         drop(self.send);
         timeout(TIMEOUT, self.connection.join_next())
@@ -340,8 +340,8 @@ async fn a_response_that_an_http2_origin_aborts_is_aborted_for_the_client() {
     }
 }
 
-/// A server that has sent a complete response and does not need the rest of the request sends RST_STREAM with NO_ERROR
-/// (RFC 9113 §8.1).
+/// Checks that an HTTP/2 origin may respond before the request is complete. A server that has sent a complete response
+/// and does not need the rest of the request sends RST_STREAM with NO_ERROR (RFC 9113 §8.1).
 #[tokio::test]
 async fn an_http2_origin_may_respond_before_the_request_is_complete() {
     let body = vec![b'x'; 300_000];

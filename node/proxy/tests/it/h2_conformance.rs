@@ -53,7 +53,8 @@ fn complete_request(stream: u32, block: &[u8]) -> Vec<u8> {
     frame(HEADERS, END_HEADERS | END_STREAM, stream, block)
 }
 
-/// The HEADERS frame of a request that the origin never responds to. Without `end_stream`, its body is still to come.
+/// Returns the HEADERS frame of a request that the test origin never responds to. Unless `end_stream` is set, the
+/// stream stays open for a request body.
 fn pending_request(stream: u32, end_stream: bool) -> Vec<u8> {
     let flags = if end_stream { END_HEADERS | END_STREAM } else { END_HEADERS };
     frame(HEADERS, flags, stream, &post_header_block("/hold", &[]))

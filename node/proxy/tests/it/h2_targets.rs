@@ -201,7 +201,8 @@ async fn a_request_excluded_by_goaway_is_retried_with_its_body_on_a_new_connecti
     assert_eq!(origin.accepted(), 2);
 }
 
-/// gRPC servers refuse streams below their advertised limit while they clean up earlier ones.
+/// Checks that a request whose HTTP/2 stream is refused is retried on another connection. gRPC servers refuse streams
+/// below their advertised limit while they clean up earlier ones.
 #[tokio::test]
 async fn a_refused_stream_is_retried_on_another_connection() {
     let origin = Origin::new(|stream| {
@@ -473,7 +474,8 @@ async fn a_malformed_response_fails_only_its_own_stream() {
     assert_eq!(origin.accepted(), 1);
 }
 
-/// With its usual settings, nginx closes each connection after a number of requests and ignores those in flight.
+/// Checks that no request to an nginx target is lost, although nginx by default closes each connection after a number
+/// of requests and ignores those in flight.
 #[tokio::test]
 async fn nginx_as_a_target_loses_no_request_however_often_it_closes_a_connection() {
     let authority = TestCa::new();

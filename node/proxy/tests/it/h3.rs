@@ -120,7 +120,7 @@ impl Client {
         (response.status().as_u16(), String::from_utf8(body).unwrap())
     }
 
-    /// Waits until the connection is closed.
+    /// Waits until the test client's QUIC connection is closed, and returns the reason.
     pub(crate) async fn closed(&self) -> ConnectionError {
         timeout(TIMEOUT, self.quic.closed()).await.expect("timed out waiting for the close")
     }

@@ -11,7 +11,7 @@ use crate::{h3::*, support::*, tls_support::*};
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 
-/// A frame whose payload is shorter than 64 bytes.
+/// Encodes an HTTP/3 frame whose payload is shorter than 64 bytes.
 fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     [&[kind, u8::try_from(payload.len()).unwrap()], payload].concat()
 }
@@ -32,7 +32,7 @@ pub(crate) fn qpack_block(indexed: &[u8], more: &[(&str, &str)]) -> Vec<u8> {
     block
 }
 
-/// Static table indexes of `:method`, `:scheme` and `:path` for the simplest requests.
+/// QPACK static table indexes of the `:method`, `:scheme` and `:path` pseudo-headers of minimal test requests.
 const GET: [u8; 3] = [17, 23, 1];
 const POST: [u8; 3] = [20, 23, 1];
 const HOST: (&str, &str) = (":authority", "web.test");

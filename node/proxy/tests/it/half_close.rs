@@ -196,7 +196,7 @@ async fn wait_for_eof(stream: &mut TcpStream) {
     let _some = read_to_end(stream).await.unwrap();
 }
 
-/// How a body is encoded when it reaches the client.
+/// The encoding in which a response body reaches the test client: identity, chunked, or gzip and chunked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BodyEncoding {
     Identity,
@@ -204,7 +204,8 @@ enum BodyEncoding {
     GzipChunked,
 }
 
-/// Number of bytes that reach the peer before the sender's reset can discard them: one TCP window.
+/// A test payload size that fits in one TCP window, so that the data reaches the peer before a reset by the sender can
+/// discard it.
 const WINDOW_BYTES: usize = 60_000;
 
 #[tokio::test]
@@ -254,7 +255,7 @@ async fn data_that_an_origin_sent_before_aborting_arrives_before_the_error() {
     }
 }
 
-/// The content of a chunked body, which may be incomplete.
+/// Decodes an HTTP body with chunked transfer coding, which may be truncated.
 fn decode_chunked(mut bytes: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     while let Some(end) = bytes.windows(2).position(|line| line == b"\r\n") {

@@ -272,7 +272,8 @@ async fn large_bodies_stream_both_ways() {
     tokio::join!(upload, download);
 }
 
-/// An origin that responds with the length of the request body, or with `wrong` if it differs from `counter_bytes`.
+/// A test origin that responds with the length of the request body, or with `wrong` if the body is not the expected
+/// sequence of 32-bit counters.
 async fn verifying_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
@@ -730,7 +731,7 @@ async fn idle_connections_are_cheap() {
     assert!(each < 128 * 1024, "{each} bytes for one idle connection");
 }
 
-/// Resident bytes of this process.
+/// Returns the resident memory (RSS) of this process, in bytes.
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096

@@ -33,13 +33,13 @@ use tokio::{
 use crate::{frames::*, h3::with_http3, support::*, tls_support::TestCa};
 
 const APPS: [&str; 2] = ["alpha", "bravo"];
-/// How many requests each client sends.
+/// Number of requests that each test client sends.
 const REQUESTS: usize = 100;
 /// Number of digits that follow the app name in a marker, the string that identifies one test request.
 const DIGITS: usize = 4;
 
-/// Checks that `output` contains nothing from the other app, and at most one request marker (the app name followed by
-/// digits). Returns that marker.
+/// Checks that `output` contains no data from the test's other app, and at most one request marker (the app name
+/// followed by digits, which identifies a request). Returns that marker.
 fn only_marker(app: &str, what: &str, output: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(output);
     for other in APPS.into_iter().filter(|other| *other != app) {
@@ -52,7 +52,7 @@ fn only_marker(app: &str, what: &str, output: &[u8]) -> Option<String> {
     markers.first().map(|marker| (*marker).to_owned())
 }
 
-/// A request, with its head as an HTTP/2 header list.
+/// A test request, with its head stored as an HTTP/2 header list.
 struct Request {
     headers: Vec<(String, String)>,
     body: String,
@@ -114,7 +114,7 @@ enum Client {
 }
 
 impl Client {
-    /// Sends a request, and returns all bytes that come back for it.
+    /// Sends a test request to the proxy, and returns all bytes received in response.
     async fn exchange(&mut self, request: &Request) -> Vec<u8> {
         let mut output = Vec::new();
         match self {
@@ -263,7 +263,7 @@ impl App {
         App { name, config, plain, secure, received, _targets: [http1, http2] }
     }
 
-    /// Sends the requests of one client, and checks their responses.
+    /// Runs one test client: sends its requests through the proxy and checks the responses.
     async fn run_client(&self, version: usize, mut random: Random, ca: &TestCa) {
         let (_endpoint, quic) = crate::h3::connect_quic(ca.client(), self.secure, "web.test").await.unwrap();
         let mut client = match version {

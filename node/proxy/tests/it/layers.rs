@@ -26,7 +26,7 @@ use crate::{
     support::*,
 };
 
-/// A layer that forwards requests with the right password, and rejects and counts the others.
+/// A test middleware layer that forwards requests with the right password, and rejects and counts the others.
 #[derive(Clone)]
 struct PasswordLayer {
     rejected: Arc<AtomicUsize>,

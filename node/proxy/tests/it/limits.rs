@@ -31,7 +31,7 @@ use crate::{
     support::*,
 };
 
-/// An origin that responds to one request per permit, and counts the requests in flight.
+/// A test origin that holds each response until the test grants a semaphore permit, and counts the requests in flight.
 struct GatedOrigin {
     origin: Origin,
     in_flight: Arc<AtomicUsize>,
@@ -99,7 +99,8 @@ async fn start_request(listen: SocketAddr, path: &str) -> TcpStream {
     client
 }
 
-/// Waits for the one client that is rejected, removes it from `clients` and returns its response head.
+/// Waits until the proxy rejects one of the test connections in `clients`, removes it from the list and returns its
+/// response head.
 async fn take_rejected(clients: &mut Vec<TcpStream>) -> String {
     let refused = {
         let readable = clients.iter().map(|client| Box::pin(client.readable()));

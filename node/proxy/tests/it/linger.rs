@@ -18,7 +18,8 @@ use crate::{
     tls_support::{TestCa, tls_over},
 };
 
-/// Size of a download. It fits into the proxy's send buffer, so it is fully written long before the client reads it.
+/// Size of the test download, in bytes. It fits into the proxy's send buffer, so it is fully written long before the
+/// client reads it.
 const SIZE: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 400_000;
 /// How long a test client pauses reading: longer than the proxy ever waits before closing the connection of a client
@@ -64,7 +65,8 @@ async fn read_slowly(stream: &mut (impl AsyncRead + Unpin)) -> usize {
     }
 }
 
-/// A balancer like nginx: it buffers the whole response, and closes both sockets once the proxy has closed.
+/// A test load balancer in front of the proxy that behaves like nginx: it buffers the whole response, and closes both
+/// sockets once the proxy has closed.
 async fn buffering_balancer(proxy: SocketAddr) -> Origin {
     Origin::new(move |client| {
         Box::pin(async move {

@@ -249,7 +249,8 @@ async fn tls_passthrough_routes_sessions_by_sni() {
     assert_reset(&mut plain).await;
 }
 
-/// An origin that echoes what it receives, including the PROXY header, up to the client's `!`.
+/// A test origin that reads until the client sends `!`, and then echoes everything before it, including the PROXY
+/// header.
 async fn raw_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {

@@ -30,21 +30,22 @@ pub(crate) struct NameServer {
 #[derive(Clone)]
 enum Reply {
     Addresses(Vec<IpAddr>),
-    /// SRV records: the priority, weight and port of each, and its host.
+    /// The test DNS server responds with these SRV records, each given as priority, weight and port, and a host name.
     Service(Vec<([u16; 3], String)>),
-    /// A CNAME record with this target and TTL in seconds, and the target's addresses with a longer TTL.
+    /// The test DNS server responds with a CNAME record that has this target and TTL in seconds, and with the target's
+    /// addresses at a longer TTL.
     Alias(String, u8, Vec<IpAddr>),
-    /// Addresses that are only sent over TCP; the UDP response is truncated.
+    /// The test DNS server returns these addresses only over TCP; its UDP response is truncated.
     Long(Vec<IpAddr>),
-    /// Addresses of a name whose AAAA queries get no response.
+    /// The test DNS server has these addresses for the name, but does not respond to AAAA queries.
     SilentV6(Vec<IpAddr>),
-    /// Addresses of a name whose AAAA queries fail with SERVFAIL.
+    /// The test DNS server has these addresses for the name, but responds to AAAA queries with SERVFAIL.
     FailingV6(Vec<IpAddr>),
     /// The test DNS server responds to no query for the name.
     Silence,
     /// An empty response from a server that is not authoritative for the name and offers no recursion.
     Lame,
-    /// A response with this RCODE (RFC 1035 §4.1.1).
+    /// The test DNS server responds with this RCODE (RFC 1035 §4.1.1).
     Code(u8),
 }
 
@@ -100,17 +101,18 @@ impl NameServer {
         self.put(name, Reply::Alias(to.to_owned(), seconds, ips(addresses)));
     }
 
-    /// Gives `name` addresses that are only sent over TCP; the UDP response is truncated.
+    /// Makes the test DNS server return these addresses for `name` only over TCP; its UDP response is truncated.
     pub(crate) fn set_long(&self, name: &str, addresses: &str) {
         self.put(name, Reply::Long(ips(addresses)));
     }
 
-    /// Gives `name` these addresses, but does not respond to AAAA queries.
+    /// Sets the addresses of `name` on the test DNS server, and makes the server ignore AAAA queries for it.
     pub(crate) fn set_silent_v6(&self, name: &str, addresses: &str) {
         self.put(name, Reply::SilentV6(ips(addresses)));
     }
 
-    /// Gives `name` these addresses, but responds to AAAA queries with SERVFAIL.
+    /// Sets the addresses of `name` on the test DNS server, and makes the server respond to AAAA queries for it with
+    /// SERVFAIL.
     pub(crate) fn set_failing_v6(&self, name: &str, addresses: &str) {
         self.put(name, Reply::FailingV6(ips(addresses)));
     }

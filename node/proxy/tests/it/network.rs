@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The path between two peers of a test.
+/// The network path between two peers of a test: loopback, a simulated link, or an external link.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Network {
     Loopback,
@@ -45,7 +45,8 @@ pub(crate) struct Shape {
 pub(crate) const WAN: Network =
     Network::Link(Shape { rtt: Duration::from_millis(100), bytes_per_second: 12_500_000 });
 
-/// The size of one read from a TCP sender, and of the socket buffer that it is read from.
+/// Size in bytes of each read that the simulated link makes from a TCP sender. The receive buffer of that socket is set
+/// to four times this size.
 const SEGMENT_BYTES: usize = 64 << 10;
 /// How far a TCP sender may get ahead of the simulated link's bandwidth limit, as a duration. Timers are too coarse to
 /// pace each segment.
@@ -57,7 +58,8 @@ pub(crate) async fn on_each_network(test: impl AsyncFn(Network)) {
     tokio::join!(Box::pin(test(Network::Loopback)), Box::pin(test(WAN)));
 }
 
-/// An address that reaches a server over a [`Network`] until this value is dropped.
+/// A test network link that provides an address at which a server is reachable over a [`Network`], until the link is
+/// dropped.
 pub(crate) struct Link {
     pub(crate) address: SocketAddr,
     pub(crate) to_server: Arc<InFlight>,
@@ -67,7 +69,8 @@ pub(crate) struct Link {
     runtime: Option<Runtime>,
 }
 
-/// The bytes that are on a link in one direction. Flow control keeps them below the receiver's window.
+/// Counts the bytes in flight in one direction of a simulated network link. Flow control keeps them below the
+/// receiver's window.
 #[derive(Default)]
 pub(crate) struct InFlight {
     now: AtomicUsize,
@@ -226,7 +229,8 @@ async fn relay_stream(
     tokio::try_join!(receive, deliver).map(drop)
 }
 
-/// Relays one direction of datagrams. Each side is a socket and its peer. The queue holds one round-trip time of data.
+/// Relays UDP datagrams in one direction of a simulated network link. The source and the destination are each given as
+/// a socket and its peer address. The link's queue holds one round-trip time of data.
 async fn relay_datagrams(
     shape: Shape,
     (from, sender): (&UdpSocket, &OnceLock<SocketAddr>),

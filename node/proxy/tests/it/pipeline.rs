@@ -117,7 +117,8 @@ fn routes() -> Vec<RouteConfig> {
     ]
 }
 
-/// The request target that reached [`echo_head`], or the status of any other response.
+/// Summarizes a test response: for status 200, the request target that the [`echo_head`] origin received; otherwise the
+/// status code.
 fn outcome(status: u16, body: &str) -> String {
     if status == 200 { body.split(' ').nth(1).unwrap().to_owned() } else { status.to_string() }
 }

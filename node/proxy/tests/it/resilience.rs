@@ -210,7 +210,8 @@ async fn a_request_whose_body_was_consumed_is_not_retried() {
     assert_eq!(requests.load(SeqCst), 1);
 }
 
-/// An idle connection may be closed just as it is reused. The endpoint may or may not have processed the request.
+/// Checks that a request that fails on a reused upstream connection is retried only if that is safe. An idle connection
+/// may be closed just as it is reused, and the endpoint may or may not have processed the request.
 #[tokio::test]
 async fn a_request_sent_on_a_reused_connection_is_retried_only_if_that_is_safe() {
     let status = Arc::new(AtomicUsize::new(200));

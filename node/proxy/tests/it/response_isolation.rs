@@ -42,7 +42,8 @@ impl OriginRequests {
     }
 }
 
-/// An origin that injects faults, and otherwise returns each request's nonce in the response headers and body.
+/// A test origin that injects faults into some responses, and otherwise returns the nonce that identifies each request
+/// in the response headers and body.
 async fn origin(seed: u64, protocol: UpstreamProtocol, received: &Arc<OriginRequests>) -> Origin {
     let (connections, received) = (AtomicUsize::new(0), Arc::clone(received));
     Origin::new(move |stream| {
@@ -205,7 +206,8 @@ struct ResponseCounts {
 }
 
 impl ResponseCounts {
-    /// Counts one response and checks that it belongs to the request `nonce`. `body` is `None` if it was truncated.
+    /// Counts one response and checks that it belongs to the test request identified by `nonce`. `body` is `None` if
+    /// the response was truncated.
     fn record(&self, nonce: &str, status: u16, echoed_nonce: Option<&str>, body: Option<&[u8]>) {
         if status != 200 {
             assert!(status >= 500, "{nonce}: {status}");
@@ -399,7 +401,8 @@ async fn responses_are_never_mixed_up_with_http2_hedging() {
     check_response_isolation(UpstreamProtocol::Http2, enable_hedging, 200).await;
 }
 
-/// Runs all clients against an app that also mirrors every request to an origin whose responses no client may get.
+/// Checks that clients receive only their own responses. The app under test also mirrors every request to a second
+/// origin, whose responses must never reach a client.
 async fn check_response_isolation(
     protocol: UpstreamProtocol,
     configure: fn(&mut AppConfig),

@@ -12,8 +12,8 @@ use flotilla_proxy::{
 
 use crate::support::*;
 
-/// Returns an app that sets the secret `reference` as a header value in requests and responses, and that responds with
-/// the secret to requests that carry it.
+/// Returns a test app that sets header values in requests and responses from the secret that `reference` names. A
+/// request that carries the secret in a header gets a direct response that contains it too.
 fn app_with(reference: &str, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
     let header = |name: &str| vec![(name.to_owned(), reference.to_owned())];
     let route = |name| RouteConfig::hosts(name, Vec::<String>::new(), "default");

@@ -433,7 +433,8 @@ async fn request_over<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     String::from_utf8(response).unwrap()
 }
 
-/// An origin that terminates TLS with the certificate `file`, and sends that name.
+/// Starts a test origin that terminates TLS with the certificate named `file`, and sends that certificate name to each
+/// client.
 async fn tls_origin(ca: &TestCa, file: &'static str) -> (SocketAddr, Proxy, Origin) {
     let greeter = Origin::greeter(file).await;
     let proxy = proxy();

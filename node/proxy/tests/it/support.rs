@@ -114,7 +114,7 @@ pub(crate) async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An origin server that runs a script for each connection. It stops when dropped.
+/// A test origin server that runs a given async handler for each connection. It stops when dropped.
 pub(crate) struct Origin {
     pub(crate) address: SocketAddr,
     pub(crate) accepted: Arc<AtomicUsize>,
@@ -193,8 +193,8 @@ impl Origin {
         .await
     }
 
-    /// An origin that responds to the first request of each connection with these bytes, and then does what `after`
-    /// specifies.
+    /// A test origin that responds to the first request of each connection with the given bytes. `after` selects what
+    /// it then does with the connection.
     pub(crate) async fn respond_once(response: impl Into<Vec<u8>>, after: AfterResponse) -> Origin {
         let response = response.into();
         Origin::new(move |mut stream| {

@@ -22,7 +22,7 @@ use tokio::{
 use crate::{any_client::*, support::*, tls_support::TestCa};
 
 const MIB: usize = 1024 * 1024;
-/// More bytes than the socket buffers of an upstream connection hold.
+/// A body size in bytes that exceeds what the socket buffers of an upstream connection can hold.
 const LARGE: usize = 12 * MIB;
 
 /// A body of `length` bytes that is available immediately.
@@ -200,7 +200,8 @@ async fn a_target_may_close_tls_without_close_notify_unless_its_body_is_incomple
     }
 }
 
-/// Responds with 202 immediately, and then reports how many body bytes have arrived.
+/// Acts as a test origin that responds with 202 before reading the request body, and then sends the number of body
+/// bytes received to the `report` channel.
 async fn accept_early(stream: impl AsyncRead + AsyncWrite + Unpin, length: usize, report: mpsc::Sender<u64>) {
     let mut stream = skip_head(stream).await;
     stream.write_all(b"HTTP/1.1 202 x\r\nconnection: close\r\ncontent-length: 2\r\n\r\nok").await.unwrap();
@@ -319,8 +320,8 @@ async fn a_busy_target_may_pause_for_longer_than_the_request_body_timeout() {
     assert_eq!(status(&read_response(&mut client).await.0), 200);
 }
 
-/// A target that responds to health checks with the status `check`, and to other requests with its name and 200, or 503
-/// while `is_down`.
+/// A test target that responds to health checks with the status code `check`. To other requests it responds with its
+/// name and 200, or with 503 while the `is_down` flag is set.
 async fn server(name: &'static str, check: u16, is_down: &Arc<AtomicBool>) -> Origin {
     let is_down = Arc::clone(is_down);
     Origin::new(move |mut stream| {

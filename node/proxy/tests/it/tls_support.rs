@@ -44,7 +44,8 @@ impl TestCa {
         &self.issuer
     }
 
-    /// Issues a certificate for `names`. A second call with the same `file` replaces it with a new one.
+    /// Issues a test certificate for the host names in `names`, and stores it under the name `file`. A second call with
+    /// the same `file` replaces the certificate.
     pub(crate) fn issue(&self, file: &str, names: &[&str]) -> CertificateDer<'static> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         self.issue_with(file, &CertificateParams::new(names).unwrap())

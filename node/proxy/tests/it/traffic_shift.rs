@@ -57,7 +57,8 @@ async fn an_open_connection_uses_the_new_generation_after_a_shift_and_the_old_on
     assert_eq!(phases(&proxy), [(1, Phase::Serving)]);
 }
 
-/// Connects from a source address specific to `client`. All of 127.0.0.0/8 is loopback.
+/// Connects to the proxy from a loopback source address that is derived from the number `client`. All of 127.0.0.0/8 is
+/// loopback.
 async fn connect_as(client: u8, listen: SocketAddr) -> TcpStream {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(SocketAddr::from(([127, 0, 1, client], 0))).unwrap();

@@ -59,8 +59,8 @@ impl Target {
     }
 }
 
-/// A UDP app on a free port in front of `targets`, without health checks. With `responses` = 0, each client has one
-/// session.
+/// Returns a UDP app on a free port in front of `targets`, without health checks. `responses` is the number of response
+/// datagrams expected per request; with 0, all datagrams of a client share one session.
 fn udp(targets: &[SocketAddr], responses: u32) -> (AppConfig, SocketAddr) {
     let (mut app, listen) = app(Protocol::Udp, targets);
     app.ports[0].answers = responses;

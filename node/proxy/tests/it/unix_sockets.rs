@@ -412,7 +412,7 @@ async fn requests_share_one_http2_connection_to_a_unix_socket() {
     }
 }
 
-/// The content of a chunked body, up to its trailers.
+/// Decodes an HTTP body with chunked transfer coding, up to its trailers.
 fn decode_chunked(mut body: &[u8]) -> Vec<u8> {
     let mut content = Vec::new();
     loop {

@@ -22,7 +22,8 @@ use tokio::{
 
 use crate::{support::*, tls_support::TestCa};
 
-/// An origin that responds with the number of the connection, and counts its open connections.
+/// A test origin that responds with the sequence number of the connection that carried the request, and counts its open
+/// connections.
 struct CountingOrigin {
     origin: Origin,
     open: Arc<AtomicUsize>,
@@ -175,7 +176,8 @@ async fn warm_connections_open_when_the_origin_starts_late() {
     eventually("three connections are open", || origin.accepted() == 3).await;
 }
 
-/// A TLS origin that counts completed handshakes, and responds with the number of the connection.
+/// A TLS test origin that counts completed handshakes, and responds with the sequence number of the connection that
+/// carried the request.
 async fn tls_origin(ca: &TestCa) -> (Origin, Arc<AtomicUsize>) {
     let finished = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&finished);

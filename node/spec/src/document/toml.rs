@@ -7,8 +7,8 @@ use toml::{
 
 use super::{Entry, Format, Node, SyntaxError, Value};
 
-/// Maximum number of errors that get a hint. A hint is expensive, because it scans the text around the error, and more
-/// hints would not help.
+/// Maximum number of TOML syntax errors that get a hint about their likely cause. A hint is expensive, because it scans
+/// the text around the error, and more hints would not help.
 const MAX_ERRORS_WITH_HINTS: usize = 100;
 
 pub(super) fn parse(text: &str) -> Result<Node, Vec<SyntaxError>> {

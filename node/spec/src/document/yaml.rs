@@ -8,7 +8,7 @@ use granit_parser::{Event, Marker, Options, Parser, ScalarStyle, Span};
 
 use super::{Entry, Format, MAX_DEPTH, Node, SyntaxError, Value, duplicate_key, too_deep};
 
-/// A list or table whose end has not been reached yet.
+/// A YAML sequence or mapping whose end the parser has not reached yet.
 enum OpenCollection {
     List(Range<usize>, Vec<Node>),
     Table(Range<usize>, Vec<Entry>, Option<(String, Range<usize>)>),

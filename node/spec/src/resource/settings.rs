@@ -55,8 +55,8 @@ pub(super) fn limits(timeouts: &Timeouts, limits: &Limits) {
     } = limits;
 }
 
-/// Lists the compression, tracing and metrics settings, none of which refers to a resource: traces go to the OTLP
-/// collector that is configured on each node.
+/// Destructures an app's compression, tracing and metrics settings, so that a new field must be reviewed for references
+/// to resources. None refers to one now: traces go to the OTLP collector that is configured on each node.
 pub(super) fn reporting(compression: Option<&Compression>, trace: Option<&Trace>, metrics: &Metrics) {
     let (None | Some(Compression { level: _, codings: _, min_size: _, types: _ })) = compression;
     let (None | Some(Trace { sample: _ })) = trace;

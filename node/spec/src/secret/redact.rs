@@ -23,8 +23,8 @@ const OPAQUE: [&str; 11] = [
     "users",
 ];
 
-/// Redacts a spec in its canonical JSON form, and adds the removed values to `removed`: messages may quote them. Names of
-/// headers and references to secrets are kept.
+/// Redacts possible credentials from an app spec in its canonical JSON form. The removed values are added to the set
+/// `removed`, because other messages may quote them. Names of headers and references to secrets are kept.
 pub fn redact(spec: &mut Value, removed: &mut BTreeSet<String>) {
     match spec {
         Value::Array(items) => items.iter_mut().for_each(|item| redact(item, removed)),

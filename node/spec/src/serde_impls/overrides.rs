@@ -81,7 +81,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Override<T> {
     }
 }
 
-/// Deserializes one string or table, or a list of them. An empty list is rejected: it would turn a condition off.
+/// Deserializes one string or table, or a list of them. An empty list is rejected, because it would silently disable
+/// the condition that the field configures.
 pub(crate) fn one_or_more<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {

@@ -56,7 +56,7 @@ impl<'de> Deserialize<'de> for Mirror {
     }
 }
 
-/// A [`Match`] as it is written, where `path_prefix` is one prefix or a list.
+/// A route's [`Match`] conditions as they are written in a spec file, where `path_prefix` is one prefix or a list.
 #[derive(Default, Deserialize)]
 #[serde(rename = "Match", default, deny_unknown_fields)]
 pub(crate) struct MatchTable {

@@ -13,18 +13,18 @@ pub struct Acme {
     pub directory: String,
     /// Contact email addresses for the ACME account.
     pub contact: Vec<String>,
-    /// Whether you agree to the CA's terms of service. No certificate is ordered otherwise.
+    /// Whether the user agrees to the ACME CA's terms of service. No certificate is ordered otherwise.
     pub terms_agreed: bool,
     /// Key type of the certificates that are ordered through ACME.
     pub key: KeyKind,
-    /// Certificate profile, as named by the CA; empty = the CA's default.
+    /// The ACME certificate profile to request, as named by the CA; empty = the CA's default.
     pub profile: String,
     /// External account binding (EAB) to an existing account with the CA; `None` = the fleet creates an unbound account.
     pub external_account: Option<ExternalAccount>,
     /// CA bundle that verifies the ACME server's own TLS certificate: `secret:NAME`, or a file on every node. Empty:
     /// the system's trust store.
     pub ca: String,
-    /// Challenge types to use, in order of preference.
+    /// ACME challenge types to use, in order of preference.
     pub challenges: Vec<ChallengeKind>,
     /// Port on the nodes that receives the CA's `http-01` requests to port 80.
     pub http_port: u16,
@@ -36,7 +36,7 @@ pub struct Acme {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExternalAccount {
-    /// Key identifier issued by the CA.
+    /// Key identifier that the CA issued for ACME external account binding.
     pub id: String,
     /// The base64url MAC key for ACME external account binding, as a reference: `secret:NAME`.
     pub key: String,

@@ -83,14 +83,14 @@ pub struct Probe {
     pub send: String,
     /// Text that the response to a probe must contain. Empty: any response passes.
     pub body: String,
-    /// Service name for `grpc.health.v1`. Empty: the server as a whole.
+    /// Service name that a gRPC probe checks with `grpc.health.v1`. Empty: the server as a whole.
     pub service: String,
     /// The command that a probe runs: a program in the node's `[probes] commands` directory, followed by its arguments.
     pub command: Vec<String>,
-    /// Time between two probes.
+    /// Interval between two runs of a readiness or liveness probe.
     #[serde(deserialize_with = "units::duration")]
     pub interval: Duration,
-    /// How long a probe may take.
+    /// Timeout for one run of a readiness or liveness probe.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
     /// Number of consecutive successes after which the probe counts as passing.
@@ -99,7 +99,7 @@ pub struct Probe {
     pub fall: u32,
 }
 
-/// When a probe runs, and what a failure means.
+/// Whether a probe is a readiness or a liveness probe, which determines when it runs and what a failure causes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProbeKind {
@@ -107,11 +107,12 @@ pub enum ProbeKind {
     /// rollout's observation period, fails the rollout.
     #[default]
     Readiness,
-    /// The probe runs while the generation serves. A failure during its rollout triggers a rollback.
+    /// A liveness probe, which runs while the app's config generation serves traffic. A failure during that
+    /// generation's rollout triggers a rollback.
     Liveness,
 }
 
-/// Kind of a probe.
+/// The mechanism that a readiness or liveness probe uses, such as an HTTP request or a TCP connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProbeType {
@@ -166,7 +167,7 @@ impl Default for Probe {
 }
 
 impl Check {
-    /// Returns the names of the fields that are set and apply only to HTTP checks.
+    /// Returns the names of the health check's fields that are set and apply only to HTTP health checks.
     pub(crate) fn http_fields(&self) -> impl Iterator<Item = &'static str> {
         let default = Check::default();
         [

@@ -12,13 +12,13 @@ use crate::units;
 pub struct Cors {
     /// Allowed origins: `https://app.example`, `https://*.example` for every name below a domain, or `*` for all.
     pub origins: Vec<String>,
-    /// Methods that a preflight request may ask for.
+    /// HTTP methods that the CORS policy allows in preflight requests.
     pub methods: Vec<String>,
-    /// Request headers that a preflight request may ask for; empty = any.
+    /// Request headers that the CORS policy allows in preflight requests; empty = any.
     pub headers: Vec<String>,
     /// Response headers that scripts may read, besides the CORS-safelisted ones.
     pub expose: Vec<String>,
-    /// Whether scripts may read the responses to requests with cookies or other credentials.
+    /// Whether the CORS policy lets browser scripts read the responses to requests with cookies or other credentials.
     pub credentials: bool,
     /// How long a browser may cache the response to a preflight request.
     #[serde(deserialize_with = "units::duration")]

@@ -8,8 +8,8 @@ use crate::units;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ErrorPage {
-    /// Status codes that the page applies to, as inclusive ranges, written as `"500-599"` or `404`. If several pages
-    /// match a code, the first one is used.
+    /// HTTP status codes that the custom error page applies to, as inclusive ranges, written as `"500-599"` or `404`.
+    /// If several pages match a code, the first one is used.
     #[serde(deserialize_with = "units::statuses")]
     pub status: Vec<(u16, u16)>,
     /// Media type of the custom error page.

@@ -10,7 +10,7 @@ use crate::{ModuleDigest, units};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Filter {
-    /// Name of the filter in logs and metrics, unique within the app.
+    /// Name of the WebAssembly filter in logs and metrics, unique within the app.
     pub name: String,
     pub wasm: Wasm,
     /// The proxy-wasm plugin configuration that is passed to the WebAssembly module, which defines its format.
@@ -26,7 +26,7 @@ pub struct Filter {
     /// Maximum memory of the WebAssembly module per worker, in bytes.
     #[serde(deserialize_with = "units::size")]
     pub max_memory: u64,
-    /// Whether the filter applies to the whole app. Otherwise it applies only to the routes that list it.
+    /// Whether the WebAssembly filter applies to the whole app. Otherwise it applies only to the routes that list it.
     pub enabled: bool,
 }
 
@@ -40,14 +40,14 @@ pub enum Wasm {
     Module(ModuleDigest),
 }
 
-/// How requests are handled when their filter fails.
+/// How a request is handled when a WebAssembly filter fails while processing it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FilterFailure {
-    /// Fail closed: the client gets a 500 response.
+    /// Fail closed: if the WebAssembly filter fails, the client gets a 500 response.
     #[default]
     Closed,
-    /// Fail open: the request continues without the filter.
+    /// Fail open: if the WebAssembly filter fails, the request continues without it.
     Open,
 }
 

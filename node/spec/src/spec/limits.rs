@@ -38,8 +38,8 @@ pub struct Timeouts {
     /// How long a TCP session may stay open while no data moves in either direction.
     #[serde(deserialize_with = "units::duration")]
     pub tcp_idle: Duration,
-    /// How long a UDP session may stay open without a datagram in either direction. Also the response timeout for
-    /// targets if the listener sets `answers`.
+    /// How long a UDP session may stay open without a datagram in either direction. It is also the response timeout for
+    /// targets if the listener expects a fixed number of responses per datagram (`answers`).
     #[serde(deserialize_with = "units::duration")]
     pub udp_idle: Duration,
     /// How long an upgraded connection (WebSocket) may stay open while no data moves in either direction.
@@ -70,9 +70,10 @@ pub struct Limits {
     pub buffer_requests: bool,
     /// Largest number of HTTP requests in progress, over all targets. Further requests wait.
     pub max_in_flight: u32,
-    /// Largest number of requests and sessions that may be queued for free capacity; further ones are rejected.
+    /// Maximum number of requests and sessions that may be queued because a concurrency limit is reached; further ones
+    /// are rejected.
     pub max_pending: u32,
-    /// How long a request or session may stay queued for free capacity; zero = not at all.
+    /// How long a request or session may stay queued because a concurrency limit is reached; zero = it is not queued.
     pub pending_timeout: Duration,
     /// Soft limit on the requests and sessions in flight per target address. Once it is reached, other addresses are
     /// preferred.
@@ -99,12 +100,14 @@ impl Limits {
 pub struct Rate {
     /// The key that identifies a client for rate limiting.
     pub key: RateKey,
-    /// Number of requests that each client may send per second, or in the time `per`.
+    /// Number of requests that the rate limit allows each client per second, or per period if `per` configures a
+    /// different one.
     pub per_second: u32,
-    /// The period that `per_second` applies to.
+    /// The period over which the rate limit allows its configured number of requests (`per_second`).
     #[serde(deserialize_with = "units::duration")]
     pub per: Duration,
-    /// Number of requests that a client may send at once after a pause; 0 = the same as `per_second`.
+    /// Burst size of the rate limit: the number of requests that a client may send at once after a pause; 0 = the same
+    /// as the sustained rate, `per_second`.
     pub burst: u32,
     /// Maximum number of keys that the rate limiter tracks, so that untrusted clients cannot exhaust memory.
     pub max_keys: u32,

@@ -32,8 +32,9 @@ pub struct Listen {
     /// Load balancers that are trusted to report the client address in a PROXY header, `X-Forwarded-…` or `Forwarded`.
     #[serde(default, deserialize_with = "units::networks")]
     pub trusted_proxies: Vec<IpNet>,
-    /// Host names that the app serves on the port. Other apps may share the port with other names. Empty: see
-    /// [`crate::claims`]. On HTTP ports a name may have a path prefix, as in `shop.example/api`.
+    /// Host names that the app serves on the port. Other apps may share the port with other names. If the list is
+    /// empty, the app serves the hosts of its routes or all other hosts; see [`crate::claims`]. On HTTP ports a name
+    /// may have a path prefix, as in `shop.example/api`.
     #[serde(default)]
     pub hosts: Vec<String>,
     /// Largest number of open connections on the port, per node; 0 = no limit.
@@ -42,10 +43,11 @@ pub struct Listen {
     /// Whether requests are redirected to the same URL over HTTPS instead of being served.
     #[serde(default)]
     pub redirect_https: RedirectHttps,
-    /// Number of response datagrams expected from the target for each client datagram, for `udp`. Each datagram is then
-    /// a separate request. 0 = unknown: all datagrams of a client belong to one session.
+    /// Number of response datagrams that a UDP listener expects from the target for each client datagram. Each datagram
+    /// is then a separate request. 0 = unknown: all datagrams of a client belong to one session.
     ///
-    /// Written as `responses`. The released name `answers` is accepted too, and is the one that is serialised.
+    /// Spec files write this as `responses`. The name `answers` from earlier releases is accepted too, and is the one
+    /// that is serialised.
     #[serde(default, alias = "responses")]
     pub answers: u32,
     /// The pool for the sessions of a TCP or UDP port; `None` = the app's `targets`.
@@ -56,8 +58,8 @@ pub struct Listen {
     pub socket: SocketOptions,
 }
 
-/// Options of the listening sockets of a port, which accepted connections inherit. They change in place and apply to
-/// connections accepted from then on.
+/// Options of a port's listening sockets, which accepted connections inherit. Changes are applied without reopening the
+/// sockets, and affect connections accepted from then on.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SocketOptions {
@@ -71,10 +73,10 @@ pub struct SocketOptions {
     /// How long sent data may stay unacknowledged before the connection is closed; zero = the kernel's default.
     #[serde(deserialize_with = "units::duration")]
     pub user_timeout: Duration,
-    /// Size of the receive buffer, in bytes; 0 = the kernel's default.
+    /// Size of the socket's receive buffer, in bytes; 0 = the kernel's default.
     #[serde(deserialize_with = "units::size")]
     pub receive_buffer: u64,
-    /// Size of the send buffer, in bytes; 0 = the kernel's default.
+    /// Size of the socket's send buffer, in bytes; 0 = the kernel's default.
     #[serde(deserialize_with = "units::size")]
     pub send_buffer: u64,
 }
@@ -97,7 +99,8 @@ pub struct Tls {
     pub client_ca: Option<String>,
     /// Whether a client certificate is required or optional when `client_ca` is set.
     pub client_auth: ClientAuth,
-    /// Certificate revocation lists for clients: a file on the node, a name in its directory, or a secret.
+    /// Certificate revocation lists for mTLS client certificates: a file on the node, a name in the node's certificate
+    /// directory, or a secret.
     pub client_crl: Option<String>,
     /// Whether the port also serves HTTP/3 over UDP, and advertises it to TCP clients with `Alt-Svc`.
     pub http3: bool,
@@ -108,20 +111,21 @@ pub struct Tls {
     pub internal: bool,
 }
 
-/// A certificate with its key: a name in the node's directory of certificates, or a table of two files on the node.
+/// A TLS certificate with its private key, given as a name in the node's certificate directory, or as the paths of a
+/// certificate file and a key file on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Certificate {
     Named(String),
     Files(CertificateFiles),
 }
 
-/// Two files on the node with a certificate and its key.
+/// The paths of a TLS certificate file and its private key file on the node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateFiles {
     /// PEM file of the certificate, followed by its chain.
     pub cert: String,
-    /// PEM file of the key.
+    /// Path of the PEM file with the certificate's private key.
     pub key: String,
 }
 
@@ -168,7 +172,7 @@ pub enum Protocol {
     Udp,
 }
 
-/// Returns `::`, which also accepts IPv4 clients.
+/// Returns the default listen address `::`, which also accepts IPv4 clients.
 fn any_address() -> IpAddr {
     IpAddr::V6(Ipv6Addr::UNSPECIFIED)
 }

@@ -9,9 +9,9 @@ pub struct Log {
     pub format: LogFormat,
     /// Destination of the access log.
     pub output: LogOutput,
-    /// Fields to include in JSON and logfmt lines, in this order. Empty: all fields that have a value.
+    /// Fields to include in JSON and logfmt access log lines, in this order. Empty: all fields that have a value.
     pub fields: Vec<LogField>,
-    /// Request headers to include in JSON and logfmt lines.
+    /// Request headers to include in JSON and logfmt access log lines.
     pub headers: Vec<String>,
     /// Fraction of requests and sessions to log, from 0 to 1. Failed ones are always logged.
     pub sample: f64,
@@ -37,7 +37,7 @@ pub enum LogFormat {
 pub enum LogOutput {
     #[default]
     Stdout,
-    /// The journal of systemd.
+    /// The access log is written to the systemd journal.
     Journal,
     /// The access log is not written anywhere; its most recent lines are available only through `flotilla logs`.
     /// Written as `"none"`.
@@ -52,7 +52,7 @@ pub enum LogOutput {
     SyslogUnix(String),
 }
 
-/// Name of a field of a JSON or logfmt line.
+/// The name of a field in a JSON or logfmt access log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogField(&'static str);
 

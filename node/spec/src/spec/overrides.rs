@@ -12,10 +12,11 @@ use crate::{
     serde_impls, units,
 };
 
-/// A route's or pool's value for a table that is optional on the app. It is written as a table, or as `false` for off.
+/// A route's or pool's override of an optional app-level settings table. It is written as a table, or as `false` to
+/// turn the feature off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Override<T> {
-    /// The app's setting applies.
+    /// The route or pool has no override and inherits the app's setting.
     #[default]
     Inherit,
     Off,
@@ -23,7 +24,7 @@ pub enum Override<T> {
 }
 
 impl<T> Override<T> {
-    /// Returns the setting in effect, given that of the app; `None` = off.
+    /// Returns the setting in effect for the route or pool, given the app-level setting; `None` = off.
     pub fn resolve<'a>(&'a self, app: Option<&'a T>) -> Option<&'a T> {
         match self {
             Self::Inherit => app,
@@ -41,7 +42,8 @@ impl<T> Override<T> {
     }
 }
 
-/// The [`Timeouts`] that a route overrides. The others start before a route is matched, or do not apply to requests.
+/// The [`Timeouts`] that a route can override. The app's other timeouts start before a route is matched, or do not
+/// apply to requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RouteTimeouts {
@@ -75,21 +77,22 @@ impl RouteTimeouts {
     }
 }
 
-/// The limits of one route, per node.
+/// The request body and rate limits of one route, enforced per node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RouteLimits {
     /// Largest size of a request body, in bytes; 0 = no limit. `None`: the app's limit applies.
     #[serde(deserialize_with = "units::some_size")]
     pub max_body_size: Option<u64>,
-    /// Whether request bodies are received completely before a target is picked; `None` = as for the app.
+    /// Whether the route's request bodies are received completely before a target is picked; `None` = the app's setting
+    /// applies.
     pub buffer_requests: Option<bool>,
-    /// Rate limits that apply in addition to the app's, written as one table or a list.
+    /// Rate limits of the route, which apply in addition to the app's, written as one table or a list.
     #[serde(deserialize_with = "serde_impls::one_or_more")]
     pub rate: Vec<Rate>,
 }
 
-/// The limits per target address that a pool overrides; 0 = no limit, `None` = the app's limit.
+/// A pool's overrides of the concurrency limits per target address; 0 = no limit, `None` = the app's limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolLimits {
@@ -97,7 +100,7 @@ pub struct PoolLimits {
     pub target_hard: Option<u32>,
 }
 
-/// The [`UpstreamOptions`] that a pool overrides.
+/// A pool's overrides of the app's upstream connection settings, [`UpstreamOptions`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolUpstream {
@@ -143,7 +146,8 @@ pub struct PoolSettings<'a> {
 }
 
 impl AppSpec {
-    /// Returns the settings of every pool. The last is `default`, if the app has `targets`.
+    /// Returns the effective settings of every upstream pool of the app. The pool named `default` comes last, if the
+    /// app has top-level `targets`.
     pub fn pools(&self) -> impl Iterator<Item = PoolSettings<'_>> {
         let named = self.pool.iter().map(|(name, pool)| {
             let Pool { targets, resolve, balance, check, outlier, breaker, upstream, limits } = pool;

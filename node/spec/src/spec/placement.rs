@@ -25,10 +25,10 @@ pub struct Placement {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Autoscale {
-    /// Smallest number of replicas.
+    /// Minimum number of replicas that autoscaling keeps for the app.
     #[serde(default = "Autoscale::default_min")]
     pub min: u32,
-    /// Largest number of replicas.
+    /// Maximum number of replicas that autoscaling may run for the app.
     pub max: u32,
     /// Target number of open connections per replica.
     #[serde(default)]

@@ -13,15 +13,16 @@ use crate::units;
 pub struct Outlier {
     /// Number of consecutive failures on one node after which a target is ejected; 0 = off.
     pub consecutive_failures: u32,
-    /// How long the first ejection lasts. Each further ejection in a row lasts longer, up to five minutes.
+    /// How long outlier detection ejects a target the first time. Each further consecutive ejection lasts longer, up to
+    /// five minutes.
     #[serde(deserialize_with = "units::duration")]
     pub ejection: Duration,
     /// Largest percentage of a pool's endpoints that may be ejected at the same time. At least one always remains.
     pub max_ejected: u32,
 }
 
-/// Circuit breaker: a target gets no traffic for a while after too many errors. Errors are the failures of [`Outlier`]
-/// and every 5xx.
+/// Circuit breaker settings: a target gets no traffic for a while after too many errors. Errors are every 5xx response
+/// and the failures that outlier detection ([`Outlier`]) counts.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Breaker {
@@ -42,17 +43,17 @@ pub struct Breaker {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Retry {
-    /// Largest number of attempts, the first included; 1 = no retry.
+    /// Maximum number of attempts per request, including the first; 1 = no retry.
     pub attempts: u32,
     /// Failures that lead to a retry.
     pub on: Vec<RetryOn>,
     /// How long each attempt may wait for a response head; zero = `timeouts.response_header`.
     #[serde(deserialize_with = "units::duration")]
     pub per_try_timeout: Duration,
-    /// Pause before a retry.
+    /// The exponential backoff before each retry of a request.
     pub backoff: Backoff,
-    /// Largest percentage of the requests of the last ten seconds that may be retries. A few retries are always
-    /// allowed.
+    /// The retry budget: the maximum percentage of the requests of the last ten seconds that may be retries. A few
+    /// retries are always allowed.
     pub budget: u32,
     /// Methods that may be retried even though a target may have processed the request.
     pub methods: RetryMethods,
@@ -75,19 +76,19 @@ pub struct Hedge {
 /// A condition under which a request is retried, written as a keyword or a status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryOn {
-    /// No target could be reached.
+    /// Retry the request if no target could be reached.
     Connect,
-    /// An HTTP/2 target signalled that it had not started to process the request.
+    /// Retry the request if an HTTP/2 target signalled that it had not started to process it.
     RefusedStream,
-    /// The target closed the connection before it sent a response.
+    /// Retry the request if the target closed the connection before it sent a response.
     Reset,
-    /// No response arrived in time.
+    /// Retry the request if the target did not respond before the timeout.
     Timeout,
-    /// The target responded with 502, 503 or 504.
+    /// Retry the request if the target responded with 502, 503 or 504.
     GatewayError,
-    /// The target responded with any 5xx.
+    /// Retry the request if the target responded with any 5xx status.
     ServerError,
-    /// The target responded with this status code.
+    /// Retry the request if the target responded with this status code.
     Status(u16),
 }
 
@@ -107,7 +108,8 @@ pub struct Backoff {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RetryMethods {
-    /// Only requests with an idempotent method (RFC 9110 §9.2.2).
+    /// Only requests with an idempotent method (RFC 9110 §9.2.2) are retried if a target may already have processed
+    /// them.
     #[default]
     Idempotent,
     All,

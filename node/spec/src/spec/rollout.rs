@@ -15,17 +15,19 @@ pub struct Rollout {
     /// converted with `into()`. [`Rollout::parallelism`] decodes it.
     #[serde(deserialize_with = "max_parallel")]
     pub max_parallel: u32,
-    /// Number of canary nodes, which go through the traffic percentages in `steps` before all other nodes; 0 = the
-    /// default of the rollout strategy.
+    /// Number of canary nodes, which shift traffic to the new generation in the configured percentage steps before all
+    /// other nodes; 0 = the default of the rollout strategy.
     pub canary: u32,
     /// The successive shares of a node's traffic that the new generation receives, as percentages that increase to 100.
     /// They apply to the canary nodes, or to every node if there are none.
     pub steps: Vec<u8>,
-    /// How long a node must stay ready with the new generation before the next step. This is also the window over which
-    /// `abort_on` is evaluated, so zero disables `abort_on`. There is no such wait if no generation served before.
+    /// How long a node must stay ready with the new generation before the next rollout step. This is also the window
+    /// over which the error and latency thresholds in `abort_on` are evaluated, so zero disables them. There is no such
+    /// wait if no generation served before.
     #[serde(deserialize_with = "units::duration")]
     pub min_healthy: Duration,
-    /// Number of targets that must have passed their checks on a node before the generation counts as ready there.
+    /// Number of targets that must have passed their health checks on a node before a rollout counts the new generation
+    /// as ready there.
     pub min_healthy_targets: u32,
     /// How long a node may take to become ready; after that the rollout fails.
     #[serde(deserialize_with = "units::duration")]
@@ -58,7 +60,8 @@ pub enum MaxParallel {
 }
 
 impl MaxParallel {
-    /// The `u32` value of `max_parallel` that encodes 0%. Higher percentages are added to it.
+    /// The `u32` value that encodes 0% in a rollout's `max_parallel` setting (how many nodes update at once). A
+    /// percentage is encoded by adding it to this base.
     pub(crate) const PERCENT_BASE: u32 = u32::MAX - 255;
 }
 
@@ -109,15 +112,15 @@ pub enum RolloutStrategy {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AbortOn {
-    /// Largest increase over the old generation, in percent, in 5xx responses, connections that found no target, or
-    /// reset sessions; 0 = off.
+    /// The rollout is aborted if the new generation exceeds the old one by more than this percentage in 5xx responses,
+    /// connections that found no target, or reset sessions; 0 = off.
     pub error_percent: u32,
     /// Maximum p99 response time of the new generation during a rollout, enforced only if the old generation is faster;
     /// zero = off.
     #[serde(deserialize_with = "units::duration")]
     pub p99: Duration,
     /// Minimum number of requests or TCP sessions needed to evaluate a rollout step. A step with fewer is extended to
-    /// at most three times `min_healthy`, unless there is no traffic at all.
+    /// at most three times its observation period (`min_healthy`), unless there is no traffic at all.
     pub min_requests: u32,
 }
 

@@ -20,10 +20,10 @@ pub struct Route {
     /// Conditions that a request must meet to match the route; written as `match`.
     #[serde(default, rename = "match")]
     pub matches: Match,
-    /// Pool that gets the requests; `default` = the targets of the app.
+    /// Name of the upstream pool that receives the route's requests; `default` = the app's top-level targets.
     #[serde(default)]
     pub pool: Option<String>,
-    /// Several pools that share the requests, with their weights.
+    /// A weighted traffic split: the pools that share the route's requests, each with its weight.
     #[serde(default)]
     pub split: BTreeMap<String, u32>,
     /// The hash key for sticky splits: requests with the same key always go to the same pool of `split`.
@@ -35,7 +35,7 @@ pub struct Route {
     /// A redirect that the route sends to the client instead of forwarding the request.
     #[serde(default)]
     pub redirect: Option<Redirect>,
-    /// How long a whole request may take; zero = no limit. `None`: `timeouts.request` applies.
+    /// How long a whole request on this route may take; zero = no limit. `None`: the app's `timeouts.request` applies.
     #[serde(default, deserialize_with = "units::some_duration")]
     pub timeout: Option<Duration>,
     /// Changes to the path before the request goes to a target.
@@ -53,24 +53,26 @@ pub struct Route {
     /// Whether the route also accepts CONNECT requests (HTTP/1.1), which open a tunnel to the selected target.
     #[serde(default)]
     pub connect: bool,
-    /// Access control that applies in addition to the app's, unless it sets `inherit = false`.
+    /// Access control for the route. It applies in addition to the app's, unless it sets `inherit = false`.
     #[serde(default)]
     pub access: Access,
     #[serde(default)]
     pub limits: RouteLimits,
     #[serde(default)]
     pub timeouts: RouteTimeouts,
-    /// Retry policy; `None` = that of the app.
+    /// Retry policy for the route's requests; `None` = the app's policy applies.
     #[serde(default)]
     pub retry: Option<Retry>,
     #[serde(default)]
     pub cors: Override<Cors>,
     #[serde(default)]
     pub compression: Override<Compression>,
-    /// `Some(false)`: the route's requests are neither written to the access log nor traced.
+    /// Whether the route's requests are logged and traced. With `Some(false)`, they are neither written to the access
+    /// log nor traced.
     #[serde(default)]
     pub log: Option<bool>,
-    /// The names of the app's filters that the route's requests pass through; `None` = all that are enabled.
+    /// The names of the app's WebAssembly filters that the route's requests pass through; `None` = all filters that are
+    /// enabled for the whole app.
     #[serde(default)]
     pub filter: Option<Vec<String>>,
 }
@@ -106,20 +108,22 @@ impl Route {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "MatchTable")]
 pub struct Match {
-    /// Host names; `*.example.com` matches every name below `example.com`.
+    /// Host names that the route matches; `*.example.com` matches every subdomain of `example.com`.
     pub host: Vec<String>,
     /// The exact request path that the route matches.
     pub path: Option<String>,
-    /// Path prefix, matched on segment boundaries. If the spec has a list of prefixes, this is the first.
+    /// Request path prefix that the route matches, on segment boundaries. If the spec has a list of prefixes, this is
+    /// the first.
     pub path_prefix: Option<String>,
-    /// The other prefixes of a list in `path_prefix`. A request must match any one of them.
+    /// The route's remaining path prefixes, after the first, if the spec gives a list in `path_prefix`. A request may
+    /// match any prefix of that list.
     pub other_path_prefixes: Vec<String>,
     /// Regular expression that must match anywhere in the path, unless it is anchored. It has the syntax of the `regex`
     /// crate and works on bytes.
     pub path_regex: Option<String>,
     /// Methods that the route matches.
     pub methods: Vec<String>,
-    /// Conditions on headers. Names are case-insensitive.
+    /// Conditions on request headers that must hold for the route to match. Header names are case-insensitive.
     pub headers: BTreeMap<String, ValueMatch>,
     /// Conditions on query parameters, compared both raw and decoded: `a b` also matches `a%20b` and `a+b`.
     pub query: BTreeMap<String, ValueMatch>,
@@ -140,7 +144,8 @@ impl Match {
 pub enum ValueMatch {
     /// Matches if the value of the header or query parameter equals the given text.
     Exact(String),
-    /// `true`: the header or parameter is present. `false`: it is absent.
+    /// Matches on whether the request header or query parameter exists: `true` requires it to be present, and `false`
+    /// absent.
     Present(bool),
     /// Matches if the value of the header or query parameter matches the given regular expression.
     Regex(String),
@@ -167,12 +172,14 @@ pub struct Respond {
     pub status: u16,
     #[serde(default)]
     pub headers: BTreeMap<String, String>,
-    /// The response body. Its content type is `text/plain` unless `headers` sets another one.
+    /// The body of a route's direct response. Its content type is `text/plain` unless the response's configured headers
+    /// set another one.
     #[serde(default)]
     pub body: String,
 }
 
-/// A redirect. URL components that are not set here are taken from the request, including the query.
+/// An HTTP redirect that a route responds with. URL components that are not set here are taken from the request,
+/// including the query.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Redirect {
@@ -180,7 +187,8 @@ pub struct Redirect {
     pub scheme: Option<Scheme>,
     pub host: Option<String>,
     pub port: Option<u16>,
-    /// Path that replaces the whole path of the request. `$1` expands to the first capture group of `match.path_regex`.
+    /// Path of the redirect URL, which replaces the whole request path. `$1` expands to the first capture group of the
+    /// route's `match.path_regex`.
     pub path: Option<String>,
 }
 
@@ -200,9 +208,11 @@ pub struct Rewrite {
     pub add_prefix: Option<String>,
     /// Regular expression for the part of the path to replace, with the syntax of `match.path_regex`. The query is kept.
     pub regex: Option<String>,
-    /// Replacement for the match of `regex`. `$1` expands to the first capture group; empty: the match is removed.
+    /// Replacement for the part of the request path that the rewrite's regex matches. `$1` expands to the first capture
+    /// group; empty: the match is removed.
     pub replace: String,
-    /// Whether the prefixes and `upstream.host` are mapped back in the `Location` and `Set-Cookie` headers of responses.
+    /// Whether the route's path prefix rewrite and the `upstream.host` override are reversed in the `Location` and
+    /// `Set-Cookie` headers of responses.
     pub reverse: bool,
 }
 
@@ -224,7 +234,8 @@ pub const REQUEST_PLACEHOLDERS: [&str; 5] = ["{client_ip}", "{host}", "{method}"
 pub const CLIENT_CERT_PLACEHOLDERS: [&str; 3] =
     ["{client_cert_subject}", "{client_cert_san}", "{client_cert_fingerprint}"];
 
-/// Header value placeholders for the request id and the client's TLS session. The latter are empty without TLS.
+/// Header value placeholders for the request id and for properties of the client's TLS session. The TLS placeholders
+/// expand to an empty string without TLS.
 pub const CONNECTION_PLACEHOLDERS: [&str; 4] = ["{request_id}", "{tls_version}", "{tls_cipher}", "{tls_sni}"];
 
 /// The start of a header value placeholder for a claim of the verified JWT, such as `{claim.sub}`.
@@ -254,13 +265,13 @@ pub struct ResponseHeaders {
 pub enum RedirectHttps {
     #[default]
     Off,
-    /// Redirects to the first port of the app that terminates TLS.
+    /// Requests are redirected to HTTPS on the app's first port that terminates TLS.
     On,
     Port(u16),
 }
 
 impl Mirror {
-    /// Creates a mirror of all requests to this pool, with the default body size limit.
+    /// Creates settings that mirror all of a route's requests to the named pool, with the default body size limit.
     pub fn new(pool: impl Into<String>) -> Self {
         let (percent, max_body_size) = (Self::default_percent(), Self::default_body_size());
         Self { pool: pool.into(), percent, max_body_size }

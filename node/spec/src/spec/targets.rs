@@ -12,10 +12,11 @@ use crate::{Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream, units};
 pub struct Target {
     /// Address: `host:port`, `host:*` (the port that the client connected to), `srv:_service._proto.name`, `unix:/path`, `docker:LABEL=VALUE` or `custom:SOURCE:QUERY`.
     pub address: String,
-    /// Share of the pool's traffic relative to the other targets, 0 to 65535; 0 = none.
+    /// The target's load balancing weight, 0 to 65535: its share of the pool's traffic relative to the other targets; 0
+    /// = no traffic.
     #[serde(default = "Target::default_weight")]
     pub weight: u32,
-    /// Zone of the target, for `balance.zone_aware`.
+    /// Zone of the target, for zone-aware load balancing (`balance.zone_aware`).
     #[serde(default)]
     pub zone: Option<String>,
     /// Whether this is a backup target, which receives traffic only while too few of the pool's other targets are
@@ -40,7 +41,7 @@ impl Target {
     }
 }
 
-/// A named group of targets, for routes. Settings that it leaves out are those of the app.
+/// A named pool of upstream targets that routes can refer to. Settings that it omits are inherited from the app.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Pool {
@@ -89,7 +90,7 @@ pub enum ResolveMode {
     First,
 }
 
-/// Address families that are resolved.
+/// The IP address families (IPv4, IPv6 or both) that are looked up for the host names of targets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Hash)]
 #[serde(rename_all = "snake_case")]
 pub enum Family {
@@ -104,9 +105,11 @@ pub enum Family {
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Balance {
     pub policy: Policy,
-    /// The hash key for `maglev`, `ring_hash` and `rendezvous`.
+    /// The request attribute that the hash-based load balancing strategies `maglev`, `ring_hash` and `rendezvous` use
+    /// as their key.
     pub hash_on: HashOn,
-    /// How long a new target, or one that is available again, takes to reach its full share; zero = at once.
+    /// Slow start period: how long a new target, or one that is available again, takes to reach its full share of
+    /// traffic; zero = immediately.
     #[serde(deserialize_with = "units::duration")]
     pub slow_start: Duration,
     /// Whether targets in the node's zone are preferred as long as they can handle the traffic.
@@ -120,12 +123,12 @@ pub struct Balance {
     pub sticky_cookie: Option<StickyCookie>,
 }
 
-/// The cookie that keeps a client on one target, written as its name or a table.
+/// The sticky session cookie that keeps a client on one target, written as the cookie's name or as a table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct StickyCookie {
     pub name: String,
-    /// The cookie's `Max-Age`; zero = the cookie ends with the browser session.
+    /// The sticky session cookie's `Max-Age`; zero = the cookie expires with the browser session.
     #[serde(default, deserialize_with = "units::duration")]
     pub max_age: Duration,
     /// The cookie's `SameSite` attribute; `None` = the browser's default.
@@ -143,7 +146,7 @@ pub enum SameSite {
 }
 
 impl StickyCookie {
-    /// Returns the settings of a session cookie with this name.
+    /// Creates the default settings for a sticky session cookie with this name, which expires with the browser session.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), max_age: Duration::ZERO, same_site: None }
     }
@@ -165,7 +168,8 @@ pub enum Policy {
     Custom(String),
 }
 
-/// The hash key of a request. TCP sessions are always hashed by client address.
+/// The request attribute that is used as the key for hash-based load balancing. TCP sessions are always hashed by
+/// client address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum HashOn {
     #[default]
@@ -174,7 +178,7 @@ pub enum HashOn {
     Header(String),
     /// The load balancing hash key is the value of a cookie, written as `"cookie:NAME"`.
     Cookie(String),
-    /// Path of the request, without the query.
+    /// The load balancing hash key is the request path, without the query.
     Path,
 }
 
@@ -190,11 +194,11 @@ impl Target {
 }
 
 impl Balance {
-    /// Sentinel for a `panic_threshold` that the spec does not set. It must differ from an explicit 0, because specs
-    /// stored while the default was 30 include that 0 in their canonical form and digest.
+    /// Sentinel for a load balancer panic threshold that the app spec does not set. It must differ from an explicit 0,
+    /// because specs stored while the default was 30 include that 0 in their canonical form and digest.
     pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
 
-    /// Returns the panic threshold in percent: 0 unless the spec sets it.
+    /// Returns the load balancer's panic threshold in percent: 0 (off) unless the app spec sets it.
     pub fn effective_panic_threshold(&self) -> u32 {
         if self.panic_threshold == Self::PANIC_THRESHOLD_UNSET { 0 } else { self.panic_threshold }
     }

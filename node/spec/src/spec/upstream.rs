@@ -10,15 +10,15 @@ use crate::{Certificate, units};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpstreamOptions {
-    /// Largest number of idle connections to keep open, per worker and address.
+    /// Maximum number of idle upstream connections to keep open, per worker and target address.
     pub max_idle: u32,
-    /// Number of idle connections to open in advance for HTTP apps, per worker and address; 0 = none.
+    /// Number of idle upstream connections to open in advance for HTTP apps, per worker and target address; 0 = none.
     pub warm: u32,
     /// How long an upstream connection may be idle before it is closed.
     #[serde(deserialize_with = "units::duration")]
     pub idle_timeout: Duration,
     pub tcp_keepalive: TcpKeepalive,
-    /// Version of the PROXY header at the start of each connection.
+    /// Version of the PROXY protocol header that is sent at the start of each upstream connection.
     pub send_proxy: SendProxy,
     /// Version of HTTP for requests to targets.
     pub protocol: UpstreamProtocol,

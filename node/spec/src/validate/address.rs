@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use super::{Findings, balance};
 use crate::{diagnostic::WRONG_VALUE, normalize};
 
-/// Longest path of a Unix socket, in bytes (unix(7): 108 including the trailing NUL). Other systems allow only 104;
-/// their nodes report that themselves.
+/// Maximum length of a Unix socket path, in bytes (unix(7): 108 including the trailing NUL). Systems other than Linux
+/// allow only 104; nodes on those systems report a longer path themselves.
 const MAX_PATH_BYTES: usize = 107;
 
 pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
@@ -40,7 +40,7 @@ pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
     findings.add(path, WRONG_VALUE, format!("`{address}` is not a target: {reason}")).help(&help);
 }
 
-/// If the address is a URL, returns a hint with the equivalent target.
+/// If a target address is written as a URL, returns a hint that shows the equivalent target in the spec's syntax.
 fn url_hint(address: &str) -> Option<String> {
     let (scheme, rest) = address.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();

@@ -8,11 +8,13 @@ use crate::{
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
 };
 
-/// Shortest interval between checks: short enough for tests, but long enough that checks do not dominate the load.
+/// Minimum interval between health checks: short enough for tests, but long enough that the checks do not dominate the
+/// load.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 pub(super) const MAX_THRESHOLD: u32 = 100;
-/// Largest payload of a UDP check or its expected response, in bytes. This size is not fragmented on any network.
+/// Maximum payload of a UDP health check or its expected response, in bytes. This size is not fragmented on any
+/// network.
 const MAX_TEXT_BYTES: usize = 1_200;
 
 pub(super) fn validate(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut Findings) {
@@ -83,7 +85,7 @@ pub(super) fn validate(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut F
     }
 }
 
-/// Checks the settings of an HTTP check or probe; `at` is the path of its table.
+/// Validates the settings of an HTTP health check or probe; `at` is the path of its table in the spec.
 pub(super) fn validate_http(
     at: &str,
     path: &str,

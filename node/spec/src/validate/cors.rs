@@ -10,7 +10,8 @@ use crate::{
 
 /// Longest time for which any browser caches the response to a preflight request.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
-/// Largest number of entries in each list. Requests are compared with all of them.
+/// Maximum number of entries in each list of a CORS policy, such as the allowed origins. Requests are compared with all
+/// entries.
 const MAX_ENTRIES: usize = 100;
 
 pub(super) fn validate(cors: &Cors, findings: &mut Findings) {

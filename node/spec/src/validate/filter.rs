@@ -14,7 +14,8 @@ use crate::{
 const MAX_FILTERS: usize = 16;
 /// Maximum timeout for a call into a WebAssembly filter. The call blocks its worker thread.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Smallest and largest memory limit of a module, in bytes: one WebAssembly page, and the whole 32-bit address space.
+/// Smallest and largest memory limit of a WebAssembly module, in bytes: one WebAssembly page, and the whole 32-bit
+/// address space.
 const MEMORY_BYTES: (u64, u64) = (64 << 10, 4 << 30);
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {

@@ -31,8 +31,8 @@ impl Findings {
         ViolationBuilder(self.0.last_mut().expect("a violation was just pushed"))
     }
 
-    /// Runs checks that were written for a table of the app on a route's or pool's table, whose paths start with
-    /// `prefix`. Errors that the app's own tables already have are not repeated.
+    /// Runs app-level validation on the settings of a route or pool, and prepends `prefix` to the field path of each
+    /// error. Errors already reported for the app-level settings are not repeated.
     pub(super) fn nested(&mut self, prefix: &str, check: impl FnOnce(&mut Findings)) {
         let mut inner = Findings::default();
         check(&mut inner);

@@ -15,7 +15,7 @@ use crate::{
 };
 
 const MAX_LISTENERS: usize = 1_000;
-/// Largest number of host names of one port.
+/// Maximum number of host names that an app spec may list for one listening port.
 const MAX_HOSTS: usize = 25_000;
 /// Maximum listen backlog that a spec may set. It exceeds the cap of any kernel.
 const MAX_BACKLOG: u32 = 1 << 20;

@@ -11,7 +11,7 @@ use crate::{
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
 };
 
-/// Largest number of headers in a log line. Each one is looked up in every request.
+/// Maximum number of headers that an access log line may include. Each one is looked up in every request.
 const MAX_HEADERS: usize = 20;
 /// Headers that carry credentials, which anyone with access to the log could reuse.
 const SENSITIVE_HEADERS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "set-cookie"];

@@ -41,8 +41,9 @@ enum TextContext {
     Replacement,
 }
 
-/// Returns the placeholders of a spec that are not expanded. [`validate`](super::validate) rejects them; a spec that an
-/// earlier version stored keeps serving, and sends them literally.
+/// Returns a validation error for each placeholder in a spec that the proxy does not expand.
+/// [`validate`](super::validate) rejects them; a spec stored by an earlier release keeps serving, and sends them
+/// literally.
 pub fn unknown_placeholders(spec: &AppSpec) -> Vec<Violation> {
     let mut findings = Findings::default();
     validate(spec, &mut findings);
@@ -96,7 +97,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
-/// Returns the values that header changes set or add, each with its path in the spec.
+/// Returns the header values that a spec's header edits set or add, each with its field path in the spec.
 fn values<'a>(path: &str, edits: &'a HeaderEdits) -> Vec<(String, &'a str)> {
     let all = [("set", &edits.set), ("add", &edits.add)].into_iter();
     all.flat_map(|(kind, values)| {
@@ -163,7 +164,8 @@ fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) 
     }
 }
 
-/// Checks that every capture group in a replacement exists. A missing group would expand to the empty string.
+/// Checks that every capture group referenced in a path rewrite's replacement exists in its regular expression. A
+/// missing group would expand to the empty string.
 fn check_groups(path: &str, pattern: &str, replacement: &str, findings: &mut Findings) {
     if !replacement.contains('$') {
         return;
@@ -232,7 +234,8 @@ fn is_group_number(name: &str) -> bool {
     matches!(name.as_bytes(), [b'1'..=b'9'])
 }
 
-/// Returns the placeholder that a name refers to, ignoring case and accepting the names that other proxies use.
+/// Returns the header placeholder that a variable name refers to, ignoring case and accepting the variable names of
+/// other proxies.
 fn lookup_placeholder(name: &str) -> Option<&'static str> {
     let name = name.trim().to_ascii_lowercase().replace('-', "_");
     let found = SYNONYMS.iter().find(|(ours, others)| bare(ours) == name || others.contains(&name.as_str()));

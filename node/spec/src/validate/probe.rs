@@ -12,9 +12,11 @@ use crate::{
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, TOO_LARGE, UNKNOWN_NAME, WRONG_VALUE},
 };
 
-/// Largest number of probes. Every node runs each of them for as long as it runs the app.
+/// Maximum number of readiness and liveness probes per app. Every node runs each of them for as long as it runs the
+/// app.
 const MAX_PROBES: usize = 16;
-/// Maximum size of the text that a probe sends or matches, in bytes. Every generation keeps it in memory.
+/// Maximum size of the text that a health probe sends or expects in the response, in bytes. Every config generation
+/// keeps it in memory.
 const MAX_TEXT_BYTES: usize = 4_096;
 const MAX_ARGUMENTS: usize = 64;
 
@@ -85,7 +87,7 @@ fn reject_inapplicable_fields(at: &str, probe: &Probe, findings: &mut Findings) 
     }
 }
 
-/// Checks the port that the probe connects to.
+/// Validates the port that an app's readiness or liveness probe connects to.
 fn validate_port(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
     let needs_http = probe.ask == ProbeType::Http;
     let is_compatible = |listen: &&Listen| match listen.protocol {

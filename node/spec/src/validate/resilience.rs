@@ -13,7 +13,7 @@ use crate::{
 const MAX_ATTEMPTS: u32 = 10;
 /// Largest number of hedged requests. More would overload targets that are already slow.
 const MAX_HEDGES: u32 = 3;
-/// Longest backoff between attempts. Clients would give up during a longer one.
+/// Maximum backoff between retries of a request. Clients would time out during a longer one.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Minimum window over which a circuit breaker counts errors: ten buckets of at least ten milliseconds.
 const MIN_WINDOW: Duration = Duration::from_millis(100);

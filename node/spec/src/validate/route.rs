@@ -102,7 +102,7 @@ fn validate_sni_route(path: &str, route: &Route, findings: &mut Findings) {
     }
 }
 
-/// Checks that a route has at most one action. Without any, it forwards to the default pool.
+/// Checks that a route has at most one action. A route without an action forwards to the default pool.
 fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { pool, split, sticky, respond, redirect, mirror, .. } = route;
     let actions: Vec<&str> = [
@@ -395,8 +395,8 @@ fn path_hint(path: &str) -> String {
     }
 }
 
-/// Detects wildcards and path parameters of other proxies, which would be matched literally, and dot segments. Returns
-/// the reason and a hint.
+/// Detects a route path that cannot match as intended: it has dot segments, or wildcards or path parameters in another
+/// proxy's syntax, which would be matched literally. Returns the reason and a hint.
 fn detect_unmatchable_path(path: &str) -> Option<(&'static str, String)> {
     let base = path.trim_end_matches('*').trim_end_matches('/');
     let mut segments = path.split('/');

@@ -6,7 +6,7 @@ use crate::{
     diagnostic::{CONTRADICTION, NOT_SUPPORTED, TOO_LARGE},
 };
 
-/// Largest number of response datagrams per client datagram.
+/// Maximum number of response datagrams that a UDP listener may be configured to expect for each client datagram.
 const MAX_ANSWERS: u32 = 1_000;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {

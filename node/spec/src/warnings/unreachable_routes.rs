@@ -15,7 +15,7 @@ pub(super) fn warnings(routes: &[Route]) -> impl Iterator<Item = String> {
     })
 }
 
-/// Whether `earlier` matches every request that `later` matches.
+/// Whether the route `earlier` matches every request that the route `later` matches, which makes `later` unreachable.
 fn covers(earlier: &Route, later: &Route) -> bool {
     let (wide, narrow) = (&earlier.matches, &later.matches);
     let covers_host = |wide: &String, narrow: &String| match wide.strip_prefix('*') {
@@ -31,7 +31,8 @@ fn covers(earlier: &Route, later: &Route) -> bool {
         && (earlier.connect || !later.connect)
 }
 
-/// Compares two lists of alternatives, where an empty list matches everything.
+/// Whether the route condition `wide` matches everything that `narrow` matches. Each is a list of alternatives, and an
+/// empty list matches everything.
 fn covers_list(wide: &[String], narrow: &[String], covers: impl Fn(&String, &String) -> bool) -> bool {
     wide.is_empty()
         || !narrow.is_empty() && narrow.iter().all(|one| wide.iter().any(|other| covers(other, one)))

@@ -29,7 +29,7 @@ impl Query {
         Ok(Self { labels, port })
     }
 
-    /// Returns the labels as a Docker API `filters` value.
+    /// Returns the container labels to match as the value of the Docker API's `filters` parameter.
     pub(super) fn filter(&self) -> Value {
         serde_json::json!({ "label": self.labels })
     }

@@ -14,7 +14,7 @@ use super::endpoints::ContainerDetails;
 
 /// Timeout for a response from the Docker engine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a response body, in bytes. The details of one container are a few KiB.
+/// Maximum size of a response body from the Docker API, in bytes. The details of one container are a few KiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Engine {

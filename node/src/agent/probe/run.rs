@@ -25,12 +25,12 @@ use tokio::{
 
 use super::{GenerationKey, ProbeSettings};
 
-/// Maximum size of a response that is searched for `body`, in bytes. A TCP probe stops reading there; an HTTP probe
-/// fails on a larger body.
+/// Maximum number of response bytes that a TCP or HTTP health probe searches for the expected text. The probe stops
+/// reading at this limit.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Maximum command output that is kept, in bytes; the rest is read and discarded.
+/// Maximum output of a probe command that is kept, in bytes; the rest is read and discarded.
 const OUTPUT_BYTES_MAX: usize = 4 << 10;
-/// Maximum command output that is included in a failure reason, in bytes.
+/// Maximum output of a probe command that is included in the probe's failure message, in bytes.
 const REASON_BYTES_MAX: usize = 200;
 /// How long a TCP connection must stay open for the probe to pass. The proxy accepts before it connects upstream, so a
 /// connection that is still open after this time has reached a target, or that target is about to fail its health

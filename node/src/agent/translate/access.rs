@@ -8,13 +8,15 @@ use super::{NodeSettings, accepts_any, file, path, upstream_tls};
 const FORWARD: &str = "forward";
 const EXT_AUTHZ: &str = "ext_authz";
 
-/// Returns the name of the pool of an auth service. Pool names in a spec cannot contain a colon, so it cannot collide
-/// with them. `route` is the label of the route that uses the service; `None` for the app's.
+/// Returns the name of the upstream pool for an external auth service. The name contains a colon, so it cannot collide
+/// with a pool name in a spec. `route` is the label of the route that uses the service; `None` if the service is
+/// configured for the whole app.
 fn pool_name(service: &str, route: Option<&str>) -> String {
     route.map_or_else(|| format!("access:{service}"), |route| format!("access:{service}:{route}"))
 }
 
-/// Translates the `access` of the route with the label `route`, or that of the app.
+/// Translates access control settings into the proxy's configuration. `route` is the label of the route that they
+/// belong to; `None` for the app-wide settings.
 pub(super) fn access(
     access: &spec::Access,
     settings: &NodeSettings,

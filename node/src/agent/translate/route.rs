@@ -74,7 +74,8 @@ fn with_app_headers(app: &spec::AppSpec, mut routes: Vec<proxy::RouteConfig>) ->
     routes
 }
 
-/// Returns header changes with the effect of the app's, followed by the route's own.
+/// Merges the app's header edits with a route's, so that the result has the effect of applying the app's first and then
+/// the route's.
 fn merge(mut app: proxy::EditConfig, own: proxy::EditConfig) -> proxy::EditConfig {
     let is_kept = |(name, _): &(String, String)| {
         !own.set.iter().map(|(name, _)| name).chain(&own.remove).any(|own| own.eq_ignore_ascii_case(name))

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A proxy and a free port on which pairs of apps are prepared.
+/// A test fixture with a proxy and a free port, used to check whether two apps can share a port.
 struct Fixture {
     proxy: Proxy,
     runtime: tokio::runtime::Runtime,
@@ -157,7 +157,8 @@ fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
     }
 }
 
-/// Generates apps from a small set of hosts, so that conflicts are likely.
+/// Generates app specs for property tests from a small set of host names, so that host conflicts between apps are
+/// likely.
 fn app() -> impl Strategy<Value = Value> {
     let host = || select(vec!["a.test", "A.Test.", "b.test", "*.test", "*.a.test"]);
     let listen = (any::<bool>(), vec(host(), 0..3), option::weighted(0.1, Just(7_u32)));

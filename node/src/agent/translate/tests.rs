@@ -33,7 +33,7 @@ fn code() -> FilterModules {
     [(spec::ModuleDigest::of(module), proxy::FilterModule::new(module))].into()
 }
 
-/// A certificate that the fleet or the node has under `name`.
+/// Builds a reference to the certificate that the cluster or the node stores under `name`.
 fn named(name: &str) -> proxy::CertificateSource {
     proxy::CertificateSource::FirstOf(vec![
         proxy::CertificateSource::Stored { store: STORE.clone(), name: name.to_owned() },
@@ -530,7 +530,7 @@ fn an_app_with_only_routes_has_no_default_pool() {
     assert_eq!(app.pools.keys().collect::<Vec<_>>(), ["api"]);
 }
 
-/// A program that uses the proxy as a library gets the same defaults as a user who writes a spec.
+/// Tests that a program that uses the proxy as a library gets the same defaults as a user who writes a spec.
 #[test]
 fn a_minimal_spec_has_the_defaults_of_the_proxy() {
     for (protocol, listen) in [

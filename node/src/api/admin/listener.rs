@@ -47,8 +47,8 @@ pub(crate) struct AdminListener {
     tls: Option<TlsAcceptor>,
 }
 
-/// An admin connection. The TLS handshake runs on first use, in the connection's own task, so that a slow client does
-/// not delay others.
+/// A connection to the admin HTTP port. The TLS handshake runs on first use, in the connection's own task, so that a
+/// slow client does not delay others.
 pub(crate) struct AdminStream {
     pub(crate) local: SocketAddr,
     stream: TryMaybeDone<BoxFuture<'static, io::Result<Stream>>>,

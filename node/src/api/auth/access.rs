@@ -42,7 +42,7 @@ pub(crate) enum Credential {
     Connection(ConnectionInfo, Caller),
     /// The id of a bearer token.
     Token(String),
-    /// The credential of an HTTP request that has no bearer token.
+    /// No credential: the HTTP request has no bearer token.
     None { is_secured: bool },
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum Credential {
 enum EndReason {
     Revoked,
     PermissionsChanged,
-    /// The client should reopen the stream, which authorizes it again.
+    /// The server ends the gRPC stream so that the client reopens it and is authorized again.
     Reauthenticate,
 }
 

@@ -16,10 +16,11 @@ use crate::{
     },
 };
 
-/// Limits the audit entries per second and client address, because each one costs a Raft log entry.
+/// Limits the audit log entries per second for each client address, because each one costs a Raft log entry.
 static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);
 
-/// Reports a denied change to the leader for the audit log, without waiting for the response.
+/// Reports an unauthorized attempt to change the cluster state to the leader for the audit log, without waiting for the
+/// response.
 #[allow(
     clippy::disallowed_methods,
     reason = "the task is one call with a deadline, and its result is not needed"
@@ -54,7 +55,8 @@ async fn send_to_leader(
     }
 }
 
-/// Appends a denied change to the Raft log, for the audit log. Only the leader can do this.
+/// Records an unauthorized attempt to change the cluster state in the audit log, through a Raft log entry. Only the
+/// leader can do this.
 pub(crate) async fn append(
     replica: &Replica,
     who: String,

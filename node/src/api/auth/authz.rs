@@ -39,7 +39,8 @@ use crate::{
 
 /// The metadata key that identifies the original caller of a forwarded call.
 const CALLER_HEADER: &str = "flotilla-caller";
-/// Limits the calls per second and address of unauthenticated clients, which may only join or get a certificate.
+/// Limits the calls per second from each address for unauthenticated clients, which may only join the cluster or
+/// request a certificate.
 static PREAUTH_LIMITER: RateLimiter = RateLimiter::new(20);
 /// Maximum request size of an unauthenticated client, in bytes. The join request of a node with a hundred labels has a
 /// few KiB.
@@ -110,7 +111,7 @@ fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<
 }
 
 impl AuthzLayer {
-    /// Whether the caller on this connection may do more than join or get a certificate.
+    /// Whether the caller on this connection may do more than join the cluster or request a certificate.
     pub(crate) fn is_trusted(&self, connection: &ConnectionInfo) -> bool {
         match self.authenticate_peer(connection) {
             Caller::Anyone
@@ -221,8 +222,8 @@ impl AuthzLayer {
     }
 }
 
-/// Rejects calls that arrive through the proxy's data plane if they would be authorized merely by reaching the port, or
-/// by coming from this machine's address.
+/// Rejects API calls that arrive through the proxy's data plane if they would be authorized without credentials, merely
+/// by reaching the API port or by coming from this machine's address.
 fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Status>> {
     match (peer, method) {
         (Caller::Anyone, Some(_)) | (_, Some(Method::ClusterAdmit)) => Err(Box::new(status(
@@ -252,8 +253,8 @@ fn apply_preauth_limits(request: &mut Request<Body>, from: IpAddr) -> Result<(),
     Ok(())
 }
 
-/// Applies the rate limit to a call that has a token in its message. A valid token is exempt, so that one client cannot
-/// lock out others with the same address.
+/// Applies the per-address rate limit for unauthenticated clients to a call whose request message carries a token. A
+/// call with a valid token is exempt, so that one client cannot lock out others with the same address.
 pub(crate) fn check_rate_limit<T>(
     shared: &NodeContext,
     request: &tonic::Request<T>,
@@ -301,8 +302,8 @@ pub(crate) fn propagate_caller<T>(request: &mut tonic::Request<T>) {
     }
 }
 
-/// Builds the error for a denied call. The message says both what is missing and who can provide it, because most
-/// clients show nothing else.
+/// Builds the gRPC error for a call that failed authorization. The message says both which credential or permission is
+/// missing and who can grant it, because most clients show only the message.
 fn denial_status(cluster: &str, denied: DenyReason) -> Status {
     use tonic::Code::{PermissionDenied, Unauthenticated};
     const CERTIFICATE_HINT: &str = "`flotilla cluster user add` issues a token, and `flotilla context add` exchanges it for a certificate; \

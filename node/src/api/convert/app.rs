@@ -40,8 +40,8 @@ pub(super) fn app_outcome_to_pb(outcome: Outcome) -> v1::app_changed::Outcome {
     }
 }
 
-/// Converts an app with its status. `observed` holds the node reports; it is `None` on a node that is not the leader,
-/// because only the leader receives them.
+/// Converts an app and its status to protobuf. `observed` holds the nodes' status reports; it is `None` on a node that
+/// is not the leader, because only the leader receives them.
 pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&ObservedState>) -> Option<v1::App> {
     let app = fleet.apps.get(name)?;
     let status = app_status::evaluate(fleet, observed, name, app);
@@ -74,7 +74,7 @@ fn serving_version(app: &App) -> Option<u64> {
     app.history.iter().find(|entry| Some(entry.generation) == app.serving).map(|entry| entry.version)
 }
 
-/// Converts the most recent `apply` of an app's spec to its protobuf form, if that `apply` failed.
+/// Converts the most recent attempt to apply an app's spec to protobuf, if that attempt failed.
 pub(super) fn failed_apply_to_pb(fleet: &Fleet, app: &App) -> Option<v1::FailedApply> {
     let (name, version) = (&app.spec.name, app.version);
     let (_, rollout) = fleet.newest_rollout(name).filter(|_| fleet.has_failed_apply(app))?;

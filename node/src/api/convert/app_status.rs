@@ -214,7 +214,7 @@ mod tests {
     /// The ids of the two test nodes. A member's id is the index of the Raft log entry that added it.
     const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-    /// A cluster state in which both nodes are assigned to serve `web`.
+    /// Builds a cluster state in which both test nodes are assigned to serve the app `web`.
     fn fleet() -> Fleet {
         let mut log = TestLog::new();
         log.apply(Change::AddMember { member: member("n2") }).unwrap();

@@ -6,7 +6,7 @@ use flotilla_spec::AppName;
 
 /// Filter for a list of events.
 pub(crate) struct EventQuery {
-    /// App that the events are about; `None` means all events.
+    /// Selects only cluster events about this app; `None` selects all events.
     pub(crate) app: Option<AppName>,
     /// Selects only events after this log index; 0 means from the beginning.
     pub(crate) after: u64,

@@ -14,7 +14,8 @@ use crate::{
     error::MalformedMessage,
 };
 
-/// Converts the rollout of a generation. `waiting` must be sorted by app, as it is in a plan.
+/// Converts the rollout of a config generation to protobuf. `waiting` lists what rollouts are waiting for, and must be
+/// sorted by app, as the rollout planner returns it.
 pub(crate) fn rollout_to_pb(
     fleet: &Fleet,
     app: &AppName,
@@ -89,7 +90,7 @@ pub(super) fn percent_of(fleet: &Fleet, node: NodeId, (app, generation): &(AppNa
     fleet.traffic(node, app).map_or(0, |traffic| traffic.share_of(*generation))
 }
 
-/// Describes how the rollout to a generation proceeds; empty if there is no such generation.
+/// Describes the rollout strategy of a config generation as text; empty if there is no such generation.
 pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: GenerationId) -> String {
     let Ok(record) = fleet.generation(app, generation) else { return String::new() };
     if pace::is_rollback(fleet, app, generation) {

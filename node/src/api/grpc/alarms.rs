@@ -12,8 +12,8 @@ use crate::{
     raft::{consistency::poll, replica::Replica},
 };
 
-/// Lists lost changes by comparing a Raft store that this node archived with the current cluster state. An empty
-/// `store_name` selects the newest archived store.
+/// Lists the changes that exist in a Raft store archived by this node but are missing from the current cluster state.
+/// An empty `store_name` selects the newest archived store.
 pub(super) async fn lost_changes(
     shared: &NodeContext,
     replica: &Replica,

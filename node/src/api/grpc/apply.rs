@@ -107,8 +107,8 @@ fn place_all(
         .collect()
 }
 
-/// Rejects a spec that needs an extension which one of its nodes lacks. Nodes that have not reported yet are checked
-/// during the rollout.
+/// Rejects an app spec that needs an extension (such as a custom layer) that one of the app's nodes lacks. Nodes that
+/// have not reported to the leader yet are checked during the rollout.
 fn check_extensions(
     reports: &Reports,
     fleet: &Fleet,
@@ -129,7 +129,7 @@ fn check_extensions(
     Ok(())
 }
 
-/// Places several apps in sequence, accounting for the load added by the earlier ones.
+/// Chooses nodes for several apps in sequence, accounting for the load added by the apps placed earlier.
 pub(super) struct Placer<'a> {
     fleet: &'a Fleet,
     live: BTreeSet<NodeId>,

@@ -23,7 +23,7 @@ pub(super) struct CallerContext {
     pub(super) principal: Option<Principal>,
 }
 
-/// Proof that a caller may make a change, with the state against which that was checked.
+/// Proof that an API caller is authorized to make a change, with the cluster state against which that was checked.
 pub(super) struct Authorization {
     pub(super) fleet: Arc<Fleet>,
     scope: Scope,
@@ -42,7 +42,7 @@ impl CallerContext {
         Self { control, principal: request.extensions().get::<Principal>().cloned() }
     }
 
-    /// Returns the underlying `Replica`, for proposing changes that the audit log does not attribute to the caller.
+    /// Returns the node's Raft replica, for proposing changes that the audit log does not attribute to the API caller.
     pub(super) fn replica(&self) -> &Replica {
         &self.control.replica
     }

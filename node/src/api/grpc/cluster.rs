@@ -31,13 +31,13 @@ use crate::{
     security::{self, BootstrapAdmin, BootstrapResult, Principal},
 };
 
-/// Default time after `cluster init` during which the nodes configured on the first node may join: long enough to start
-/// them manually.
+/// Default time after `cluster init` during which the nodes listed in the first node's configuration may join the
+/// cluster: long enough to start them manually.
 const JOIN_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum lifetime of an invitation that lets nodes on the listed hosts join the cluster.
 const HOST_INVITATION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How long the response to a join or an enrolment waits for this node to apply the log entry, so that the node can
-/// serve the client's next command. The call succeeds even if this times out.
+/// How long the response to a cluster join or a user certificate request waits for this node to apply the Raft log
+/// entry, so that the node can serve the client's next command. The call succeeds even if this times out.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Service {
@@ -208,7 +208,8 @@ impl Cluster for Service {
         Ok(Response::new(v1::ShowRecoveryKeyReply { recipient }))
     }
 
-    /// Recovers the cluster from this node's state, so the call is never forwarded.
+    /// Performs disaster recovery of the cluster from this node's own state. The call is never forwarded to another
+    /// node.
     async fn recover(
         &self,
         request: Request<v1::RecoverRequest>,
@@ -489,7 +490,8 @@ impl AuditStream {
     }
 }
 
-/// Converts the id by which a repeated request is recognised. Requests without a client name have none.
+/// Converts the protobuf request id that is used to deduplicate retried requests. Returns `None` if it has no client
+/// name.
 pub(super) fn request_id(id: Option<v1::RequestId>) -> Option<RequestId> {
     id.filter(|id| !id.client.is_empty()).map(|id| RequestId { client: id.client, sequence: id.sequence })
 }

@@ -22,7 +22,7 @@ use crate::{
     security::teams::Visibility,
 };
 
-/// How long a peer may take to send its diagnostics, and to send its files for a bug report.
+/// Timeouts for another node to send its diagnostics and, separately, its files for a bug report.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 const DUMP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -37,7 +37,8 @@ pub(super) trait NodeResponse: Sized + Send + 'static {
         client: FleetClient<Channel>,
         request: Request<Self::Request>,
     ) -> BoxFuture<'static, Result<Streaming<Self>, Status>>;
-    /// Called on a peer's response with the local time at which the request was sent, and the round-trip time.
+    /// Adds timing data to another node's response: the local time at which the request was sent, and the round-trip
+    /// time.
     fn with_timing(self, sent_ms: u64, round_trip: Duration) -> Self;
 }
 
@@ -95,7 +96,8 @@ impl NodeResponse for NodeDump {
     }
 }
 
-/// Streams the responses of all nodes as they arrive, or only that of `node` if the name is not empty.
+/// Sends a request to all nodes and streams their responses as they arrive. If `node` is not empty, only the node with
+/// that name is queried.
 pub(super) fn query_all<A: NodeResponse>(
     shared: &NodeContext,
     request: &Request<A::Request>,
@@ -121,7 +123,7 @@ pub(super) fn query_all<A: NodeResponse>(
     Ok(responses.map(Ok))
 }
 
-/// Streams the response of this node only.
+/// Streams only this node's response to a cluster-wide query, without querying the other nodes.
 pub(super) fn query_local<A: NodeResponse>(
     shared: &NodeContext,
     request: &Request<A::Request>,

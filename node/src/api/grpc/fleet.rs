@@ -36,7 +36,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Forwards a call to the leader like `on_leader`, but falls back to this node if no leader is reachable.
+/// Forwards a gRPC call to the leader, but handles it on this node if no leader is reachable.
 macro_rules! on_leader_or_here {
     ($self:ident, $request:ident, $method:ident) => {{
         let control = $self.shared.control_plane()?;

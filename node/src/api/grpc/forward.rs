@@ -14,8 +14,8 @@ use crate::{
 /// Metadata key that marks a forwarded request. It prevents a forwarding loop between two nodes that disagree about the
 /// leader.
 const FORWARDED: &str = "flotilla-forwarded";
-/// How long to keep waiting for a response after the leader changes: the call itself may have requested the leadership
-/// transfer.
+/// How long a forwarded call keeps waiting for the former leader's response after the leader changes, since the call
+/// itself may have requested the leadership transfer.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 /// How often a forwarded call checks whether the leader has changed.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -30,13 +30,13 @@ pub(super) fn leader<T>(replica: &Replica, request: &Request<T>) -> Result<Leade
     leader_on(PeerChannel::Forwarded, replica, request)
 }
 
-/// Returns the leader for a long-lived streaming call.
+/// Returns the leader to which a long-lived streaming gRPC call is forwarded.
 pub(super) fn leader_for_stream<T>(replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
     leader_on(PeerChannel::for_watch(), replica, request)
 }
 
-/// Returns the leader to forward a normally local read to, if this node's disk has failed. Such a node applies no
-/// changes, and after a restart it has only its own assignments.
+/// Returns the leader to forward a normally local read to, if this node's disk has failed. Such a node applies no Raft
+/// log entries, and after a restart it knows only the apps assigned to it.
 pub(super) fn leader_for_stale_read<T>(replica: &Replica, request: &Request<T>) -> Option<Channel> {
     match leader(replica, request) {
         Ok(Leader::Other(channel)) if replica.disk().is_unwritable => Some(channel),

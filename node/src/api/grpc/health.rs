@@ -15,14 +15,15 @@ use crate::api::{
     context::NodeContext,
 };
 
-/// How often a `Watch` stream checks for a status change.
+/// How often a `Watch` stream of the gRPC health service checks for a status change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Service {
     pub(super) shared: NodeContext,
 }
 
-/// Returns the status of the app named `service`, or of the node if `service` is empty or starts with `flotilla.v1.`.
+/// Returns the gRPC health status of the app named `service`, or of the node if `service` is empty or starts with
+/// `flotilla.v1.`.
 fn status(shared: &NodeContext, service: &str) -> ServingStatus {
     let is_node = service.is_empty() || service.starts_with("flotilla.v1.");
     let is_app = || {

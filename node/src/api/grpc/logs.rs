@@ -28,7 +28,7 @@ use crate::{
     telemetry::metrics::TapSessionGuard,
 };
 
-/// How long records are buffered, so that records from different nodes can be sorted by time.
+/// How long log records are buffered, so that records from different nodes can be sorted by time.
 const REORDER_WINDOW: Duration = Duration::from_millis(300);
 /// How long a node may take to respond and send its past log records. After that, the merged log stream continues
 /// without waiting for it.
@@ -40,7 +40,7 @@ const FLUSH_GRACE: Duration = Duration::from_millis(250);
 const BUFFERED_MAX: usize = 100_000;
 /// Maximum number of log records in one gRPC message.
 const RECORDS_MAX: usize = 1000;
-/// Maximum number of messages from nodes that can be queued for the caller.
+/// Maximum number of messages with log records from the nodes that can be queued for the client of a log stream.
 const CHANNEL_CAPACITY: usize = 16;
 
 /// Streams only this node's log records, to the node that merges the logs of all nodes.
@@ -70,20 +70,22 @@ struct LocalLogStream {
     shared: NodeContext,
     visibility: Visibility,
     log: Watch,
-    /// Time of the oldest record to return, in microseconds since the Unix epoch.
+    /// Time of the oldest log record to return, in microseconds since the Unix epoch.
     since: u64,
     request: WatchLogsRequest,
-    /// Whether the `is_live` message, which marks the end of the backlog, has been sent.
+    /// Whether the log stream has sent the `is_live` message, which marks the end of the past records and the start of
+    /// live ones.
     live_sent: bool,
-    /// When to stop reading if the request does not follow the log. Set once the backlog has been sent.
+    /// When to stop reading log records if the client did not request to follow the log. Set once the past records have
+    /// been sent.
     deadline: Option<Instant>,
     limiter: RateLimiter,
     _reader: TapSessionGuard,
 }
 
-/// Limits the number of records per second, with a fixed window.
+/// A fixed-window rate limiter for the number of log records streamed per second.
 struct RateLimiter {
-    /// Maximum number of records per second; 0 means unlimited.
+    /// Maximum number of log records streamed per second; 0 means unlimited.
     max: usize,
     window_start: Instant,
     passed: usize,
@@ -150,8 +152,8 @@ impl LocalLogStream {
     }
 }
 
-/// Whether a record passes the filters of a request. Events always pass unless `without_events` is set, because they
-/// give context for the other records. Performs no I/O.
+/// Whether a log record passes the filters of a log request. Event records always pass unless the request sets
+/// `without_events`, because they give context for the other records. Performs no I/O.
 fn matches_filters(request: &WatchLogsRequest, record: &LogRecord) -> bool {
     let WatchLogsRequest { status_min, status_max, path, slow_ms, method, without_events, .. } = request;
     let has_status = (*status_min == 0 || record.status >= *status_min)
@@ -360,7 +362,7 @@ impl MergedLogStream {
     }
 }
 
-/// Removes and returns the oldest buffered records, up to the limit for one message.
+/// Removes and returns the oldest buffered log records, up to the limit for one gRPC message.
 fn take_oldest(buffer: &mut LogsReply) -> LogsReply {
     buffer.records.sort_by_key(|record| record.time_us);
     let rest = buffer.records.split_off(buffer.records.len().min(RECORDS_MAX));

@@ -115,8 +115,8 @@ async fn retain(replica: &Replica, digest: ModuleDigest, module: &Module) -> Res
     Ok(replica.propose(None, change).await?.is_ok())
 }
 
-/// Verifies a fully uploaded module, and returns the change that makes it available to apps. A module that is invalid
-/// or does not match its digest is discarded.
+/// Verifies a fully uploaded WebAssembly module, and returns the cluster state change that makes it available to apps.
+/// A module that is invalid or does not match its digest is discarded.
 async fn verify(replica: &Replica, digest: ModuleDigest, module: Arc<Module>) -> Result<Change, Status> {
     let begun = module.begun;
     let checked = tokio::task::spawn_blocking(move || {

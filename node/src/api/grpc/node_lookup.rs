@@ -10,7 +10,7 @@ use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
 
 use crate::error::ApiError;
 
-/// Maximum number of names listed in the error for an ambiguous prefix.
+/// Maximum number of node names listed in the error for a name prefix that matches several nodes.
 const MATCHES_SHOWN_MAX: usize = 5;
 
 /// Finds a member by its name, else by its id, else by a prefix of exactly one name.
@@ -49,7 +49,7 @@ pub(crate) fn node<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Mem
     }
 }
 
-/// Finds the node that a request is about.
+/// Finds the cluster member named in a request to change or remove a node.
 pub(crate) fn node_of<'a>(
     fleet: &'a Fleet,
     request: &SetNodeRequest,

@@ -35,7 +35,8 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Checks that a message is addressed to this cluster and node. Returns this node's `Replica` and the sender's id.
+    /// Checks that a message from a peer is addressed to this cluster and node. Returns this node's Raft replica and
+    /// the sender's node id.
     fn check_envelope(&self, envelope: Option<&v1::Envelope>) -> Result<(Arc<Replica>, NodeId), Status> {
         let replica = self.shared.replica()?;
         let envelope = envelope.ok_or_else(|| ApiError::WrongNode("it has no envelope".to_owned()))?;

@@ -15,14 +15,16 @@ use crate::{
     raft::{consistency::poll, elections::is_voter, replica::Replica},
 };
 
-/// The state of another member, as polled by this node.
+/// The state of another cluster member, as polled by this node before disaster recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PeerState {
     name: String,
     is_voter: bool,
-    /// Whether the member responds, has a current store, and shares this node's log history.
+    /// Whether the cluster member can vote: it responds, its Raft store is up to date, and it shares this node's log
+    /// history.
     can_vote: bool,
-    /// The member's last log index and its current leader; `None` if it does not respond or its log is not comparable.
+    /// The member's last Raft log index and its current leader; `None` if it does not respond or its log is not
+    /// comparable with this node's.
     progress: Option<(u64, Option<NodeId>)>,
 }
 

@@ -27,9 +27,11 @@ use crate::{
 
 mod plan;
 
-/// Maximum number of secrets and certificates that are proposed concurrently, so that they share log entries.
+/// Maximum number of secrets and certificates that a backup restore proposes concurrently, so that they are batched
+/// into shared Raft log entries.
 const CONCURRENT_PUTS: usize = 64;
-/// Maximum number of warnings in a reply, which must fit into one gRPC message. A final warning counts the omitted ones.
+/// Maximum number of warnings in the reply to a backup restore, which must fit into one gRPC message. A final warning
+/// counts the omitted ones.
 const WARNINGS_MAX: usize = 1_000;
 
 /// A complete request to restore a backup, assembled from its uploaded chunks.
@@ -37,7 +39,8 @@ const WARNINGS_MAX: usize = 1_000;
 pub(super) struct Upload {
     file: Vec<u8>,
     dry_run: bool,
-    /// The bytes of a [`BackupKey`]; empty without a recovery key.
+    /// The serialized [`BackupKey`] that decrypts the secrets in the backup; empty if the restore runs without a
+    /// recovery key.
     backup_key: Vec<u8>,
 }
 
@@ -63,7 +66,8 @@ impl Upload {
     }
 }
 
-/// Encodes the applied state as a backup file. `is_leader` means that the state includes every acknowledged change.
+/// Encodes the applied cluster state as a backup file. `is_leader` indicates that this node is the leader, so the state
+/// includes every acknowledged change.
 pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec<u8>, Status> {
     // Without its store a node has only the part of the state that it serves.
     if let Some(reason) = &replica.store_error {
@@ -161,7 +165,7 @@ pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1
     })
 }
 
-/// Decodes the backup and checks its key.
+/// Decodes an uploaded backup file, and checks that the supplied decryption key matches it.
 fn open(
     credentials: &Credentials,
     fleet: &Fleet,

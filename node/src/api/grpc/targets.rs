@@ -7,8 +7,8 @@ use tonic::Status;
 use crate::{api::convert, cluster::observed::ObservedState, error::ApiError};
 
 /// Builds the cluster state change for a request to override a target's weight or drain it. The target may be in the
-/// desired spec or in the serving one. The check that a pool keeps a usable target applies to the version that receives
-/// traffic. Performs no I/O.
+/// app's desired spec or in the one that is serving. The check that the pool keeps a usable target uses the spec that
+/// receives traffic. Performs no I/O.
 pub(super) fn prepare_change(
     fleet: &Fleet,
     stored: &App,

@@ -110,8 +110,9 @@ async fn propose(
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Finds the apps and certificates that, after a change, would exceed their team's permissions or conflict with others.
-/// If `hint` is set, a violation by `team` rejects the change. All other violations are returned as warnings.
+/// Finds the apps and certificates that, after a change to a team, would exceed their team's permissions or conflict
+/// with others. If `hint` (help text for the error) is given, a violation by the changed team rejects the change. All
+/// other violations are returned as warnings.
 async fn check_consequences(
     caller: &CallerContext,
     team: &str,

@@ -21,8 +21,8 @@ use crate::{
     security::teams::Visibility,
 };
 
-/// How often a watch stream is refreshed without a change notification, because the elapsed times in its `waiting`
-/// field keep changing.
+/// How often a watch stream is refreshed without a change notification, because its descriptions of what is being
+/// waited for contain elapsed times.
 const WATCH_REFRESH: Duration = Duration::from_secs(1);
 /// Minimum time between two polls of an unchanged rollout. Every rollout step of any other app also wakes the watcher.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -98,7 +98,7 @@ impl ExportWatch {
     }
 }
 
-/// Streams past events and, with `follow`, new ones as they occur.
+/// Streams past cluster events and, if the request sets `follow`, new ones as they occur.
 pub(super) struct EventWatch {
     fleet: watch::Receiver<Arc<Fleet>>,
     visibility: Visibility,

@@ -12,7 +12,8 @@ use http::{HeaderMap, header};
 /// Headers that proxies add when they forward a request.
 const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
-/// Who a request can be attributed to, based on its headers. Performs no I/O.
+/// The source of an HTTP API request as determined from its headers, for authentication and CSRF protection. Performs
+/// no I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestSource<'a> {
     /// The bearer token from the `Authorization` header. Other websites cannot know it.
@@ -21,7 +22,7 @@ pub(super) enum RequestSource<'a> {
     Direct,
     /// The request may be forged or was forwarded by a proxy, so the connection does not identify the caller.
     Indirect,
-    /// Another website triggered the request.
+    /// The HTTP request is cross-origin: a page on another website triggered it.
     CrossOrigin,
 }
 
@@ -45,8 +46,8 @@ pub(super) fn classify(headers: &HeaderMap) -> RequestSource<'_> {
     RequestSource::Direct
 }
 
-/// Whether an attacker cannot have pointed this host name at the node's address. That holds for IP literals, and for
-/// names without a dot, which belong to the machine or its local network.
+/// Whether a host name is safe from DNS rebinding, in which an attacker points a name at the node's address. That holds
+/// for IP literals, and for names without a dot, which belong to the machine or its local network.
 fn is_safe_from_dns_rebinding(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

@@ -17,7 +17,7 @@ use crate::api::{
 
 pub(super) type Services = AuthzService<Routes>;
 
-/// A codec that passes encoded messages through unchanged.
+/// A gRPC codec that passes encoded protobuf messages through unchanged.
 #[derive(Clone, Copy)]
 struct RawCodec;
 
@@ -55,7 +55,7 @@ impl Decoder for RawCodec {
     }
 }
 
-/// Calls `method` and returns the response messages. There is exactly one unless the method is server-streaming.
+/// Calls a gRPC method and returns the response messages. There is exactly one unless the method is server-streaming.
 pub(super) async fn call(
     services: &Services,
     method: Method,

@@ -25,9 +25,10 @@ const JSON_FIELDS: [&str; 4] = [
     "flotilla.v1.HistoryEntry.spec",
     "flotilla.v1.NameIssuerRequest.settings",
 ];
-/// The field with the spec of an app to apply. It accepts the same short forms as a spec file.
+/// The protobuf field that holds the spec of an app to apply. In JSON requests it accepts the same shorthand syntax as
+/// a spec file.
 const SPEC_FIELD: &str = JSON_FIELDS[0];
-/// Maximum nesting depth of a message. The deepest message in the protocol has three levels.
+/// Maximum nesting depth of a protobuf message in the JSON API. The deepest message in the protocol has three levels.
 const DEPTH_MAX: usize = 16;
 
 pub(crate) fn is_json_field(field: &FieldDescriptor) -> bool {
@@ -151,7 +152,7 @@ fn read_message(
     Ok(message)
 }
 
-/// Finds a field by its JSON name or its protobuf name.
+/// Finds a field of a protobuf message by its JSON name or its protobuf name.
 fn find_field(descriptor: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
     descriptor.get_field_by_json_name(name).or_else(|| descriptor.get_field_by_name(name))
 }
@@ -259,7 +260,7 @@ fn read_enum(values: &EnumDescriptor, value: &Value, path: &str) -> Result<i32, 
     })
 }
 
-/// Sets a field from a path or query parameter.
+/// Sets a field of a protobuf request message from a URL path or query parameter.
 pub(crate) fn set(message: &mut DynamicMessage, name: &str, text: &str) -> Result<(), DecodeError> {
     let descriptor = message.descriptor();
     let field = find_field(&descriptor, name).ok_or_else(|| unknown_field(&descriptor, name))?;

@@ -175,7 +175,8 @@ impl DocumentBuilder {
         operation
     }
 
-    /// Returns a `$ref` to the schema of a message, and adds that schema on first use.
+    /// Returns an OpenAPI `$ref` to the schema of a protobuf message, and adds that schema to the document on first
+    /// use.
     fn schema_ref(&mut self, message: &MessageDescriptor) -> Value {
         let name = message.full_name().trim_start_matches("flotilla.v1.").to_owned();
         if !self.schemas.contains_key(&name) {

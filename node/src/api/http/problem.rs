@@ -11,12 +11,12 @@ use tonic::{Code, Status};
 use super::{json::DecodeError, routes::RouteError};
 use crate::error::help_of;
 
-/// The body of a response with status 400 or higher.
+/// The body of an HTTP API error response (status 400 or higher).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Problem {
     #[serde(skip)]
     pub(super) status: u16,
-    /// The error code for `flotilla explain`; empty if there is none.
+    /// The error code, which can be looked up with `flotilla explain`; empty if there is none.
     code: String,
     message: String,
     help: String,

@@ -12,14 +12,15 @@ use serde_json::{Map, Value, json};
 
 use crate::config::{OtherRegion, Remote};
 
-/// The resources under `/v1/` that are fetched from each region.
+/// The HTTP API resources under `/v1/` that the dashboard fetches from each other region.
 pub(super) const RESOURCES: [&str; 4] = ["cluster", "apps", "rollouts", "traffic"];
 /// How long a region may take to respond before it is shown as unreachable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum response size, in bytes. A list of 10,000 apps takes a few MiB.
+/// Maximum size of a response from another region's HTTP API, in bytes. A list of 10,000 apps takes a few MiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Returns each region with its [`RESOURCES`], or with a `problem` that says why they could not be fetched.
+/// Queries the other regions, and returns each as a JSON object with its [`RESOURCES`], or with a `problem` field that
+/// says why they could not be fetched.
 pub(super) async fn query_all(regions: &[OtherRegion]) -> Value {
     json!({ "regions": join_all(regions.iter().map(query_region)).await })
 }

@@ -47,7 +47,8 @@ pub(crate) enum Cursor {
     Time { after: &'static str },
 }
 
-/// Returns the HTTP route of a method; `None` if it has none, such as methods for nodes or for clients that generate keys.
+/// Returns the HTTP route of a gRPC method; `None` if it has none, as with methods that are called only by nodes or by
+/// clients that generate their own keys.
 pub(crate) fn route(method: Method) -> Option<Route> {
     use HttpMethod::{Delete, Get, Post, Put};
     let single = |http_method, path| Some(Route { http_method, path, response_mode: ResponseMode::Single });
@@ -147,7 +148,7 @@ impl HttpMethod {
         }
     }
 
-    /// Whether requests with this method carry the message fields in a body.
+    /// Whether requests with this HTTP method carry the fields of the gRPC request message in the body.
     pub(crate) fn has_body(self) -> bool {
         matches!(self, Self::Put | Self::Post)
     }
@@ -165,7 +166,7 @@ pub(crate) struct RouteMatch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RouteError {
     UnknownPath,
-    /// The path exists, but accepts only these methods.
+    /// The request path matches a route, but only for the listed HTTP methods.
     MethodNotAllowed(Vec<&'static str>),
 }
 

@@ -24,18 +24,19 @@ use super::{
 };
 use crate::api::auth::AuthenticatedCaller;
 
-/// The id of the final event of a stream.
+/// The event id that marks the final event of a server-sent event stream.
 const END: &str = "end";
 /// How long a client of server-sent events waits before it reconnects.
 const RETRY: Duration = Duration::from_secs(1);
-/// Minimum time between two polls of a method that does not stream changes.
+/// Minimum time between two polls of a non-streaming gRPC method whose results are sent as server-sent events.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval of keep-alive comments. Intermediate proxies close idle connections.
+/// Interval between keep-alive comments on a server-sent event stream, which keep intermediate proxies from closing the
+/// connection as idle.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// Maximum lifetime of a stream, after which the client reconnects.
+/// Maximum lifetime of a server-sent event stream, after which the client reconnects.
 const LIFETIME_MAX: Duration = Duration::from_secs(600);
 
-/// A gRPC call whose responses a client watches.
+/// A gRPC call whose responses are streamed to an HTTP client as server-sent events.
 pub(super) struct Subscription {
     pub(super) matched: RouteMatch,
     pub(super) message: DynamicMessage,
@@ -72,8 +73,8 @@ impl HttpApi {
         self.sse_response(events, &caller)
     }
 
-    /// Multiplexes several streams over one connection, because browsers limit the connections per origin. Each
-    /// subscription comes with the name that the client gave it.
+    /// Multiplexes several server-sent event streams over one connection, because browsers limit the connections per
+    /// origin. Each subscription is paired with the name that the client gave it.
     pub(super) fn multiplexed_stream(
         &self,
         subscriptions: Vec<(String, Subscription)>,
@@ -157,7 +158,7 @@ impl Subscription {
 
 struct SseEvent {
     payload: Payload,
-    /// The position from which a client resumes after this event.
+    /// The stream position from which a reconnecting client resumes after this server-sent event.
     cursor: Option<u64>,
 }
 
@@ -181,7 +182,7 @@ struct Watcher {
     state: WatchState,
     /// Whether to restart the subscription's gRPC call from the last resume position when it fails or ends.
     should_restart: bool,
-    /// The last message received, to skip unchanged poll results.
+    /// The last gRPC response received, kept so that an unchanged poll result is not sent to the client again.
     last_message: Option<Bytes>,
 }
 
@@ -261,7 +262,8 @@ impl Watcher {
     }
 }
 
-/// Returns the position from which a client resumes after this message. Performs no I/O.
+/// Returns the position from which a client of server-sent events resumes after this gRPC response message. Performs no
+/// I/O.
 fn cursor_of(mode: ResponseMode, value: &Value) -> Option<u64> {
     let ResponseMode::Incremental { cursor, .. } = mode else { return None };
     match cursor {

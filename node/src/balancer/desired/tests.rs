@@ -8,7 +8,7 @@ use crate::{
     coordinator::plan::testing::{self, TestLog, app, spec},
 };
 
-/// Three nodes that serve `web` on port 8080, and their reports.
+/// A test scenario with three nodes that serve the app `web` on port 8080, and their reports to the leader.
 struct Scenario {
     log: TestLog,
     observed: ObservedState,
@@ -42,7 +42,7 @@ impl Scenario {
         self.log.fleet.apps[&app("web")].wanted
     }
 
-    /// Makes every node report that it has applied its assignments.
+    /// Makes every test node report to the leader that it has applied the config generations assigned to it.
     fn report_assignments(&mut self) {
         for (&node, assigned) in &self.log.fleet.assignments {
             let generations = assigned.iter().filter_map(|(key, assignment)| {
@@ -79,7 +79,8 @@ impl Scenario {
         self.log.apply(Change::Coordinate { term, transition }).unwrap();
     }
 
-    /// Checks the services; `expected` has lines `service: node address state`.
+    /// Asserts that the desired load balancer services match `expected`, whose lines have the form `service: node
+    /// address state`.
     #[track_caller]
     fn check(&self, expected: &[&str]) {
         let services = desired(&self.log.fleet, &self.observed);

@@ -20,7 +20,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// The hosts of each service, with their state in Envoy.
+/// The upstream hosts of each Envoy cluster, with the state that Envoy's admin API reports for them.
 pub(super) type Clusters = BTreeMap<String, BTreeMap<SocketAddr, ObservedState>>;
 
 pub(super) async fn fetch_clusters(address: &str) -> Result<Clusters, String> {
@@ -107,8 +107,8 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
     Ok(clusters)
 }
 
-/// Replaces the acknowledged state of servers with an Envoy's actual state. Servers that are already out of sync are
-/// left unchanged, so with several Envoys the one that is furthest behind counts.
+/// Replaces the server states acknowledged over xDS with the actual states from an Envoy's admin API. Servers that are
+/// already out of sync are left unchanged, so with several Envoys the one that is furthest behind counts.
 pub(super) fn apply_actual_state(servers: &mut [Server], clusters: &Clusters) {
     for server in servers {
         let Some(hosts) = clusters.get(&server.service) else { continue };

@@ -41,8 +41,8 @@ use crate::{
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum concurrent streams per connection. Envoy opens one stream with ADS, or one per cluster without it.
 const STREAMS_MAX: u32 = 1_024;
-/// Header with the name of the node that forwarded a stream. It prevents a loop between two nodes that disagree about
-/// the leader.
+/// Header with the name of the node that forwarded an xDS stream. It prevents a loop between two nodes that disagree
+/// about the leader.
 const FORWARDED_BY_HEADER: &str = "flotilla-through";
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -147,7 +147,7 @@ impl XdsService {
     }
 }
 
-/// Unregisters a stream from `XdsSubscribers` when dropped.
+/// A guard that removes an xDS stream from the registry of subscribers when dropped.
 struct SubscriberGuard {
     state: Arc<Balancers>,
     id: u64,
@@ -209,8 +209,8 @@ impl<S: Session> Responder<S> {
         }
     }
 
-    /// Returns the services of this balancer's apps; `None` if the balancer is gone or this leader has not computed
-    /// them yet.
+    /// Returns the services of the apps that this load balancer is configured for; `None` if it has been removed or
+    /// this leader has not computed the services yet.
     fn visible_services(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
         let services = self.services.borrow_and_update().clone();
         let fleet = self.guard.state.replica.fleet();
@@ -241,7 +241,7 @@ impl<S: Session> Responder<S> {
     }
 }
 
-/// Wraps the client's request stream for forwarding to the leader. The stream ends at the first error.
+/// Wraps an xDS client's request stream for forwarding to the leader. The stream ends at the first error.
 fn forward_requests<T: Send + 'static>(
     state: &Balancers,
     requests: Streaming<T>,

@@ -24,33 +24,34 @@ use prost::Message as _;
 use crate::balancer::desired::{EndpointState, Service};
 
 pub(super) const EDS_TYPE_URL: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
-/// Maximum number of resource names that one stream may subscribe to. Envoy has a cluster for each.
+/// Maximum number of resource names that one xDS stream may subscribe to. Each name corresponds to an Envoy cluster.
 const NAMES_MAX: usize = 20_000;
-/// Maximum number of responses that await an ACK or NACK. Beyond that, the oldest are merged into one.
+/// Maximum number of xDS responses that await an ACK or NACK. Beyond that, the oldest are merged into one.
 const UNACKED_MAX: usize = 64;
 
 /// Stream state that is common to state-of-the-world and incremental xDS.
 #[derive(Default)]
 pub(super) struct StreamState {
-    /// The leader's Raft term, which keeps the versions of different leaders distinct.
+    /// The leader's Raft term, which keeps the xDS versions issued by different leaders distinct.
     term: u64,
-    /// Sequence number of the last response that was sent; 0 if none was.
+    /// Sequence number of the last response sent on the xDS stream; 0 if none has been sent.
     sent: u64,
     names: BTreeSet<String>,
-    /// The version of each service that was last sent.
+    /// The version of each load balancer service that was last sent on the xDS stream.
     sent_services: BTreeMap<String, Arc<Service>>,
-    /// Responses that await an ACK or NACK, oldest first.
+    /// The xDS responses that await an ACK or NACK, oldest first.
     unacked: VecDeque<SentResponse>,
-    /// The last acknowledged version of each service; `None` if there is none yet.
+    /// The last version of each load balancer service that the xDS client acknowledged; `None` if there is none yet.
     pub(super) acked: BTreeMap<String, Option<Arc<Service>>>,
     /// Sequence number of the last xDS response that the client has acknowledged.
     last_acked: u64,
-    /// Services whose last version the client has rejected with a NACK, with its error message.
+    /// Load balancer services whose last version the xDS client rejected with a NACK, each with the client's error
+    /// message.
     nacked: BTreeMap<String, String>,
     pub(super) node: String,
 }
 
-/// A response that has been sent and awaits an ACK or NACK.
+/// An xDS response that has been sent and awaits an ACK or NACK.
 struct SentResponse {
     number: u64,
     services: Vec<Arc<Service>>,
@@ -63,13 +64,14 @@ pub(super) trait Session: Send + 'static {
 
     fn new(term: u64) -> Self;
     fn handle_request(&mut self, request: Self::Request);
-    /// Returns a response with everything that has changed since the last one; `None` if nothing has.
+    /// Returns an xDS response with the resources that have changed since the previous response; `None` if none has
+    /// changed.
     fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<Self::Response>;
     fn stream(&self) -> &StreamState;
 }
 
 impl StreamState {
-    /// Version of the last response, which is also its nonce.
+    /// Returns the version of the last xDS response, which is also its nonce.
     pub(super) fn version(&self) -> String {
         self.version_of(self.sent)
     }
@@ -78,7 +80,7 @@ impl StreamState {
         self.version_of(self.last_acked)
     }
 
-    /// Returns the error message of an outstanding NACK; empty if there is none.
+    /// Returns the error message of the xDS client's outstanding NACK; empty if there is none.
     pub(super) fn error(&self) -> String {
         self.nacked.values().next().cloned().unwrap_or_default()
     }
@@ -90,9 +92,9 @@ impl StreamState {
         }
     }
 
-    /// Handles the ACK or NACK for the response with this nonce. Returns false if the nonce is stale or unknown. Each
-    /// nonce counts only once: a request that just changes the subscriptions repeats the last nonce, even after a NACK
-    /// of that response.
+    /// Handles the ACK or NACK for the xDS response with this nonce. Returns false if the nonce is stale or unknown.
+    /// Each nonce counts only once: a request that just changes the subscriptions repeats the last nonce, even after a
+    /// NACK of that response.
     fn handle_ack(&mut self, nonce: &str, error: Option<&str>) -> bool {
         if nonce.is_empty() {
             return true;
@@ -136,7 +138,8 @@ impl StreamState {
         self.nacked.remove(name);
     }
 
-    /// Returns the subscribed services that differ from what was last sent, and marks them as sent.
+    /// Returns the services that the xDS client subscribes to and that differ from what it was last sent, and marks
+    /// them as sent.
     fn take_updates(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Vec<Arc<Service>> {
         let mut updates = Vec::new();
         for name in &self.names {
@@ -157,7 +160,7 @@ impl StreamState {
         updates
     }
 
-    /// Records that a response with these services is being sent, and advances the stream's version and nonce.
+    /// Records that an xDS response with these services is being sent, and advances the stream's version and nonce.
     fn record_sent(&mut self, services: Vec<Arc<Service>>) {
         self.sent += 1;
         self.unacked.push_back(SentResponse { number: self.sent, services });
@@ -305,8 +308,8 @@ impl Session for Incremental {
     }
 }
 
-/// Returns the digest that serves as a resource's version. It is not stable across releases: if another node computes a
-/// different digest, the resource is just sent again.
+/// Returns the digest that serves as an xDS resource's version. It is not stable across releases: if another node
+/// computes a different digest, the resource is just sent again.
 fn digest(bytes: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     bytes.hash(&mut hasher);

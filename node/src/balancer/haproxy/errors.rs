@@ -1,6 +1,6 @@
 //! Finds the commands that HAProxy rejected, and reports its error messages with hints. Performs no I/O.
 
-/// Prefixes of responses that indicate success.
+/// Prefixes of HAProxy runtime API responses that indicate success.
 const SUCCESS_PREFIXES: [&str; 5] =
     ["IP changed from", "no need to change", "nothing changed", "port changed from", "New server registered"];
 
@@ -31,7 +31,7 @@ impl CommandError {
         backend(&self.command)
     }
 
-    /// Whether the command failed because the backend's static algorithm rejects weight changes.
+    /// Whether the HAProxy command failed because the backend's static balancing algorithm rejects weight changes.
     pub(super) fn is_static_weight_error(&self) -> bool {
         self.response.contains("static LB algorithm")
     }
@@ -91,7 +91,7 @@ impl CommandError {
     }
 }
 
-/// Whether `command` is still pending although no error was reported for its backend.
+/// Whether a still pending HAProxy command is unexplained, meaning that no error was reported for its backend.
 pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
     failures.iter().all(|failure| failure.backend() != backend(command))
 }

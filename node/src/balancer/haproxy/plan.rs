@@ -16,11 +16,11 @@ pub(super) struct Plan {
     pub(super) commands: Vec<String>,
     /// Commands that delete servers. HAProxy refuses them while a server has sessions, which is not an error.
     pub(super) deletions: Vec<String>,
-    /// HAProxy's current state for each endpoint.
+    /// The current state in HAProxy of the server for each desired endpoint.
     pub(super) servers: Vec<status::Server>,
 }
 
-/// Where the weights of a backend's servers come from.
+/// Whether the server weights of an HAProxy backend are set by the cluster or by HAProxy's configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WeightSource {
     Fleet,
@@ -56,7 +56,7 @@ struct Backend<'a> {
     settings: &'a Haproxy,
     name: &'a str,
     weights: WeightSource,
-    /// Whether `send-proxy-v2` is appended to `options` for servers that the cluster adds.
+    /// Whether `send-proxy-v2` is appended to the options of the HAProxy servers that the cluster adds.
     sends_proxy_header: bool,
 }
 
@@ -66,8 +66,8 @@ fn needs_proxy_header(settings: &Haproxy, service: &Service) -> bool {
     service.accepts_proxy_protocol() && !settings.options.contains("send-proxy")
 }
 
-/// Name of a service's backend, from a template with `{app}` and `{port}`. Without `{port}` the name of the service
-/// takes the place of `{app}`, so that the ports of one app do not share a backend.
+/// Returns the name of a service's HAProxy backend, from a template with `{app}` and `{port}`. If the template has no
+/// `{port}`, `{app}` expands to the service name, so that the ports of one app do not share a backend.
 fn backend_name(template: &str, service: &Service) -> String {
     match template.contains("{port}") {
         true => template.replace("{app}", service.app.as_str()).replace("{port}", &service.port.to_string()),
@@ -145,8 +145,8 @@ impl Backend<'_> {
         Some(free.remove(at))
     }
 
-    /// Returns the name of a server that is added at run time. Its options cannot be changed later, so the name records
-    /// whether it sends a PROXY header.
+    /// Returns the name for a server that is added to HAProxy at run time. Its options cannot be changed later, so the
+    /// name records whether it sends a PROXY header.
     fn dynamic_server_name(&self, endpoint: &Endpoint, sends_header: bool) -> String {
         let suffix = if sends_header { ".proxy" } else { "" };
         format!("{}-{}{suffix}", self.settings.prefix, endpoint.node_name)
@@ -181,8 +181,8 @@ impl Backend<'_> {
         }
     }
 
-    /// Adds a server for an endpoint. A new server starts in maintenance with its checks disabled (management.txt, `add
-    /// server`).
+    /// Appends the HAProxy commands that add a server for an endpoint. A new server starts in maintenance with its
+    /// checks disabled (management.txt, `add server`).
     fn add_server(&self, endpoint: &Endpoint, commands: &mut Vec<String>) {
         let (backend, name) = (self.name, self.dynamic_server_name(endpoint, self.sends_proxy_header));
         let Endpoint { address, weight, .. } = endpoint;
@@ -206,7 +206,8 @@ fn has_address(server: &Server, endpoint: &Endpoint) -> bool {
     server.address == Some(endpoint.address.ip()) && server.port == endpoint.address.port()
 }
 
-/// Whether the server comes from a `server-template`, that is, its name is the prefix followed by a number.
+/// Whether an HAProxy server comes from a `server-template`, that is, its name is the template's prefix followed by a
+/// number.
 fn is_slot(settings: &Haproxy, server: &Server) -> bool {
     let number = server.name.strip_prefix(&settings.prefix).unwrap_or_default();
     !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())

@@ -12,7 +12,8 @@ use tokio::{
 
 /// Maximum length of a line of commands, in bytes. HAProxy's limit is its buffer size (`tune.bufsize`, 16 KiB by default).
 const LINE_BYTES_MAX: usize = 8 << 10;
-/// Maximum response size, in bytes. The state of 100,000 servers takes about half of this.
+/// Maximum size of a response from HAProxy's runtime API, in bytes. The state of 100,000 servers takes about half of
+/// this.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Timeout for connecting to HAProxy's runtime API.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,7 +60,7 @@ fn timeout_error(after: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("no response within {after:?}"))
 }
 
-/// Splits commands into groups, each with as many as fit into a line.
+/// Splits HAProxy runtime API commands into groups that each fit into one command line.
 pub(super) fn lines(commands: &[String]) -> impl Iterator<Item = &[String]> {
     let mut rest = commands;
     std::iter::from_fn(move || {
@@ -88,7 +89,7 @@ mod tests {
         assert_eq!(lines.concat(), commands);
     }
 
-    /// Reads a response whose parts arrive `pause` apart.
+    /// Reads a simulated HAProxy response whose parts arrive at intervals of `pause`.
     async fn read_slow_response(pause: Duration) -> io::Result<String> {
         let (client, mut server) = tokio::io::duplex(64);
         let responding = async move {

@@ -15,19 +15,20 @@ pub(super) struct Server {
     pub(super) port: u16,
     /// The weight that was set for the HAProxy server; an agent check may make the effective weight lower.
     pub(super) weight: u32,
-    /// The weight in HAProxy's configuration file.
+    /// The server's initial weight, as set in HAProxy's configuration file.
     pub(super) initial_weight: u32,
     /// Administrative state, with the bits `SRV_ADMF_*` of HAProxy's server-t.h, which documents them as part of the
     /// file format.
     pub(super) admin: u32,
-    /// Operational state; 0 if the server fails its health check.
+    /// The HAProxy server's operational state; 0 if it fails its health check.
     pub(super) operational: u32,
     /// Whether the server has an agent check, which can change its weight and state.
     pub(super) has_agent: bool,
 }
 
-/// Admin state bits for maintenance: forced, inherited, set by the resolver, set by a host name change. 0x04 only means
-/// that the server is disabled in the configuration file, and stays set after it becomes ready.
+/// The bits of HAProxy's `srv_admin_state` that mean maintenance: forced, inherited, set by the resolver, or set by a
+/// host name change. 0x04 is excluded: it only means that the server is disabled in the configuration file, and stays
+/// set after the server becomes ready.
 const MAINT: u32 = 0x01 | 0x02 | 0x20 | 0x40;
 /// The bits of HAProxy's `srv_admin_state` that mean that a server is draining, whether forced or inherited.
 const DRAIN: u32 = 0x08 | 0x10;

@@ -25,7 +25,8 @@ pub(super) struct AccountSession {
     stored: StoredAccount,
 }
 
-/// The content of [`Issuer::account`]. Version 0.2 stores only the credentials and ignores the other fields.
+/// The ACME account data that is stored in [`Issuer::account`]. Flotilla 0.2 stores only the credentials and ignores
+/// the other fields.
 #[derive(Clone, Serialize, Deserialize)]
 struct StoredAccount {
     /// The contact URLs registered with the CA, or `None` if unknown.
@@ -61,7 +62,8 @@ impl AcmeClient {
         Ok(cached.insert(session).clone())
     }
 
-    /// Returns the cached session if it is up to date, and otherwise builds and caches one from the stored account.
+    /// Returns the cached ACME account session if the issuer settings are unchanged, and otherwise builds and caches
+    /// one from the stored account.
     async fn load_session(
         &self,
         cached: &mut Option<AccountSession>,
@@ -189,7 +191,7 @@ impl AcmeClient {
     }
 }
 
-/// Returns the stored account, if there is one and it belongs to this issuer's directory.
+/// Returns the stored ACME account, if there is one and it belongs to the issuer's ACME directory URL.
 fn load_account(
     credentials: &Credentials,
     fleet: &Fleet,

@@ -10,7 +10,8 @@ use tracing::warn;
 
 use super::{AcmeClient, Cause, Failure, failure::sanitize_line};
 
-/// Timeout of the DNS hook, including the time that it waits for the record to propagate.
+/// Timeout for the program that sets the DNS record of an ACME `dns-01` challenge, including the time that it waits for
+/// the record to propagate.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 impl AcmeClient {

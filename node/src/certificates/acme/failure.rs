@@ -17,16 +17,18 @@ pub(in crate::certificates) struct Failure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::certificates) enum Cause {
-    /// The CA is unreachable or busy, or a local operation failed. An open order can be resumed.
+    /// A temporary ACME failure: the CA is unreachable or busy, or a local operation failed. An open order can be
+    /// resumed.
     Temporary,
     RateLimited,
     /// The CA rejected the ACME order, or validation of a challenge failed.
     Rejected,
     /// The CA rejected a request as unauthorized, possibly because the account is invalid.
     Unauthorized,
-    /// The account is unknown to the CA, or deactivated.
+    /// The ACME account is unknown to the CA, or deactivated.
     AccountInvalid,
-    /// `dns_command` failed before validation was requested.
+    /// The configured `dns_command`, which sets the DNS record for an ACME challenge, failed before validation was
+    /// requested.
     DnsCommand,
 }
 
@@ -47,7 +49,8 @@ impl Failure {
         Self { cause, ..self }
     }
 
-    /// Whether the failed order might succeed without the `replaces` field (RFC 9773 §5).
+    /// Whether the failed ACME order might succeed without the `replaces` field, which names the certificate being
+    /// renewed (RFC 9773 §5).
     pub(super) fn may_be_due_to_replaces(&self) -> bool {
         match self.cause {
             Cause::Rejected | Cause::Unauthorized => self.retry_after.is_none(),
@@ -57,13 +60,15 @@ impl Failure {
         }
     }
 
-    /// Converts a problem document embedded in the resource at `url`, which reports a failed validation or issuance.
+    /// Converts an ACME problem document that reports a failed validation or issuance. `url` is the ACME resource in
+    /// which it was embedded.
     pub(super) fn from_problem(url: &str, problem: &Problem) -> Self {
         let status = problem.status.map(|status| format!(", status {status}")).unwrap_or_default();
         Self::new(Cause::Rejected, format!("{} ({}{status}, at {url})", detail(problem), kind(problem)))
     }
 
-    /// Converts an `instant_acme` error. `url` is the resource that was being processed.
+    /// Converts an error of the `instant_acme` library to an ACME failure. `url` is the ACME resource that was being
+    /// processed.
     pub(super) fn from_acme_error(url: &str, error: Error) -> Self {
         match error {
             Error::Other(other) => match other.downcast::<HttpError>() {
@@ -107,12 +112,12 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// Returns the last segment of a problem's type URN, such as `unauthorized`.
+/// Returns the last segment of an ACME problem document's type URN, such as `unauthorized`.
 pub(super) fn kind(problem: &Problem) -> &str {
     problem.r#type.as_deref().and_then(|kind| kind.rsplit(':').next()).unwrap_or("about:blank")
 }
 
-/// Returns the `detail` texts of a problem and its subproblems as one line.
+/// Returns the `detail` texts of an ACME problem document and its subproblems as one line.
 pub(super) fn detail(problem: &Problem) -> String {
     let details =
         problem.detail.iter().chain(problem.subproblems.iter().filter_map(|part| part.detail.as_ref()));

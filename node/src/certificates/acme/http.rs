@@ -20,20 +20,22 @@ use super::failure::{detail, kind, sanitize_line};
 
 /// Timeout for one request to the CA.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of a response body, in bytes. A typical chain is a few KiB.
+/// Maximum size of a response body from the ACME server, in bytes. A typical certificate chain is a few KiB.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// Default `Retry-After` for renewal information (RFC 9773 §4.3.3). `instant_acme` discards such a response if it lacks
-/// the header.
+/// Default `Retry-After` for ACME renewal information responses (RFC 9773 §4.3.3). The `instant_acme` library discards
+/// such a response if it lacks the header.
 const RENEWAL_INFO_RETRY_AFTER: HeaderValue = HeaderValue::from_static("21600");
-/// Maximum length of the excerpt taken from a response that is not a problem document.
+/// Maximum length, in characters, of the excerpt quoted from an ACME server's error response that is not a problem
+/// document.
 const EXCERPT_CHARACTERS_MAX: usize = 120;
 
-/// An HTTPS client that opens a new connection for each request. A certificate takes only about ten requests.
+/// An HTTPS client for ACME that opens a new connection for each request. Obtaining a certificate takes only about ten
+/// requests.
 pub(super) struct HttpsTransport {
     pub(super) tls: Arc<ClientConfig>,
 }
 
-/// An error response, or a successful response whose body is HTML.
+/// An ACME server response that is treated as an error: it has an error status, or a success status with an HTML body.
 #[derive(Debug)]
 pub(super) struct HttpError {
     url: String,
@@ -69,7 +71,8 @@ impl HttpClient for HttpsTransport {
 }
 
 impl HttpError {
-    /// Returns the error in a response, or `None` if `instant_acme` can handle the response itself.
+    /// Returns the error in an ACME server's response, or `None` if the `instant_acme` library can handle the response
+    /// itself.
     pub(super) fn from_response(url: &str, response: &Response<Bytes>, now: SystemTime) -> Option<Self> {
         let (status, body) = (response.status(), response.body());
         if status.is_success() && !body.trim_ascii_start().starts_with(b"<") {

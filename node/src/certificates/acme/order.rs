@@ -27,8 +27,8 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(250))
     .backoff(1.5)
     .timeout(Duration::from_secs(120));
-/// How long to wait for all nodes to serve the challenge response. Validation then proceeds anyway, since the CA may
-/// reach a node that is ready.
+/// How long to wait for all nodes to serve the ACME challenge response. Validation then proceeds anyway, since the CA
+/// may reach a node that is ready.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polling interval while an ACME order waits for load balancers to forward the challenge port.
 const BALANCER_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -196,7 +196,8 @@ impl AcmeClient {
         Ok(Some(Challenge { kind, token: challenge.token.clone(), answer: key_authorization }))
     }
 
-    /// Publishes the challenge response and requests validation, unless an earlier attempt already did.
+    /// Publishes the ACME challenge response and requests validation from the CA, unless an earlier attempt already
+    /// did.
     async fn request_validation(
         &self,
         order: &mut Order,
@@ -270,8 +271,8 @@ impl AcmeClient {
     }
 }
 
-/// Checks whether the certificate issued for the order at `url` may replace `current`. `now` is in seconds since the
-/// Unix epoch. Performs no I/O.
+/// Checks whether the certificate issued for the ACME order at `url` may replace the host's current certificate. `now`
+/// is in seconds since the Unix epoch. Performs no I/O.
 fn check_issued(
     host: &str,
     url: &str,

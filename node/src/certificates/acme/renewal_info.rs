@@ -19,7 +19,7 @@ const POLL_AFTER_TEMPORARY_ERROR: Duration = Duration::from_secs(15 * 60);
 const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 pub(in crate::certificates) struct RenewalInfo {
-    /// The suggested renewal window, or `None` if the CA did not provide one.
+    /// The certificate renewal window suggested by the ACME CA, or `None` if it did not provide one.
     pub(in crate::certificates) window: Option<(Timestamp, Timestamp)>,
     pub(in crate::certificates) next_poll_after: Duration,
 }

@@ -19,7 +19,7 @@ pub(crate) fn set_issuer(fleet: &mut Fleet) {
     fleet.issuer = Some(Arc::new(Issuer { settings: Acme::default(), account: Blob::default() }));
 }
 
-/// Adds an app and assigns it to node 1.
+/// Adds an app to the test cluster state, and assigns it to node 1.
 pub(crate) fn assign(fleet: &mut Fleet, name: &str, listen: &[&str], desired: Desired) -> AppName {
     add_app(
         fleet,

@@ -41,7 +41,8 @@ struct Case {
     validities: BTreeMap<String, CertificateValidity>,
 }
 
-/// Builds a case from space-separated `HOST=KIND` entries, such as `a.test=acme`.
+/// Builds a certificate planning test case from space-separated `HOST=KIND` entries, such as `a.test=acme`, that give
+/// the desired kind of certificate for each host.
 fn with_desired(hosts: &str) -> Case {
     let entries = hosts.split_whitespace().map(|word| word.split_once('=').unwrap());
     Case { desired: entries.map(|(host, kind)| (host.to_owned(), origin(kind))).collect(), ..Case::default() }

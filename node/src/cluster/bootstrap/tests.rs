@@ -37,7 +37,8 @@ fn the_lowest_ticket_creates_the_cluster_unless_another_node_has_decided() {
     check(&[("n3:1", None)], &[ticket(9, "n3:1")], NextStep::Wait);
 }
 
-/// Simulates nodes that start at random times, with random message delays, and one node that is unresponsive for a while.
+/// Checks that exactly one cluster is created when nodes start at random times, with random message delays, and one
+/// node is unresponsive for a while.
 async fn check_one_cluster_is_created(seed: u64) {
     let random = RefCell::new(StdRng::seed_from_u64(seed));
     let below = |limit: u64| random.borrow_mut().random_range(0..limit);

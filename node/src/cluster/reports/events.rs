@@ -15,11 +15,11 @@ use crate::cluster::observed::{GenerationReport, Generations, ProbeState, Readin
 
 type Key = (AppName, GenerationId);
 
-/// Minimum interval between two events for one app on one node. This keeps flapping from flooding the Raft log; the
-/// latest state is reported once the interval has passed.
+/// Minimum interval between two event log entries for one app on one node. This keeps flapping health from flooding the
+/// Raft log; the latest state is reported once the interval has passed.
 const EVENT_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time since the previous event for an event that only reports endpoint ejections or their end. Ejections
-/// expire automatically.
+/// Minimum time since the previous event before logging one that only reports that endpoints were ejected or returned
+/// to service. Ejections expire automatically.
 const EJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of events across all nodes and apps within `EVENT_INTERVAL`. Further events are dropped, as the event
 /// log is bounded anyway.
@@ -71,7 +71,8 @@ impl EventDetector {
     }
 }
 
-/// Returns the event message and the minimum time since the previous event; `None` if nothing relevant has changed.
+/// Describes the changes between two reports on a serving config generation. Returns the event message and the minimum
+/// time that must have passed since the previous event; `None` if nothing relevant has changed.
 fn describe_changes(before: &GenerationReport, after: &GenerationReport) -> Option<(String, Duration)> {
     if after.readiness != Readiness::Serving || before.readiness != Readiness::Serving {
         return None;

@@ -17,8 +17,8 @@ fn connections(count: u64) -> Demand {
     Demand { connections: count, ..Demand::default() }
 }
 
-/// Checks one decision. `now` and `peak` are connection counts, `since` is the seconds since the last change, and
-/// `expected` is the new replica count (`None` if unchanged).
+/// Checks one autoscaling decision. `now` and `peak` are the current and peak connection counts, `since` is the seconds
+/// since the last scaling, and `expected` is the new replica count (`None` if unchanged).
 #[track_caller]
 fn check(current: u32, now: u64, peak: Option<u64>, since: Option<u64>, expected: Option<u32>) {
     let summary = DemandSummary { now: connections(now), peak: peak.map(connections) };
@@ -80,7 +80,8 @@ impl Random {
     }
 }
 
-/// Simulates a load second by second. Returns the time and the new replica count of each change.
+/// Simulates autoscaling under a given load, second by second. Returns the time and the new replica count of each
+/// scaling decision.
 fn run(
     rules: &Autoscale,
     load: impl Fn(u64, &mut Random) -> u64,

@@ -60,7 +60,8 @@ struct Move {
     gain: (bool, u64),
 }
 
-/// Returns the serving generation of an app and its replica count; `None` if the app cannot be moved now.
+/// Returns the serving config generation of an app and its replica count; `None` if rebalancing cannot move the app to
+/// another node now.
 fn movable_generation(fleet: &Fleet, name: &AppName, app: &Arc<App>) -> Option<(GenerationId, usize)> {
     let Replicas::Count(count) = fleet.replicas(&app.spec) else { return None };
     let rollout = fleet.rollouts.get(&(name.clone(), app.wanted))?;
@@ -81,7 +82,7 @@ fn serving_nodes(fleet: &Fleet, name: &AppName, generation: GenerationId) -> BTr
         .collect()
 }
 
-/// Returns the best move for an app, if any move improves the balance.
+/// Returns the best move of one of an app's replicas to another node, if any move improves the cluster's balance.
 fn best_move(
     fleet: &Fleet,
     app: &App,

@@ -180,7 +180,8 @@ impl TestFleet {
         cluster
     }
 
-    /// Applies an app through the log as a user would, and skips the steps of its rollout.
+    /// Applies an app spec through the Raft log as a user would, and makes the app serve without going through the
+    /// rollout steps.
     fn serve(&mut self, name: &str, placement: &str) {
         use flotilla_raft_store::{ApplyApp, Change, Command, Reply, Step, Transition};
         let json = format!(r#"{{"name":"{name}","listen":[0],"targets":["a:1"],"placement":{placement}}}"#);
@@ -213,7 +214,7 @@ impl TestFleet {
         nodes_of(&self.fleet, app)
     }
 
-    /// Rebalances until there are no more moves, and returns the number of moves.
+    /// Rebalances apps across the test cluster's nodes until no move is left, and returns the number of moves.
     fn rebalance(&mut self) -> usize {
         let lost = BTreeSet::new();
         let mut moves = 0;

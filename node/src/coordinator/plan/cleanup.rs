@@ -77,8 +77,8 @@ fn remove(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
     }
 }
 
-/// Assigns the app to nodes that should run it and withdraws it from those that should not. During a rollout only
-/// leaving nodes are handled here, and `join` adds nodes.
+/// Assigns the app to nodes that should run it and withdraws it from those that should not. During a rollout this
+/// handles only nodes that are leaving; the `join` module adds nodes.
 pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut Plan) {
     // A new leader does not know yet which nodes are alive.
     if !view.observed.grace_period_elapsed() {
@@ -116,8 +116,8 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
     }
 }
 
-/// Whether the app runs on the right number of eligible nodes. This runs for every app in every round, so it neither
-/// allocates nor ranks nodes.
+/// Whether the app runs on the right number of eligible nodes. This is called for every app in every planning round, so
+/// it neither allocates memory nor ranks nodes.
 fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
     let Ok(record) = view.fleet.generation(view.name, serving) else { return true };
     let replicas = || {

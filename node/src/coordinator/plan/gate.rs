@@ -26,17 +26,18 @@ use flotilla_spec::AbortOn;
 
 use crate::cluster::observed::{BakeWindow, Baseline, is_silence};
 
-/// Minimum number of requests to the old generation for its failure rate to count. One failure in three requests must
-/// not mask the failures of the new generation.
+/// Minimum number of requests to the old config generation for its failure rate to serve as a rollout's baseline. One
+/// failure in three requests must not mask the failures of the new generation.
 const BASELINE_REQUESTS_MIN: u64 = 20;
-/// Minimum time without traffic for it to count as stopped, which allows for clients that return every few seconds.
+/// Minimum time without requests before an app's traffic counts as stopped during a rollout. It allows for clients that
+/// send a request only every few seconds.
 const SILENCE_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Pass,
-    /// There are too few requests to decide whether the new generation is healthy. `is_idle` is true if the app has no
-    /// traffic, so waiting for more is useless.
+    /// The rollout step has had too few requests to decide whether the new config generation is healthy. `is_idle` is
+    /// true if the app has no traffic, so waiting for more is useless.
     TooFewSamples {
         sampled: u64,
         required: u64,
@@ -45,14 +46,15 @@ pub(super) enum Verdict {
     Fail {
         description: String,
     },
-    /// Traffic has stopped. `left` is how much longer that must last before the rollout fails.
+    /// The app's traffic has stopped during a rollout step. `left` is how much longer that must last before the rollout
+    /// fails.
     Silent {
         description: String,
         left: Duration,
     },
 }
 
-/// Returns the number of failed requests of one kind.
+/// A function that reads the count of one kind of failed request from a config generation's traffic counters.
 type FailureCounter = fn(&GenerationStats) -> u64;
 
 pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId) -> Verdict {

@@ -23,7 +23,7 @@ pub(super) struct Join {
 }
 
 impl Join {
-    /// Whether the node may be about to be added to the app's rollout, which therefore must not end in this planning
+    /// Whether this node may soon be added to the app's rollout. If so, the rollout must not finish in this planning
     /// round.
     pub(super) fn is_imminent(&self) -> bool {
         matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
@@ -42,8 +42,8 @@ impl Join {
     }
 }
 
-/// Plans which nodes are added to an app during its rollout to `new`. None are added without a stable generation: a
-/// first rollout has no canary, and other nodes get the app when it completes.
+/// Plans which nodes are added to an app during its rollout to the config generation `new`. None are added if the app
+/// has no earlier stable generation: a first rollout has no canary, and other nodes get the app when it completes.
 pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
     let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
     let record = |generation| view.fleet.generation(view.name, generation);
@@ -80,8 +80,8 @@ fn nodes_with(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeId> 
     assigned.filter(|entry| entry.assignment.desired <= Desired::Serve).map(|entry| entry.node).collect()
 }
 
-/// The nodes to add to `current` so that `spec` has all its replicas. Those in `preferred` are chosen first, so that
-/// the old and the new version of an app in a rollout go to the same replacement node.
+/// Returns the nodes to add to an app's `current` nodes to reach the replica count in `spec`. Nodes in `preferred` are
+/// chosen first, so that the old and the new version of an app in a rollout go to the same replacement node.
 fn missing_nodes(
     view: &AppView<'_>,
     spec: &AppSpec,

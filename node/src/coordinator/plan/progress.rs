@@ -26,8 +26,8 @@ const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a rollout step with too few requests, as a multiple of its observation period. After that the step
 /// is evaluated on the requests seen so far, so that a rollout with little traffic also finishes.
 const BAKES_MAX: u32 = 3;
-/// Minimum observation period of a rollout step for a lack of traffic to fail the rollout. Nodes report their counters
-/// about once per second, so in a shorter period the last report may simply be older than the traffic.
+/// Minimum observation period that a rollout step must have before a lack of traffic can fail the rollout. Nodes report
+/// their counters about once per second, so in a shorter period the last report may simply predate the traffic.
 const SILENT_BAKE_MIN: Duration = Duration::from_secs(3);
 /// Delay before a node's `Ready` rollout step is written to the Raft log. A node that can start shifting traffic sooner
 /// skips that log entry.
@@ -42,7 +42,7 @@ enum NodeAction {
         percent: u8,
         observation: Option<String>,
     },
-    /// The node is ready to shift traffic, as soon as the rollout strategy allows it.
+    /// The node is ready to shift traffic to the new config generation, as soon as the rollout strategy allows it.
     Shift,
     Wait(WaitReason),
     Fail(String),
@@ -143,7 +143,8 @@ pub(super) fn progress(
     plan.waiting.extend(waits.into_iter().map(|(node, cause)| view.wait_status(generation, node, cause)));
 }
 
-/// Returns the reason to wait if an app that takes over one of this app's hosts has not finished its own rollout.
+/// Returns the reason for this app's rollout to wait, if another app that takes over one of its host names has not
+/// finished its own rollout.
 fn pending_handover(next_owners: &[NextOwner<'_>]) -> Option<WaitReason> {
     let owner = next_owners.iter().find(|owner| !owner.rollout.state.is_finished())?;
     Some(WaitReason::HostHandover { host: owner.host.clone(), to: owner.app.clone() })
@@ -254,8 +255,8 @@ impl ActiveRollout<'_> {
         self.rollout.steps.values().any(|step| step.share().is_some())
     }
 
-    /// Returns the apps to which host names of this app are moving. Its rollout waits for them to serve those hosts, but
-    /// only until it has started to shift traffic.
+    /// Returns the apps that are taking over host names from this app. This app's rollout waits for them to serve those
+    /// hosts, unless it has already started to shift traffic.
     fn next_owners(&self) -> Vec<NextOwner<'_>> {
         if self.has_started_shifting() || self.view.with_desired(Desired::Serve).next().is_none() {
             return Vec::new();
@@ -372,7 +373,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// The traffic shares, in percent, that each node steps through.
+    /// Returns the percentages of traffic that the new config generation receives on each node in successive rollout
+    /// steps.
     fn percents(&self) -> &[u8] {
         let policy = &self.record.spec.rollout;
         let in_one_step =
@@ -555,8 +557,9 @@ impl ActiveRollout<'_> {
         NodeAction::Wait(WaitReason::DownDuringShift { left })
     }
 
-    /// Whether shifting traffic to the new generation on this node would leave no healthy replica that is not being
-    /// updated. A node that is the only live one does not wait, unless the app is being added to another node.
+    /// Whether shifting traffic to the new config generation on this node would leave the app without a healthy replica
+    /// that is not being updated. Returns false if this is the app's only live node, unless the app is being added to
+    /// another node.
     fn takes_the_last_replica(&self, node: NodeId, shifting: &[NodeId], done: &BTreeSet<NodeId>) -> bool {
         let view = self.view;
         let stays = |other: NodeId| {
@@ -638,7 +641,7 @@ impl ActiveRollout<'_> {
 }
 
 /// Advances a rollback, which has no observation period and is never reversed. Waits until each node serves the
-/// generation `from` again, for at most `healthy_deadline` per node.
+/// previous config generation again, for at most the rollout's `healthy_deadline` per node.
 pub(super) fn progress_rollback(
     view: &AppView<'_>,
     generation: GenerationId,

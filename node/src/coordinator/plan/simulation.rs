@@ -31,13 +31,13 @@ use crate::{
 const SEEDS: u64 = 300;
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 const FAULT_STEPS: u32 = 120;
-/// Maximum number of fault-free steps, one second each, for the cluster to converge: several times the sum of an app's
-/// deadlines.
+/// Maximum number of fault-free simulation steps, one second each, for the cluster to converge: several times the sum
+/// of an app's rollout deadlines.
 const RECOVERY_STEPS: u32 = 600;
 const APPS: [&str; 3] = ["one", "two", "three"];
 
-/// A SplitMix64 generator, which is stable across platforms and versions, so a seed always reproduces the same run.
-/// Scripted choices are consumed first.
+/// The simulation's SplitMix64 random number generator, which is stable across platforms and versions, so a seed always
+/// reproduces the same run. Any predetermined choices, such as fuzzer input, are used before generated ones.
 struct Random {
     scripted: VecDeque<u8>,
     state: u64,
@@ -72,7 +72,7 @@ impl Random {
     }
 }
 
-/// A simulated member with a fake proxy that is driven by the real agent's planner.
+/// A simulated cluster node with a fake proxy, driven by the same reconciliation logic as a real node.
 struct Node {
     up: bool,
     /// Whether the node is partitioned from the others: it keeps serving, but its reports do not arrive.
@@ -91,12 +91,14 @@ struct Simulation {
     reports: BTreeMap<NodeId, (u64, u64, ObservedNode)>,
     leader_since: u64,
     windows: BakeWindows,
-    /// Selects the apps that the real coordinator would plan.
+    /// Tracks which apps have changed, so that the simulation replans the same apps as the real rollout coordinator
+    /// would.
     dirty_set: DirtySet,
-    /// The observation windows of rollouts, updated only for apps that changed, as in the real coordinator.
+    /// The traffic measurements of the simulated rollout steps, updated only for apps that changed, as in the real
+    /// rollout coordinator.
     incremental_windows: BakeWindows,
     verbose: bool,
-    /// The kinds of transitions that this run has produced.
+    /// The kinds of state transitions that the rollout planner has produced in this simulation run.
     transition_kinds: BTreeSet<&'static str>,
 }
 
@@ -258,7 +260,8 @@ impl Simulation {
         }
     }
 
-    /// Runs one step. `fault_percent` controls how often a node lags, a report is lost, or the leader's commands are lost.
+    /// Runs one step of the rollout simulation. `fault_percent` controls how often a node lags, a report is lost, or
+    /// the leader's commands are lost.
     fn step(&mut self, time: Duration, fault_percent: u64) {
         self.log.advance_time(time);
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -305,7 +308,8 @@ impl Simulation {
         });
     }
 
-    /// Checks that planning only the dirty apps produces the same plan as planning all apps.
+    /// Checks that incremental rollout planning, which covers only the apps marked as changed, produces the same plan
+    /// as planning all apps.
     fn check_incremental_plan(&mut self, observed: &ObservedState, full_plan: &Plan) {
         let (fleet, now) = (Arc::new(self.log.fleet.clone()), self.log.now);
         let names = self.dirty_set.dirty_apps(&fleet, observed);
@@ -484,7 +488,7 @@ fn kind(transition: &Transition) -> &'static str {
     }
 }
 
-/// Runs one simulation, and returns the kinds of transitions that it produced.
+/// Runs one randomized rollout simulation, and returns the kinds of state transitions that the planner produced.
 fn run(random: Random, verbose: bool) -> BTreeSet<&'static str> {
     let mut simulation = Simulation::new(random, 4, verbose);
     for _ in 0..FAULT_STEPS {
@@ -496,7 +500,7 @@ fn run(random: Random, verbose: bool) -> BTreeSet<&'static str> {
     simulation.transition_kinds
 }
 
-/// Runs one simulation that takes its random choices from `data`, until those bytes are used up.
+/// Fuzz target that runs one rollout simulation, taking its random choices from `data` until those bytes are used up.
 #[allow(unreachable_pub, reason = "re-exported for the fuzzer in fuzz.rs")]
 pub fn rollout_plan(data: &[u8]) {
     let verbose = std::env::var_os("TOLD").is_some();

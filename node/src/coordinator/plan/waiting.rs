@@ -40,7 +40,8 @@ pub(crate) enum WaitReason {
     Promotion,
     /// The limit on apps whose rollouts shift traffic at the same time has been reached.
     ShiftLimit,
-    /// Another app must take over a host first; otherwise no app would serve it in between.
+    /// The rollout waits for another app to take over one of this app's host names; otherwise no app would serve that
+    /// host in between.
     HostHandover {
         host: String,
         to: AppName,
@@ -87,14 +88,14 @@ pub(crate) enum WaitReason {
         in_use: u64,
         left: Duration,
     },
-    /// The config generation's successor does not serve on the node yet.
+    /// The old config generation cannot be drained yet, because its successor is not serving on the node.
     StillServing,
     Removing {
         in_use: u64,
     },
     /// The node keeps the config generation until the node that replaces it serves the app.
     AwaitingReplacement,
-    /// The node joins the rollout once the stable generation is healthy on it.
+    /// The node waits to join the rollout until the app's previous stable config generation is healthy on it.
     StableFirst,
     /// Nodes cannot be added to an app during its rollout while any cluster member is older than version 0.3.
     OlderMembers,

@@ -40,7 +40,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Request {
-    /// The program to start; `None` means the one that the node was started from, which may have been replaced.
+    /// The binary to upgrade to; `None` means the file that the node was started from, which may have been replaced
+    /// since.
     binary: Option<PathBuf>,
     /// Whether `binary` is only the upgrade client's guess of the path by which the node was started. The guess is
     /// meant for nodes of version 0.2, which resolve the symbolic links in that path and would otherwise restart their
@@ -59,7 +60,8 @@ enum Reply {
 #[derive(Debug, Default)]
 pub(in super::super) struct UpgradeRequest {
     pub(super) binary: Option<PathBuf>,
-    /// The connection for the response; `None` for SIGHUP, whose outcome is only logged.
+    /// The connection on which to respond to the upgrade request; `None` for an upgrade triggered by SIGHUP, whose
+    /// outcome is only logged.
     reply: Option<UnixStream>,
 }
 
@@ -127,8 +129,9 @@ async fn wait_for_sighup(hangup: Option<&mut Signal>) {
     }
 }
 
-/// Returns the socket's address in the abstract namespace, which has no files and no permissions (unix(7)). It is
-/// derived from the directory's device and inode, so a copy of the directory has a different address.
+/// Returns the address of a node's Unix socket in the abstract namespace, which has no files and no permissions
+/// (unix(7)). It is derived from the data directory's device and inode, so a copy of the directory has a different
+/// address.
 pub(super) fn address(data_dir: &Path, name: &str) -> io::Result<SocketAddr> {
     let directory = fs::metadata(data_dir)?;
     SocketAddr::from_abstract_name(format!("flotilla {name} {} {}", directory.dev(), directory.ino()))

@@ -20,7 +20,8 @@ struct Invocation {
 }
 
 impl Invocation {
-    /// The absolute paths that the command may stand for, in the order in which execvp(3) tries them.
+    /// The absolute paths that the process's command (`argv[0]`) may resolve to, in the order in which execvp(3) tries
+    /// them.
     fn candidates(&self) -> Vec<PathBuf> {
         if self.command.as_os_str().as_bytes().contains(&b'/') {
             return vec![self.directory.join(&self.command)];

@@ -42,7 +42,7 @@ use crate::{
 /// How often this process checks that the supervisor is still running.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A connection to the old process, which keeps serving while it waits for this one.
+/// A connection to the old process of a binary upgrade, which keeps serving until this process takes over.
 pub(crate) struct OldProcess {
     channel: IpcChannel,
     hello: Hello,
@@ -50,7 +50,7 @@ pub(crate) struct OldProcess {
 }
 
 impl OldProcess {
-    /// Reads the first message from the old process, and confirms that this process can take over.
+    /// Reads the first message from the old process of a binary upgrade, and confirms that this process can take over.
     pub(crate) fn handshake() -> anyhow::Result<Self> {
         let stream =
             UnixStream::from(io::stdin().as_fd().try_clone_to_owned().context("failed to duplicate stdin")?);
@@ -85,18 +85,21 @@ impl OldProcess {
         (self.hello.keeper != 0).then(|| Pid::from_raw(self.hello.keeper))
     }
 
-    /// Whether the old process can use its store. If so, this process must be able to open it too.
+    /// Whether the old process of a binary upgrade can use its Raft store. If so, the new process must be able to open
+    /// it too.
     pub(crate) fn has_store(&self) -> bool {
         !self.hello.disk_fails
     }
 
-    /// The state that the old process served when it started this one; `None` if it belongs to no cluster.
+    /// The cluster state that the old process of a binary upgrade was serving when it started the new one; `None` if
+    /// the node belongs to no cluster.
     pub(crate) fn last_known_good(&self, config: &Config) -> Option<LastKnownGood> {
         self.fleet.clone().map(|fleet| build_state(NodeId(self.hello.node), fleet, config))
     }
 
-    /// Prepares all served generations, reports that it is ready, and receives the sockets. Returns the state that the
-    /// node served last; `None` if it belongs to no cluster.
+    /// Prepares all config generations that the old process of a binary upgrade serves, reports readiness to it, and
+    /// receives its sockets. Returns the cluster state that the node served last; `None` if the node belongs to no
+    /// cluster.
     pub(crate) async fn prepare(&mut self, context: &Components) -> anyhow::Result<Option<LastKnownGood>> {
         let Components { config, proxy, .. } = context;
         proxy.await_sockets();
@@ -137,7 +140,7 @@ impl OldProcess {
         Ok(Some(build_state(NodeId(node), completed.unwrap_or(fleet), config)))
     }
 
-    /// Fails if an app that served in the previous process does not serve here.
+    /// Fails if an app that the old process of a binary upgrade served is not served by the new process.
     pub(crate) fn check_served(&self, running: &RunningState) -> Result<(), String> {
         let apps = self.hello.well.iter().filter_map(|key| AppName::parse(key.rsplit_once('/')?.0).ok());
         let mut failed = apps.filter_map(|app| Some((running.unserved.get(&app)?, app)));
@@ -155,8 +158,8 @@ impl OldProcess {
     }
 }
 
-/// Prepares the served config generations with a temporary agent, whose desired state is to prepare everything and
-/// serve nothing.
+/// Prepares the config generations that the old process of a binary upgrade serves, using a temporary agent that
+/// prepares them all and serves no traffic.
 async fn warm_up(
     me: NodeId,
     fleet: &Fleet,
@@ -195,7 +198,8 @@ fn build_state(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
     LastKnownGood { identity, fleet: Arc::new(fleet) }
 }
 
-/// Returns the config generations that are healthy in the old process, but not yet ready in this one.
+/// Returns the config generations that are healthy in the old process of a binary upgrade, but not yet ready in the new
+/// one.
 fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();

@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Maximum number of file descriptors in one message; the kernel allows at most 253.
 const FDS_PER_MESSAGE: usize = 128;
-/// Maximum length of a JSON line, in bytes. That is far more than needed, because the cluster state is sent separately.
+/// Maximum length of a JSON line between the two processes of a binary upgrade, in bytes. That is far more than needed,
+/// because the cluster state is sent separately.
 const LINE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of an encoded cluster state, in bytes. A cluster of 10,000 apps takes tens of megabytes.
 const FLEET_BYTES_MAX: usize = 1 << 30;
@@ -31,15 +32,18 @@ pub(super) struct Hello {
     pub(super) version: String,
     /// Id of the node; 0 if it belongs to no cluster.
     pub(super) node: u64,
-    /// Size in bytes of the served cluster state, which follows in the snapshot encoding.
+    /// Size in bytes of the cluster state that the node serves, which is sent after this message in the Raft snapshot
+    /// encoding.
     pub(super) fleet_bytes: usize,
     /// Number of traffic threads, which is also the number of sockets of each port.
     pub(super) workers: usize,
-    /// The healthy config generations, as `APP/GENERATION`. They must also become ready in the new process.
+    /// The config generations that are healthy in the old process of a binary upgrade, as `APP/GENERATION`. They must
+    /// also become ready in the new process.
     pub(super) well: Vec<String>,
     /// Process id of the supervisor, which outlives the other processes and forwards signals; 0 if there is none.
     pub(super) keeper: i32,
-    /// Whether the disk is full or failing. If so, the new process may take over without opening the store.
+    /// Whether the data disk is full or failing. If so, the new process of a binary upgrade may take over without
+    /// opening the Raft store.
     pub(super) disk_fails: bool,
 }
 
@@ -47,23 +51,27 @@ pub(super) struct Hello {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ChildMessage {
-    /// The new process supports the store format, and starts to prepare the served config generations.
+    /// The new process of a binary upgrade supports the Raft store's format, and starts to prepare the config
+    /// generations that the old process serves.
     Understands { version: String },
     /// The new process of a binary upgrade has prepared all config generations and is ready to take over.
     Ready,
-    /// The new process has the store and the sockets, and is serving traffic.
+    /// The new process of a binary upgrade has taken over the Raft store and the listening sockets, and is serving
+    /// traffic.
     Serves,
     /// The new process of a binary upgrade has failed to take over, and has changed nothing.
     Fails { why: String },
 }
 
-/// The last message from the old process, sent with all its sockets after it has closed its store.
+/// The last message from the old process of a binary upgrade, sent with all its listening sockets after it has closed
+/// its Raft store.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Handoff {
     /// The node's current id, as in [`Hello`].
     pub(super) node: u64,
-    /// Size in bytes of the cluster state that the node served last. The state follows, before the sockets.
+    /// Size in bytes of the cluster state that the node served last. The state is sent after this message and before
+    /// the listening sockets.
     pub(super) fleet_bytes: usize,
     /// Listening addresses of apps, each with its number of sockets. Their file descriptors are passed in this order.
     pub(super) apps: Vec<(IpAddr, u16, usize)>,
@@ -85,7 +93,7 @@ impl IpcChannel {
         Ok((Self(local), remote.into()))
     }
 
-    /// Sets the read and write timeout.
+    /// Sets the read and write timeout of the socket between the two processes of a binary upgrade.
     pub(super) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.0.set_read_timeout(Some(timeout))?;
         self.0.set_write_timeout(Some(timeout))

@@ -46,7 +46,7 @@ pub(in super::super) struct StopSignals {
 }
 
 impl StopSignals {
-    /// Waits for the next signal. Cancel-safe: no signal is lost.
+    /// Waits for the next SIGTERM or SIGINT. Cancel-safe: no signal is lost.
     pub(super) async fn recv(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::SIGTERM,
@@ -63,7 +63,7 @@ impl StopSignals {
 #[derive(Default)]
 pub(super) struct SignalRelay {
     received: Vec<Signal>,
-    /// How many of the received signals each child has been sent.
+    /// How many of the stop signals that this process received have been forwarded to each child process.
     sent: BTreeMap<Pid, usize>,
 }
 
@@ -77,7 +77,7 @@ impl SignalRelay {
         self.received.push(signal);
     }
 
-    /// Sends each child the signals that it has not been sent yet.
+    /// Forwards to each child process the stop signals that it has not been sent yet.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         if self.received.is_empty() {
             return Ok(());
@@ -128,7 +128,7 @@ pub fn supervise() -> anyhow::Result<()> {
     })
 }
 
-/// Forwards signals until no child is left. Fails if the last child failed.
+/// Forwards stop signals to the child processes until all have exited. Fails if the last one to exit failed.
 pub(super) async fn wait_for_children(
     mut stop_signals: StopSignals,
     mut relay: SignalRelay,

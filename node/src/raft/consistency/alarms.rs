@@ -7,8 +7,8 @@ use super::decide::Difference;
 use crate::raft::replica::Replica;
 
 impl Replica {
-    /// Returns the stored alarms, which an operator must clear, followed by the active ones, which end when their cause
-    /// does.
+    /// Returns the replica consistency alarms: first the stored ones, which an operator must clear, then the active
+    /// ones, which end when their cause does.
     pub(crate) fn alarms(&self) -> Vec<v1::Alarm> {
         let fleet = self.fleet();
         let raised = fleet.recovery.alarms.iter().map(|(id, Alarm { node, store, time })| v1::Alarm {

@@ -62,7 +62,7 @@ pub(crate) struct PeerState {
     pub(crate) last_index: u64,
     pub(crate) leader: Option<NodeId>,
     pub(crate) is_leader: bool,
-    /// Whether the peer can vote: it has a store, and the store is not stale.
+    /// Whether the peer can vote: it has a Raft store, and that store has not lost acknowledged entries.
     pub(crate) can_vote: bool,
     pub(crate) is_stale: bool,
     /// Highest committed log index that the peer knows this node to have stored.
@@ -111,12 +111,13 @@ pub(crate) enum ClusterRelation {
 pub(crate) enum MembershipStatus {
     #[default]
     Current,
-    /// The node has rejoined under a newer id, so this store predates the rejoin.
+    /// The node has rejoined the cluster under a newer id, so its Raft store is an outdated copy from before the
+    /// rejoin.
     Replaced,
     Removed,
 }
 
-/// How the state of another replica differs.
+/// How another Raft replica's state differs from this node's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
     /// The two replicas have different state digests at the same Raft log index.
@@ -131,7 +132,8 @@ pub(crate) enum Participation {
     Full,
     /// The store has lost entries that the node acknowledged. The node neither votes nor accepts entries.
     Stale,
-    /// The store was stale. The node votes again, but only for a candidate whose log reaches `floor`.
+    /// The node's Raft store had lost acknowledged entries. The node votes again, but only for a candidate whose log
+    /// reaches the log id `floor`.
     Resumed { floor: Option<LogId> },
 }
 
@@ -144,7 +146,8 @@ pub(crate) struct Decision {
     /// Whether this node has acknowledged writes that a recovered cluster lacks, and so will not join that cluster
     /// automatically.
     pub(crate) keeps_history: bool,
-    /// Messages about conditions that need an operator, each with the steps to take.
+    /// Messages about problems that a consistency check found and that an operator must resolve, each with the steps to
+    /// take.
     pub(crate) alarms: Vec<String>,
 }
 
@@ -170,7 +173,7 @@ pub(crate) struct Destination {
     pub(crate) cluster: ClusterRef,
     /// Addresses at which members of the cluster may be reachable.
     pub(crate) addresses: Vec<String>,
-    /// Whether the store has committed entries that the cluster lacks.
+    /// Whether this node's Raft store has committed entries that the cluster it rejoins lacks.
     pub(crate) has_diverged: bool,
 }
 
@@ -230,7 +233,7 @@ impl ClusterView {
         self.peers.iter().filter(shares_history).filter(|peer| peer.is_leader || self.me.leader.is_none())
     }
 
-    /// Whether the peer's records show that this node's log was once ahead of its current store.
+    /// Whether a peer's records show that this node once had more log entries than its Raft store holds now.
     fn is_behind(&self, peer: &PeerState) -> bool {
         let last_index = self.me.log.as_ref().map(|log| log.last.map_or(0, |last| last.index));
         last_index

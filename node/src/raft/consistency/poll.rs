@@ -13,7 +13,8 @@ use super::decide::{
 };
 use crate::raft::{convert, peer, replica::Replica};
 
-/// How long to wait for a peer's response. It is short because this node may be the first of the cluster to start.
+/// How long a consistency check waits for a peer's response. The timeout is short because this node may be the first of
+/// the cluster to start.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of members, of seed addresses and of former members that a consistency check polls. A subset is
 /// enough: all members record the voters' log progress, and the leader records every member's.
@@ -45,7 +46,8 @@ pub(crate) struct GrpcTransport<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct PollTarget {
     pub(crate) address: String,
-    /// The node id that the store has for this address. The node at that address may have a newer id.
+    /// The node id that this node's Raft store records for the polled address. The node at that address may have a
+    /// newer id.
     node: Option<NodeId>,
     /// The cluster id to send when polling a node: this cluster's id or, for a member that `cluster recover` removed,
     /// the id of the earlier cluster.
@@ -80,7 +82,7 @@ impl Transport for GrpcTransport<'_> {
     }
 }
 
-/// Polls the other nodes concurrently, and returns their state together with this node's.
+/// Polls the other nodes concurrently for a consistency check, and returns their state together with this node's.
 pub(crate) async fn collect_view(
     replica: &Replica,
     transport: &impl Transport,
@@ -139,7 +141,8 @@ pub(crate) async fn collect_view(
     view
 }
 
-/// Returns the nodes to poll: the voters if this node has a leader, and otherwise every known address.
+/// Returns the nodes to poll in a consistency check: the voters if this node has a leader, and otherwise every known
+/// address.
 fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<PollTarget> {
     let (has_leader, voters) = (replica.has_live_leader(), voters(replica));
     let target = |node: &NodeId, cluster: &ClusterId| PollTarget {
@@ -165,8 +168,8 @@ fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<PollTarget
     targets
 }
 
-/// Returns this node's state. It is read after the poll, so that the log is at least as recent as anything a peer has
-/// recorded.
+/// Returns this node's state for a consistency check. It is read after the peers are polled, so that the Raft log is at
+/// least as recent as anything a peer has recorded about it.
 async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
     // A newly installed snapshot is reflected in the commit index before it is reflected in the log.
     let committed = replica.raft.with_raft_state(|state| state.committed).await.ok().flatten();
@@ -369,8 +372,8 @@ impl Replica {
         }
     }
 
-    /// Summarizes this node's history for a peer. Returns `None` without a store, because the last known good state
-    /// that is served then has no events.
+    /// Summarizes this node's event history for a peer's consistency check. Returns `None` without a Raft store,
+    /// because the node then serves its last known good state, which has no events.
     fn history(&self, fleet: &Fleet) -> Option<v1::History> {
         let to_pb = |id: EventId| v1::EventId { index: id.index, time_ms: id.time.0 };
         self.store_error.is_none().then(|| v1::History {

@@ -72,7 +72,8 @@ impl Replica {
         committed.max(self.progress.get(node))
     }
 
-    /// Records and returns the voters' high-water marks, which the leader distributes to all members.
+    /// Records and returns the highest committed log index that each voter is known to have stored. The leader
+    /// distributes these high-water marks to all members.
     pub(crate) fn share_progress(&self) -> Vec<v1::Reached> {
         let membership = self.raft.metrics().borrow().membership_config.clone();
         let entry_for = |node: NodeId| v1::Reached { node: node.0, applied: self.progress_of(node) };
@@ -82,7 +83,8 @@ impl Replica {
     }
 }
 
-/// Loads the high-water marks persisted before a restart. A corrupt file is ignored, because the peers hold the marks too.
+/// Loads the high-water marks of the voters' Raft logs that were saved before a restart. A corrupt file is ignored,
+/// because the peers hold the marks too.
 pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     let Ok(text) = std::fs::read(data_dir.join(FILE)) else { return };
     match serde_json::from_slice::<ProgressFile>(&text) {
@@ -92,7 +94,7 @@ pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     }
 }
 
-/// Writes the high-water marks to disk whenever they change.
+/// Writes the high-water marks of the voters' Raft logs to disk whenever they change.
 pub(crate) async fn persist(replica: Arc<Replica>, data_dir: PathBuf) -> anyhow::Result<()> {
     let mut progress = replica.progress.0.subscribe();
     loop {

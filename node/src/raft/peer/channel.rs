@@ -13,17 +13,17 @@ const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// connection has reached the stream limit.
 const WATCH_CHANNELS: u8 = 8;
 
-/// Identifies one of the connections to a peer. Each is opened on first use.
+/// Identifies one of the connections to a peer node. Each connection is opened on first use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PeerChannel {
-    /// Small messages between members: heartbeats, votes, and most log entries and reports.
+    /// The connection for small messages between members: heartbeats, votes, and most log entries and status reports.
     Control,
     /// The connection for snapshots and other large messages between members.
     Bulk,
     /// The connection for user RPCs that are forwarded to a peer and finish without being cancelled, unlike watch
     /// streams.
     Forwarded,
-    /// Forwarded user streams, which stay open until the user cancels them.
+    /// A connection for watch streams that are forwarded to a peer, which stay open until the user cancels them.
     Watch(u8),
 }
 

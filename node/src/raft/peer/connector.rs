@@ -25,8 +25,8 @@ type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 #[derive(Clone, Default)]
 pub(crate) struct Connector {
     pub(crate) credentials: Arc<Credentials>,
-    /// The source address of connections; `None` unless the cluster port listens on one specific address. A cluster with
-    /// mTLS recognizes invited nodes by it.
+    /// The source address of connections to other nodes; `None` unless the cluster port listens on one specific
+    /// address. A cluster with mTLS recognizes invited nodes by their source address.
     source: Option<IpAddr>,
 }
 

@@ -88,13 +88,15 @@ struct InflightAppend {
 type RpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
 
 impl InflightAppend {
-    /// Whether `rpc` starts with the in-flight entries. The log may have grown meanwhile.
+    /// Whether the AppendEntries request `rpc` starts with the entries that are already being sent to the peer. The log
+    /// may have grown since they were sent.
     fn is_prefix_of(&self, rpc: &AppendRequest) -> bool {
         (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.prev_log_id))
             && rpc.entries.iter().any(|entry| entry.log_id == self.last_log_id)
     }
 
-    /// Waits for the peer's response. Returns the id of the last entry if the peer has accepted all of them.
+    /// Waits for the peer's response to the in-flight AppendEntries request. Returns the id of the last entry if the
+    /// peer has accepted all entries.
     async fn wait(&mut self) -> Result<Option<LogId>, Unreachable> {
         let ended =
             self.task.join_next().await.expect("an in-flight append is dropped once it has completed");

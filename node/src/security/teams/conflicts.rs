@@ -41,8 +41,8 @@ struct UsedResources<'a> {
 }
 
 impl<'a> Conflicts<'a> {
-    /// Collects the resources in use, split between the apps that `is_own` selects and all other apps. `changed` are
-    /// the specs that are applied together.
+    /// Collects the hosts, ports and other resources in use, split between the apps that the predicate `is_own` selects
+    /// and all other apps. `changed` are the app specs that are applied together.
     pub(super) fn new(
         fleet: &'a Fleet,
         team: Option<&'a str>,
@@ -272,7 +272,8 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// A team may use a managed certificate if it has a grant for it, or would be allowed to request it for that host.
+    /// Checks that a team may use a certificate that the cluster manages: the team must have a grant for it, or be
+    /// allowed to request a certificate for its host.
     fn check_managed_certificate(&self, name: &str) -> Result<(), ConflictError> {
         let is_managed = self
             .fleet
@@ -338,7 +339,7 @@ impl<'a> Conflicts<'a> {
     }
 }
 
-/// The reason why a resource is rejected, and a hint on what to do.
+/// The reason why a team or deployer may not use a resource, such as a host or port, and a hint on what to do.
 pub(super) type ConflictError = (String, String);
 
 fn routed_hosts(spec: &AppSpec) -> impl Iterator<Item = String> {
@@ -395,7 +396,7 @@ impl<'a> UsedResources<'a> {
         self.has(|usage| Resource::Secret(name, usage))
     }
 
-    /// Whether any app in this set uses the given resource, for any purpose.
+    /// Whether any app in this set uses the given resource, such as a secret or certificate, for any purpose.
     fn has<'r>(&'r self, resource: impl Fn(Usage) -> Resource<'r>) -> bool {
         let resources: &BTreeSet<Resource<'r>> = &self.resources;
         Usage::ALL.into_iter().any(|usage| resources.contains(&resource(usage)))

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::error::status;
 
-/// Maximum number of missing grants listed in one message.
+/// Maximum number of a team's missing grants that one error message lists.
 const LISTED_MAX: usize = 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) struct Denial {
 /// A resource that a team may not use.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct MissingGrant {
-    /// The resource, with the spec field that refers to it.
+    /// The resource that the team has no grant for, with the app spec field that refers to it.
     pub(super) resource: String,
     /// The grant that would allow the team to use the resource; `None` if the spec has to change instead.
     pub(super) grant: Option<Grant>,
@@ -63,12 +63,12 @@ impl MissingGrant {
 }
 
 impl Denial {
-    /// The caller may not change this object at all.
+    /// Creates the authorization error for a caller who may not change an app, secret or certificate at all.
     pub(super) fn not_owner(message: String, help: &str) -> Self {
         Self { code: "E0604", message, help: help.to_owned() }
     }
 
-    /// The change would take or use something that belongs to others.
+    /// Creates the authorization error for a change that would take or use a resource of another team or app.
     pub(super) fn conflict(message: String, help: &str) -> Self {
         Self { code: "E0621", message, help: help.to_owned() }
     }

@@ -27,7 +27,8 @@ pub(super) fn check_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> Result<
     }
 }
 
-/// Lists what a spec refers to outside the grants of a team. A team that does not exist has no grants.
+/// Lists the resources that an app spec refers to but that the team has no grant for. A team that does not exist has no
+/// grants.
 pub(super) fn missing_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> BTreeSet<MissingGrant> {
     let none = Team::default();
     let grants = Grants::new(fleet, team, fleet.teams.get(team).unwrap_or(&none));
@@ -97,8 +98,8 @@ impl<'a> Grants<'a> {
         }
     }
 
-    /// Checks a target address against the granted networks. For a host name, each node checks the addresses whenever
-    /// it resolves the name.
+    /// Checks a target address against the networks granted to a team. For a host name, each node checks the addresses
+    /// whenever it resolves the name.
     fn check_address(&self, reference: &Reference<'_>, host: &str) -> Result<(), MissingGrant> {
         let addresses = match host.parse::<IpAddr>() {
             Ok(ip) => vec![ip],
@@ -150,8 +151,8 @@ impl<'a> Grants<'a> {
         })
     }
 
-    /// Whether a host is granted. An app's identity (`APP.app.internal`) needs no grant; `conflicts` checks whose app
-    /// it is.
+    /// Whether the team has a grant for a host name. An app's identity (`APP.app.internal`) needs no grant; the
+    /// `conflicts` module checks who owns that app.
     fn has_host(&self, host: &str) -> bool {
         identified_app(host).is_some() || granted_hosts(self.team).any(|pattern| covers(pattern, host))
     }
@@ -165,7 +166,8 @@ impl<'a> Grants<'a> {
         }
     }
 
-    /// Whether the fleet has ordered or signed this certificate for one of the team's hosts.
+    /// Whether the cluster obtained this certificate, through ACME or from its internal CA, for one of the team's
+    /// hosts.
     fn is_issued_for_team(&self, name: &str) -> bool {
         let is_managed = self
             .fleet

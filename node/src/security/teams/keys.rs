@@ -11,7 +11,7 @@ use crate::security::app_certificates;
 const NAME_TAKEN_HINT: &str = "names are unique in the fleet: choose another one";
 
 impl Scope {
-    /// Checks that the caller's team owns an object.
+    /// Checks that the caller's team owns an app, secret or certificate.
     pub(crate) fn check_owned(&self, fleet: &Fleet, object: &Object) -> Result<(), Denial> {
         match self.team_for_keys()? {
             Some(team) if fleet.teams.team_of(object) != Some(team) => {
@@ -22,8 +22,8 @@ impl Scope {
         }
     }
 
-    /// The team on whose behalf the caller changes secrets and certificates, if any. Fails for a member who is limited
-    /// to some apps, because all apps of the team share them.
+    /// The team on whose behalf the caller changes secrets and certificates, if any. Fails for a team member who is
+    /// limited to some apps, because all apps of the team share its secrets and certificates.
     fn team_for_keys(&self) -> Result<Option<&str>, Denial> {
         match self.apps.is_empty() {
             true => Ok(self.team()),
@@ -54,8 +54,8 @@ impl Scope {
         }
     }
 
-    /// Checks a certificate import. Apps select certificates by host and by name, so it must not match anything that
-    /// others serve. `hosts` are the hosts of the new certificate.
+    /// Checks that the caller's team may import a certificate for `hosts`. Apps select certificates by host and by
+    /// name, so neither may match anything that apps outside the team serve.
     pub(crate) fn check_import(&self, fleet: &Fleet, name: &str, hosts: &[String]) -> Result<(), Denial> {
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
         let (object, conflicts) = (Object::Certificate(name.to_owned()), Conflicts::of_team(fleet, team));
@@ -89,8 +89,8 @@ impl Scope {
         })
     }
 
-    /// Checks a certificate removal. A team cannot force one, because an app that still refers to the certificate would
-    /// fall back to the file of that name on its node.
+    /// Checks that the caller's team may remove a certificate. A team cannot force the removal, because an app that
+    /// still refers to the certificate would fall back to the file of that name on its node.
     pub(crate) fn check_remove_certificate(
         &self,
         fleet: &Fleet,
@@ -107,7 +107,8 @@ impl Scope {
         }
     }
 
-    /// A team may renew a certificate that the fleet issues for one of its apps, and for no other app.
+    /// Checks that the caller's team may renew a certificate: the team must own it, or the cluster must issue it only
+    /// for that team's apps.
     pub(crate) fn check_renew(&self, fleet: &Fleet, name: &str) -> Result<(), Denial> {
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
         let owners: BTreeSet<_> =

@@ -22,7 +22,8 @@ pub(super) fn matches_path(pattern: &str, path: &str) -> bool {
         || matches(pattern, path) && Path::new(path).components().all(|part| part != Component::ParentDir)
 }
 
-/// Whether `pattern` matches every host and path that `claim` matches. Both may be wildcards or have a path prefix.
+/// Whether the host pattern `pattern` matches every host and path that the host pattern `claim` matches. Both may be
+/// wildcards or have a path prefix.
 pub(super) fn covers(pattern: &str, claim: &str) -> bool {
     let ((pattern, wide), (host, narrow)) = (split_claim(pattern), split_claim(claim));
     let host = host.trim_matches(['[', ']']);

@@ -18,7 +18,8 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Looks up the caller's scope. Fails for a deployer who was removed after the request was authenticated.
+    /// Looks up the team and apps to which the caller's changes are restricted. Fails for a deployer who was removed
+    /// after the request was authenticated.
     pub(crate) fn of(fleet: &Fleet, principal: Option<&Principal>) -> Result<Self, Denial> {
         let Some(Caller::User { name, role, team }) = principal.map(|principal| &principal.caller) else {
             return Ok(Self::default());
@@ -36,7 +37,7 @@ impl Scope {
         Ok(Self { user: name.clone(), team: team.clone(), apps })
     }
 
-    /// The scope of a member of a team, or of a user without limits.
+    /// Creates the authorization scope of a member of `team`, or of an unrestricted user if that is `None`.
     pub(crate) fn of_team(team: Option<String>) -> Self {
         Self { team, ..Self::default() }
     }

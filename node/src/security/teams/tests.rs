@@ -14,7 +14,8 @@ use crate::coordinator::plan::testing::{TestLog, app, member};
 /// Resources named `nobody` have neither an owner nor a grant.
 pub(crate) struct TestFleet(pub(crate) TestLog);
 
-/// One way to refer to a resource: a label, and a function that builds the spec fields for the resource of a given team.
+/// A test case for one way in which an app spec can refer to a resource: a label, and a function that builds the spec
+/// fields for the resource of a given team.
 type ResourceUse = (&'static str, fn(&str) -> Value);
 
 fn net(owner: &str) -> usize {
@@ -178,7 +179,8 @@ impl TestFleet {
         self.write(team, apply(spec)).unwrap();
     }
 
-    /// Checks a spec. `expected` is a substring of the denial, or empty if the spec must be allowed.
+    /// Checks whether a caller is authorized to apply a test spec. `expected` is a substring of the denial message, or
+    /// empty if the spec must be allowed.
     #[track_caller]
     fn check(&self, scope: &Scope, fields: Value, expected: &str) {
         let spec = spec("shop-new", fields);

@@ -6,7 +6,8 @@ use flotilla_spec::AppName;
 
 use crate::security::{Caller, Principal};
 
-/// The team to which a caller's view is limited, if any.
+/// The team whose resources are the only ones that an API caller may see; `None` if the caller is not confined to a
+/// team.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Visibility(pub(super) Option<String>);
 
@@ -30,15 +31,16 @@ impl Visibility {
         self.shows_entry(fleet, app, u64::MAX)
     }
 
-    /// Whether an event or access log record of an app is visible. `index` is the log index of the event, or the
-    /// generation of the record: a deleted app of the same name may have belonged to another team.
+    /// Whether the caller's team may see an event or access log record of an app. `index` is the log index of the
+    /// event, or the config generation of the record: a deleted app of the same name may have belonged to another team.
     pub(crate) fn shows_entry(&self, fleet: &Fleet, app: &str, index: u64) -> bool {
         let Some(team) = self.team() else { return true };
         let owner = AppName::parse(app).ok().and_then(|app| fleet.teams.owner(&Object::App(app)));
         owner.is_some_and(|Owner { team: owner, since }| owner == team && *since <= index)
     }
 
-    /// Prefixes the source of a sync event with the caller's team, because such an event belongs to no app.
+    /// Prefixes the source name of a spec sync event with the caller's team, because such an event has no app that
+    /// would identify the team.
     pub(crate) fn event_source(&self, source: String) -> String {
         self.team().map(|team| format!("team {team}/{source}")).unwrap_or(source)
     }
@@ -66,7 +68,8 @@ impl Visibility {
         });
     }
 
-    /// Removes the free text about nodes that may name the apps of others.
+    /// Removes the drain details that may name other teams' apps from a list of nodes, if the caller is confined to a
+    /// team.
     pub(crate) fn filter_nodes(&self, fleet: &Fleet, nodes: &mut [v1::Node]) {
         for drain in nodes.iter_mut().filter_map(|node| node.drain.as_mut()).filter(|_| self.team().is_some())
         {

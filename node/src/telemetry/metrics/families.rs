@@ -315,7 +315,8 @@ of objects that were removed disappear within seconds. An app's traffic series a
         );
     }
 
-    /// Finds documented metrics that are never recorded. The opposite case fails an assertion on first use.
+    /// Tests that every documented metric is recorded somewhere. A metric that is recorded but not documented fails an
+    /// assertion on first use instead.
     #[test]
     fn every_metric_is_recorded_somewhere() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));

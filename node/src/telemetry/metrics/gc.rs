@@ -15,13 +15,13 @@ use tokio::time::MissedTickBehavior;
 
 use super::{Exporter, REPLICAS_WANTED, families, registry::OTHER};
 
-/// How often stale series are removed.
+/// How often stale metric series are removed.
 const GC_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of apps that are checked before yielding to other control plane tasks.
+/// Number of apps that are checked for stale metric series before yielding to other control plane tasks.
 const APPS_PER_BATCH: usize = 100;
 
-/// Periodically removes the stale series of apps that have changed. Series that still have a handle are checked again
-/// in the next round.
+/// Periodically removes the stale metric series of apps that have changed. Series to which a handle is still held are
+/// checked again in the next round.
 pub(super) async fn run(exporter: &Exporter, proxy: &Proxy, fleet: impl Fn() -> Option<Arc<Fleet>>) {
     let mut interval = tokio::time::interval(GC_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -48,7 +48,8 @@ pub(super) async fn run(exporter: &Exporter, proxy: &Proxy, fleet: impl Fn() -> 
     }
 }
 
-/// The label values that still exist for one app, which decide the series to keep. Performs no I/O.
+/// The metric label values that are still in use for one app, which determine which of its series are kept. Performs no
+/// I/O.
 #[derive(Debug, Default)]
 struct LiveLabels {
     /// Whether the app is in the cluster or still runs on this node.

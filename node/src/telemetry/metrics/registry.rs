@@ -32,13 +32,13 @@ pub(crate) struct Registry(Arc<Inner>);
 
 struct Inner {
     bounds: BoundsFn,
-    /// The series limit. Once it is reached, new per-route and per-target series are aggregated.
+    /// Maximum number of metric series. Once it is reached, new per-route and per-target series are aggregated.
     max: usize,
     /// When the registry was created, which is the start time of all cumulative metrics.
     since: SystemTime,
     /// Number of series as Prometheus counts them: a histogram has one per bucket, plus its sum and count.
     count: AtomicUsize,
-    /// Series by the value of their label `app`; those without that label are under the empty name.
+    /// Metric series, grouped by the value of their `app` label; those without that label are under the empty name.
     groups: RwLock<BTreeMap<String, Arc<Mutex<Group>>>>,
     descriptions: Mutex<BTreeMap<String, SharedString>>,
 }
@@ -79,8 +79,9 @@ impl Registry {
         bits.into_iter().for_each(|bits| bits.store(total.to_bits(), Relaxed));
     }
 
-    /// Removes the series of `app` for which `is_live` is false and that have no handle. An empty `app` selects the
-    /// series without that label. Returns whether stale series remain because they still have a handle.
+    /// Removes the metric series of `app` that the predicate `is_live` rejects and to which no handle is held. An empty
+    /// `app` selects the series without an `app` label. Returns whether stale series remain because a handle is still
+    /// held.
     pub(super) fn remove_stale(&self, app: &str, is_live: impl Fn(&Key) -> bool) -> bool {
         let group = self.0.groups.read().unwrap_or_else(PoisonError::into_inner).get(app).cloned();
         let Some(group) = group else { return false };
@@ -165,7 +166,7 @@ impl Registry {
         descriptions.entry(name.as_str().to_owned()).or_insert(description);
     }
 
-    /// Returns the value of a series, which is created at zero if it is missing.
+    /// Returns the value of a metric series, creating the series at zero if it is missing.
     fn get_or_create<T>(
         &self,
         key: &Key,
@@ -296,7 +297,7 @@ fn escape(text: &str) -> String {
     text.replace('\\', "\\\\").replace('\n', "\\n")
 }
 
-/// Writes a line `NAME_SUFFIX{LABELS,le="BOUND"} VALUE`.
+/// Writes one sample in the Prometheus text format: `NAME_SUFFIX{LABELS,le="BOUND"} VALUE`.
 fn write_line(text: &mut String, key: &Key, suffix: &str, bound: Option<&dyn Display>, value: impl Display) {
     text.push_str(key.name());
     text.push_str(suffix);
@@ -325,7 +326,7 @@ fn write_line(text: &mut String, key: &Key, suffix: &str, bound: Option<&dyn Dis
 struct Buckets {
     bounds: &'static [f64],
     counts: Box<[AtomicU64]>,
-    /// Sum of the samples, as the bits of an `f64`.
+    /// Sum of the histogram's samples, stored as the bits of an `f64`.
     sum: AtomicU64,
 }
 
@@ -335,7 +336,7 @@ impl Buckets {
         Self { bounds, counts, sum: AtomicU64::new(0f64.to_bits()) }
     }
 
-    /// Writes the histogram. In the text format each bucket includes those below it.
+    /// Writes the histogram in the Prometheus text format, in which each bucket includes those below it.
     fn write(&self, key: &Key, text: &mut String) {
         let mut cumulative = 0;
         for (index, count) in self.counts.iter().enumerate() {

@@ -17,8 +17,8 @@ pub(super) const DURATION_BUCKETS: [f64; 10] =
     [1.0, 5.0, 15.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1_800.0, 3_600.0];
 pub(super) const PHASES: [&str; 5] = ["preparing", "shifting", "monitoring", "paused", "rolling_back"];
 
-/// The apps for which this node has observed a rollout in progress. Other apps have no rollout series, so 10,000 of
-/// them cost nothing.
+/// The apps for which this node has observed a rollout in progress. Other apps have no rollout metric series, so 10,000
+/// such apps cost nothing.
 pub(crate) type TrackedRollouts = Mutex<BTreeSet<AppName>>;
 
 /// Sets the rollout gauges at scrape time.
@@ -160,7 +160,8 @@ pub(crate) struct SupersededRollout {
 }
 
 impl SupersededRollout {
-    /// Counts the rollout if it was superseded. `fleet` is the state after the change was applied.
+    /// Counts the rollout in the metrics if a change has superseded it. `fleet` is the cluster state after that change
+    /// was applied.
     pub(crate) fn record_if_superseded(self, fleet: &Fleet) {
         if self.is_confirmed(fleet) {
             self.outcome.record();

@@ -23,7 +23,8 @@ use tonic::{
 
 use crate::config::{OtlpConfig, OtlpProtocol};
 
-/// Maximum response size, in bytes. A successful response is empty, or says how much was rejected.
+/// Maximum size of an OTLP collector's response, in bytes. A successful response is empty, or says how much data was
+/// rejected.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) enum OtlpRequest {
@@ -39,18 +40,18 @@ pub(super) struct PartialSuccess {
     pub(super) error_message: String,
 }
 
-/// Why an export request failed.
+/// Why an OTLP export request failed.
 #[derive(Debug)]
 pub(super) enum ExportError {
-    /// The request may succeed if it is retried.
+    /// The OTLP export request failed, but may succeed if it is retried.
     Retryable(String),
-    /// The request must not be retried.
+    /// The OTLP export request failed and must not be retried.
     Permanent(String),
 }
 
 pub(super) struct CollectorClient {
     config: Arc<OtlpConfig>,
-    /// The gRPC channel, which connects on first use and reconnects as needed.
+    /// The gRPC channel to the OTLP collector, which connects on first use and reconnects as needed.
     channel: Channel,
 }
 
@@ -124,7 +125,8 @@ impl CollectorClient {
         partial.map_err(|err| ExportError::Permanent(format!("invalid OTLP response: {err}")))
     }
 
-    /// Sends a request over a new connection, which is cheap enough at one request every few seconds.
+    /// Sends an HTTP request to the OTLP collector over a new connection, which is cheap enough at one request every
+    /// few seconds.
     async fn exchange(&self, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Bytes)> {
         let mut request = Request::post(format!("/{path}")).body(body.into())?;
         let headers = request.headers_mut();

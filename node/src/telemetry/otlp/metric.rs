@@ -14,7 +14,7 @@ use opentelemetry_proto::tonic::{
 use super::common::{scope, string_attribute, unix_nanos};
 use crate::telemetry::metrics::{Sample, Samples, Value};
 
-/// Builds the export requests for all series, with at most `max` series in each.
+/// Builds the OTLP export requests for all metric series, with at most `max` series in each.
 pub(super) fn requests(
     resource: &Resource,
     samples: &Samples,

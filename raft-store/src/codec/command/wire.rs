@@ -66,14 +66,14 @@ pub(crate) enum Change {
     FoundCluster(FoundCluster),
     #[prost(message, tag = "41")]
     AdmitMember(AdmitMember),
-    /// A `TrustChange` as JSON.
+    /// A change to the cluster's authentication and authorization state (`TrustChange`), as JSON.
     #[prost(bytes = "vec", tag = "42")]
     Trust(Vec<u8>),
     #[prost(message, tag = "44")]
     ReplaceMember(ReplaceMember),
     #[prost(message, tag = "45")]
     ClearAlarms(ClearAlarms),
-    /// A `TeamChange` as JSON.
+    /// A change to a team or to what it owns (`TeamChange`), as JSON.
     #[prost(bytes = "vec", tag = "46")]
     Team(Vec<u8>),
     #[prost(message, tag = "47")]
@@ -86,7 +86,7 @@ pub(crate) enum Change {
     SetBallot(SetBallot),
     #[prost(message, tag = "43")]
     By(Box<By>),
-    /// A `CertificateChange` as JSON.
+    /// A change to the cluster's TLS certificates (`CertificateChange`), as JSON.
     #[prost(bytes = "vec", tag = "130")]
     Certificate(Vec<u8>),
     #[prost(message, tag = "120")]

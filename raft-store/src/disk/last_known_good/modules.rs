@@ -35,7 +35,7 @@ impl ModuleFiles {
         Self { dir: dir.join("served.modules"), referenced: Default::default() }
     }
 
-    /// Records which modules the state file in `slot` references.
+    /// Records which WebAssembly modules the last known good state file with index `slot` references.
     pub(super) fn set_referenced(&mut self, slot: usize, fleet: &Fleet) {
         self.referenced[slot] = fleet.modules.keys().copied().collect();
     }
@@ -60,7 +60,8 @@ impl ModuleFiles {
         }
     }
 
-    /// Writes and syncs the modules that are not on disk yet, and returns a copy of `fleet` without module code.
+    /// Writes and syncs the WebAssembly modules that are not on disk yet, and returns a copy of the cluster state
+    /// without module code.
     pub(super) fn store(&self, fleet: &Fleet) -> io::Result<Fleet> {
         let mut without_code = fleet.clone();
         if fleet.modules.is_empty() {
@@ -87,7 +88,7 @@ impl ModuleFiles {
         Ok(without_code)
     }
 
-    /// Deletes the module files that neither state file references.
+    /// Deletes the WebAssembly module files that neither of the two last known good state files references.
     pub(super) fn remove_unreferenced(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         let referenced: BTreeSet<PathBuf> =

@@ -32,7 +32,8 @@ const ROUNDS: usize = 7;
 /// The credentials that test clients get once, after the deployment is set up. They must remain sufficient through
 /// every step of the test.
 pub(in crate::production) struct Credentials {
-    /// The public CA, the ACME root and the fleet's internal CA.
+    /// The root certificates that test clients trust: the simulated public CA, the ACME server's root and the fleet's
+    /// internal CA.
     pub(in crate::production) roots: Arc<rustls::RootCertStore>,
     pub(in crate::production) staff: Identity,
     pub(in crate::production) token: String,
@@ -51,13 +52,13 @@ pub(in crate::production) struct Session {
     pub(super) credentials: Arc<Credentials>,
     /// Whether the client presents its certificate when the server requests one.
     pub(super) has_client_certificate: bool,
-    /// The number of requests, queries and messages that were started.
+    /// The number of requests, queries and messages that this test client session has started to send.
     pub(in crate::production) sent: u64,
     /// The transport and source port of the latest connection, which identify it in the balancer's records.
     pub(in crate::production) source: (Transport, u16),
     /// The certificate that the server presented.
     pub(in crate::production) certificate: Option<CertificateDer<'static>>,
-    /// The version of the target that responded.
+    /// The app version reported by the backend that responded to this test client session.
     pub(in crate::production) version: Option<u16>,
 }
 
@@ -100,7 +101,7 @@ impl Session {
         }
     }
 
-    /// The client's address, and the address of the app at the balancer.
+    /// Returns the test client's source IP address, and the load balancer address at which it reaches the app.
     fn frontend(&self) -> (Ipv4Addr, SocketAddrV4) {
         match self.app_port {
             port @ (53 | 80 | 443) => (PUBLIC_CLIENT, SocketAddrV4::new(balancer::PUBLIC, port)),
@@ -135,7 +136,8 @@ impl Session {
         Ok(stream)
     }
 
-    /// Returns a socket, and the address to send to.
+    /// Binds a UDP socket for the test client. Returns it with the destination address, which is that of the load
+    /// balancer or of a node.
     pub(super) async fn bind_udp(&mut self) -> anyhow::Result<(UdpSocket, SocketAddr)> {
         let (from, to) = match self.route {
             Route::Balancer => self.frontend(),

@@ -104,7 +104,7 @@ pub(super) async fn dns_over_tcp(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// A query for the A record of `www.example.com`.
+/// Builds a DNS query for the A record of `www.example.com`.
 fn dns_query(session: &mut Session) -> Vec<u8> {
     session.sent += 1;
     let id = (u64::from(session.id) + session.sent).to_be_bytes();

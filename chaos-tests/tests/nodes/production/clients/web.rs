@@ -18,7 +18,7 @@ use crate::production::{
     targets::{self, STAFF_COOKIE},
 };
 
-/// The content of downloads and uploads.
+/// The test data that HTTP clients upload as request bodies and expect as the body of downloads.
 static FILE: LazyLock<Bytes> = LazyLock::new(|| {
     let (mut pattern, mut bytes) = (Pattern::default(), Vec::new());
     while bytes.len() < 1 << 20 {

@@ -28,7 +28,8 @@ impl Logs {
     }
 }
 
-/// The nodes log JSON, so any other line is a panic or a fatal error.
+/// Whether a node's log line reports a panic or an error that the test does not expect. Nodes log JSON, so any line
+/// that is not JSON is a panic or a fatal error.
 fn is_unexpected(line: &str, expected_errors: &[&str]) -> bool {
     let Ok(entry) = serde_json::from_str::<Value>(line) else { return true };
     let is_expected = expected_errors.iter().any(|expected| line.contains(expected));

@@ -14,7 +14,7 @@ use crate::production::{
     pki,
 };
 
-/// A node has served with a certificate or with passwords other than the expected ones.
+/// The error for a node that presents a different certificate, or accepts different passwords, than the test expects.
 #[derive(Debug)]
 pub(in crate::production) struct WrongKey(String);
 
@@ -68,7 +68,7 @@ async fn probe(deployment: &Deployment, node: &Machine, client: &Client) -> Resu
     Ok(())
 }
 
-/// The current password must work, and the previous one must not.
+/// Checks that a node accepts the current Basic auth password and rejects the previous one.
 async fn check_passwords(deployment: &Deployment, node: &Machine) -> Result<()> {
     let current = deployment.expected.users;
     for (version, wanted) in [(current, 200), (current - 1, 401)] {

@@ -106,7 +106,8 @@ async fn no_quorum(nodes: &[Machine]) -> Result<()> {
     Ok(())
 }
 
-/// Every app must be assigned to all nodes that serve traffic, except `reports`, which needs two.
+/// Returns the nodes and ports that each app is assigned to. Checks that every app is assigned to all nodes that serve
+/// traffic, except the app `reports`, which must be on exactly two.
 async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     let ports = json("app ports").await?;
     let mut placement = Placement::new();
@@ -190,8 +191,9 @@ async fn app_list(nodes: &[Machine], placement: &Placement, expected: &ExpectedS
     Ok(())
 }
 
-/// Compares the applied index, and what each node reads from its own replica. The nodes themselves compare a digest of
-/// the whole state, and a mismatch is an alarm in `cluster status`.
+/// Checks that all running nodes have the same applied Raft index, and read the same certificates and apps from their
+/// local replicas. The nodes themselves compare a digest of the whole state, and report a mismatch as an alarm in
+/// `cluster status`.
 async fn replicas(nodes: &[Machine]) -> Result<()> {
     let replicas: Vec<_> =
         nodes.iter().filter(|node| matches!(node.state, State::Up | State::Drained)).collect();

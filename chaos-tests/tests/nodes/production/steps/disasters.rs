@@ -9,7 +9,8 @@ use crate::production::{
     site::WORK,
 };
 
-/// Kills two nodes. The third recovers the cluster, and they rejoin: one with its old disk, one with an empty one.
+/// Test step: kills two of three nodes and recovers the cluster on the third. The killed nodes then rejoin, one with
+/// its old disk and one with an empty disk.
 pub(super) async fn recover(deployment: &mut Deployment) {
     let survivor = deployment.choose(Role::Follower).await;
     let [with_disk, without_disk] = [1, 2].map(|offset| (survivor + offset) % 3);
@@ -23,7 +24,8 @@ pub(super) async fn recover(deployment: &mut Deployment) {
     deployment.start_empty_node(without_disk).await;
 }
 
-/// All disks are lost. The backup and the recovery key restore the same certificates, secrets and ports.
+/// Test step: wipes the disks of all nodes, and checks that a backup and the recovery key restore the same
+/// certificates, secrets and ports.
 pub(super) async fn restore(deployment: &mut Deployment) {
     if !Path::new(WORK).join("recovery.key").exists() {
         flotilla("cluster recovery-key create recovery.key").await;

@@ -43,7 +43,7 @@ pub(super) async fn damaged(deployment: &mut Deployment) {
     deployment.start_node(index, State::Up).await;
 }
 
-/// The machine is reverted to a snapshot from before the last rollout.
+/// Test step: reverts a node's disk to a snapshot that was taken before the last rollout.
 pub(super) async fn restored_from_snapshot(deployment: &mut Deployment) {
     let index = deployment.choose(Role::Follower).await;
     let node = &deployment.nodes[index];

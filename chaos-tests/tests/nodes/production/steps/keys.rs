@@ -7,7 +7,8 @@ use crate::production::{
     site::WORK,
 };
 
-/// Renews the ACME certificate, the internal ones and the imported one.
+/// Test step: renews the fleet's ACME certificate, the certificates issued by its internal CA, and the imported
+/// certificate.
 pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     let shop = deployment.pki.renew_shop();
     flotilla("cert import shop --cert secrets/shop.pem").await;
@@ -62,8 +63,8 @@ pub(super) async fn rotate_ca(deployment: &mut Deployment) {
     super::rollouts::renew_deployer_token().await;
 }
 
-/// Nodes load a changed certificate or secret shortly after the command has returned. Until then they must serve with
-/// the previous one.
+/// Waits until all nodes have loaded a changed certificate or secret, which happens shortly after the CLI command
+/// returns. Until then they must keep serving with the previous one.
 async fn wait_for_reload(deployment: &Deployment) {
     wait_until("all nodes have loaded the change", async || match oracle::probe_all(deployment).await {
         Err(error) if !error.is::<oracle::WrongKey>() => panic!("{error:#}"),

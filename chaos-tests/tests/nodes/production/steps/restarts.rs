@@ -39,7 +39,8 @@ pub(super) async fn without_quorum(deployment: &mut Deployment) {
     deployment.expected.has_quorum = true;
 }
 
-/// Points the symlink that each node was started from at another release, and reloads as the systemd unit does.
+/// Test step: upgrades each node in place, by pointing the symlink that it was started from at another release and
+/// reloading it as the systemd unit does.
 pub(super) async fn upgrade(deployment: &mut Deployment) {
     let first = deployment.choose(Role::Follower).await;
     for index in (0..3).map(|offset| (first + offset) % 3) {

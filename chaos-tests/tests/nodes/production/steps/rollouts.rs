@@ -9,10 +9,10 @@ use crate::production::{
     targets::{SLOW_VERSION, VERSIONS},
 };
 
-/// The index of the node that joins with a token.
+/// The index of the test's fourth node, which joins the cluster with a join token.
 const N4: usize = 3;
 
-/// Rolls out the app `api` with the other of its two target versions, node by node.
+/// Test step: switches the app `api` from one of its two backend versions to the other, with a node-by-node rollout.
 pub(super) async fn apply(deployment: &mut Deployment) {
     let (old, new) = versions(deployment, "api");
     for host in ["10.0.1.31", "10.0.1.32"] {
@@ -52,7 +52,8 @@ pub(super) async fn manual_rollback(deployment: &mut Deployment) {
     deployment.expected.versions.insert("shop", old);
 }
 
-/// While a canary waits, a node that joins or is undrained must serve the stable version.
+/// Test step: checks that a node that joins or is undrained serves the stable version of an app while its canary awaits
+/// promotion.
 pub(super) async fn join_and_drain(deployment: &mut Deployment) {
     let canary = start_canary(deployment).await;
     let token = flotilla("cluster token create").await.stdout;

@@ -19,7 +19,8 @@ pub(in crate::production) fn frame(message: &[u8]) -> Bytes {
     [&[0], &u32::try_from(message.len()).unwrap().to_be_bytes()[..], message].concat().into()
 }
 
-/// The health service, and a method that streams the request message back `x-count` times.
+/// Handles a request to the test gRPC backend. It implements the gRPC health service, and a method that streams the
+/// request message back as many times as the `x-count` header specifies.
 pub(super) fn orders(request: Request) -> std::future::Ready<Response> {
     std::future::ready(match request.headers().get("x-count") {
         Some(count) => respond(vec![request.body().clone(); count.to_str().unwrap().parse().unwrap()]),
@@ -28,7 +29,8 @@ pub(super) fn orders(request: Request) -> std::future::Ready<Response> {
     })
 }
 
-/// Envoy's `ext_authz`: allows requests that carry the staff cookie.
+/// Handles a check request of Envoy's `ext_authz` gRPC protocol, and allows requests that carry the test's staff
+/// session cookie.
 pub(super) fn authorize(request: &Request) -> Response {
     let is_staff = request.body().windows(STAFF_COOKIE.len()).any(|bytes| bytes == STAFF_COOKIE.as_bytes());
     // `CheckResponse { status: { code: OK or PERMISSION_DENIED } }`

@@ -26,8 +26,8 @@ pub(super) type Response = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
 pub(super) enum Tls {
     Off,
     Server(Identity),
-    /// Requires a client certificate issued by the CA in this file. The file is created during the setup, so it is read
-    /// for each connection.
+    /// The test server uses mTLS and requires a client certificate issued by the CA in the given file. The file is
+    /// created during the test's setup, so it is read for each connection.
     Mutual(Identity, String),
 }
 

@@ -22,12 +22,14 @@ pub(in crate::production) const STAFF_COOKIE: &str = "session=ann";
 /// the app `shop`.
 const SLOW_RESPONSE: Duration = Duration::from_secs(3);
 
-/// The body that `app` sends for `path`. It is long enough to be compressed.
+/// Returns the response body that the test backend of an app sends for `path`. It is long enough for the proxy to
+/// compress it.
 pub(in crate::production) fn page(app: &str, path: &str) -> String {
     format!("{app} {path}\n").repeat(200)
 }
 
-/// Responds with a [`page`], and reports the version and the proxy's request headers in response headers.
+/// Handles a request to a test backend: responds with a [`page`], and reports the backend's version and the request
+/// headers added by the proxy in response headers.
 pub(super) async fn app(app: &'static str, version: u16, request: Request) -> Response {
     let path = request.uri().path();
     if version == SLOW_VERSION && path != "/healthz" {

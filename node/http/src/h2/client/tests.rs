@@ -6,7 +6,7 @@ use tokio::io::ReadBuf;
 use super::*;
 use crate::h2::frame::{DATA, END_HEADERS, GOAWAY, HEADERS, RST_STREAM};
 
-/// The type, flags and payload of a frame.
+/// The type, flags and payload of an HTTP/2 frame in a test.
 type TestFrame<'a> = (u8, u8, &'a [u8]);
 
 const OK: TestFrame<'_> = (HEADERS, END_HEADERS, b"\x88");
@@ -18,7 +18,7 @@ fn connection() -> ClientStreams {
     ClientStreams::new(Rc::default(), Rc::default())
 }
 
-/// Queues a request head without END_STREAM.
+/// Queues the headers of an HTTP/2 test request without END_STREAM, so that a body may follow.
 fn send_request(streams: &mut ClientStreams, method: &str) -> Result<usize, HeadError> {
     let mut head = Head::default();
     head.parse_request(format!("{method} / HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes(), 4096).unwrap();

@@ -40,7 +40,7 @@ struct Client {
     /// Storage for the status and headers that is reused for all responses, to detect data left over from the previous
     /// response.
     response: Head,
-    /// How many interim and final responses each stream has read.
+    /// Number of interim and final responses that the fuzzed HTTP/2 client has read on each stream.
     heads_read: HashMap<u32, usize>,
 }
 

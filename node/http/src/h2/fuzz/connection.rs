@@ -50,14 +50,15 @@ pub(crate) trait LocalPeer {
     fn receive(&mut self, frame: &Frame<'_>, remote: &RemotePeer) -> Result<Option<usize>, H2Error>;
     /// Sends a request, and returns its stream's index in the stream table. Does nothing if the proxy is the server.
     fn open(&mut self, stream_id: u32, choices: &mut Choices<'_>) -> Option<usize>;
-    /// Sends or receives the response headers. Returns `false` if the task has nothing more to do on the stream.
+    /// Sends the response headers if the fuzzed proxy is the HTTP/2 server, or receives them if it is the client.
+    /// Returns `false` if the stream's task has nothing more to do.
     fn poll_response(&mut self, task: &Task, remote: &RemotePeer, choices: &mut Choices<'_>) -> Poll<bool>;
     /// Releases a stream, whether or not it is complete.
     fn close(&mut self, slot: usize);
 }
 
-/// Returns test headers for a message from the proxy: its stream ID, and a filler that is sometimes too long for one
-/// frame.
+/// Returns test headers for an HTTP/2 message from the fuzzed proxy: one with the stream ID, and a filler header that
+/// is sometimes too long for one frame.
 pub(crate) fn header_lines(stream_id: u32, choices: &mut Choices<'_>) -> String {
     let filler = "x".repeat(choices.pick(&[3, 3, 3, 3, 3, 300, 300, 20_000]));
     format!("X-Stream: {stream_id}\r\nX-Filler: {filler}\r\n")
@@ -78,9 +79,9 @@ pub(crate) struct Task {
     pub(crate) waker: Waker,
     woken: Arc<WakeFlag>,
     has_response: bool,
-    /// Number of bytes read from the remote peer's body; `None` after its end.
+    /// Number of body bytes read from the simulated HTTP/2 peer on this stream; `None` once the body has ended.
     read: Option<usize>,
-    /// The unsent part of the local body; `None` after its end.
+    /// The part of the body that the fuzzed proxy has yet to send on this stream; `None` once the body has ended.
     unsent: Option<&'static [u8]>,
     trailers: Vec<u8>,
 }
@@ -125,7 +126,7 @@ impl Task {
     }
 }
 
-/// The proxy has closed the connection.
+/// Indicates that the proxy has closed the fuzzed HTTP/2 connection.
 struct Closed;
 
 struct Connection<L> {
@@ -254,7 +255,8 @@ impl<L: LocalPeer> Connection<L> {
         }
     }
 
-    /// Polls a task once in each direction. Returns whether it can make more progress; a finished task is removed.
+    /// Polls the simulated task of one HTTP/2 stream once for reading and once for writing. Returns whether it can make
+    /// more progress; a finished task is removed.
     fn poll_task(&mut self, index: usize, max: usize, choices: &mut Choices<'_>) -> bool {
         let Connection { local, remote, tasks, buffer, .. } = self;
         let (task, mut results) = (&mut tasks[index], [Poll::Pending; 3]);
@@ -281,7 +283,7 @@ impl<L: LocalPeer> Connection<L> {
         while self.poll_task(index, self.buffer.len(), choices) {}
     }
 
-    /// Runs tasks as a runtime would: only those that were woken.
+    /// Runs the simulated HTTP/2 stream tasks as an async runtime would: only those that were woken are polled.
     fn run_woken_tasks(&mut self) {
         while let Some(index) = self.tasks.iter().position(|task| task.woken.0.load(Relaxed)) {
             self.run_task(index, &mut Choices(&[]));

@@ -36,7 +36,8 @@ pub(super) fn frame_content<'a>(frame: &Frame<'a>) -> Option<&'a [u8]> {
     frame.payload.get(start..frame.payload.len().checked_sub(padding)?)
 }
 
-/// Compares the frame decoder with a simple one: frame boundaries, padding, and header blocks in several frames.
+/// Fuzz target that compares the HTTP/2 frame decoder with a simple reference decoder on frame boundaries, padding, and
+/// header blocks that span several frames.
 pub fn h2_frames(data: &[u8]) {
     let limits = Http2Limits::default();
     let (mut decoder, mut mux) = (FrameDecoder::new(limits), Mux::new(Peer::Client, limits, Rc::default()));

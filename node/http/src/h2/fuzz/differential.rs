@@ -29,7 +29,8 @@ use crate::{
     head::{Head, escape_target},
 };
 
-/// Maximum number of requests per input. Their bodies fit into the initial connection window.
+/// Maximum number of HTTP/2 requests generated from one fuzz input. Their bodies together fit into the initial
+/// connection flow-control window.
 const REQUESTS_MAX: usize = 40;
 
 /// Sends a series of requests, with generated or arbitrary header blocks, to both servers.
@@ -134,7 +135,7 @@ fn read_body(server: &mut Server, slot: usize) -> Option<Vec<u8>> {
     matches!(read, Poll::Ready(Ok(()))).then(|| body.filled().to_vec())
 }
 
-/// Returns the header list of a request as `h2` has parsed it.
+/// Returns the header list of a request as the `h2` crate has parsed it.
 fn header_list(parts: &request::Parts) -> Vec<Header> {
     let (path, authority) = (parts.uri.path_and_query(), parts.uri.authority());
     let pseudo = [
@@ -183,7 +184,8 @@ impl ReferenceServer {
         ReferenceServer { connection, client, is_closed: false }
     }
 
-    /// Sends the frames of one request, and returns it with its body if it is accepted.
+    /// Sends the frames of one request to the reference HTTP/2 server, and returns the parsed request with its body if
+    /// that server accepts it.
     fn recv_request(&mut self, frames: &[u8]) -> Option<(request::Parts, Vec<u8>)> {
         let mut cx = Context::from_waker(Waker::noop());
         write(&mut self.client, frames);

@@ -19,20 +19,20 @@ use crate::fuzz::{
     reference::{Header, Hpack},
 };
 
-/// Longest body that either side sends, in bytes.
+/// Maximum length of a body that either side of a fuzzed HTTP/2 connection sends, in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 300_000;
 const INITIAL_WINDOW: i64 = 65_535;
 const WINDOW_MAX: i64 = 0x7fff_ffff;
 
-/// Returns the body of a stream. It differs between streams, so that bytes on the wrong stream or at the wrong offset
-/// are detected.
+/// Returns the test body for an HTTP/2 stream. It differs between streams, so that bytes on the wrong stream or at the
+/// wrong offset are detected.
 pub(crate) fn body(stream_id: u32) -> &'static [u8] {
     static PATTERN: LazyLock<Vec<u8>> =
         LazyLock::new(|| (0..251).cycle().take(BODY_BYTES_MAX + 251).collect());
     &PATTERN[stream_id as usize % 251..][..BODY_BYTES_MAX]
 }
 
-/// One direction of a stream.
+/// The fuzzer's record of one direction of an HTTP/2 stream.
 #[derive(Default)]
 pub(crate) struct StreamHalf {
     pub(crate) header_lists: Vec<Vec<Header>>,
@@ -47,7 +47,8 @@ pub(crate) struct StreamHalf {
 /// The fuzzer's record of everything that one side of an HTTP/2 connection has sent.
 pub(crate) struct Sender {
     pub(crate) streams: BTreeMap<u32, StreamHalf>,
-    /// The connection-level send window of this side, and the initial send window of its streams, in bytes.
+    /// The connection-level send window of one side of a fuzzed HTTP/2 connection, and the initial send window of its
+    /// streams, in bytes.
     pub(crate) window: i64,
     initial_window: i64,
     frame_bytes_max: usize,
@@ -124,17 +125,17 @@ impl Sender {
     }
 }
 
-/// The client or target at the other end of the connection.
+/// The simulated client or upstream server at the other end of the proxy's fuzzed HTTP/2 connection.
 pub(crate) struct RemotePeer {
     role: Peer,
     pub(crate) sent: Sender,
     pub(crate) received: Sender,
-    /// Whether everything sent so far is free of connection errors.
+    /// Whether the simulated HTTP/2 peer has so far sent the proxy nothing that is a connection error.
     pub(super) is_conforming: bool,
     pub(super) has_sent_goaway: bool,
     /// The payloads of the PINGs that the proxy has to acknowledge.
     pings_sent: VecDeque<Vec<u8>>,
-    /// The acknowledgements that the proxy is waiting for, as frames.
+    /// The HTTP/2 acknowledgement frames that the simulated peer has yet to send to the proxy.
     acks_due: VecDeque<Vec<u8>>,
 }
 
@@ -151,7 +152,7 @@ impl RemotePeer {
         }
     }
 
-    /// Records a frame that is sent to the proxy.
+    /// Records an HTTP/2 frame that the simulated peer sends to the proxy.
     pub(super) fn send(&mut self, frame: &Frame<'_>) {
         self.is_conforming &= self.sent.record(frame, &mut self.received).is_some();
         self.has_sent_goaway |= frame.kind == GOAWAY;
@@ -160,7 +161,7 @@ impl RemotePeer {
         }
     }
 
-    /// Checks and records frames from the proxy.
+    /// Validates and records the HTTP/2 frames that the simulated peer receives from the proxy.
     pub(super) fn receive(&mut self, mut bytes: &[u8]) {
         while let Some(frame) = split_frame(&mut bytes) {
             self.check(&frame);
@@ -290,7 +291,8 @@ impl RemotePeer {
         }
     }
 
-    /// Encodes a header list, with any padding and priority and in any number of frames.
+    /// Encodes an HTTP/2 header list for the simulated peer, with the padding, priority and number of frames chosen by
+    /// the fuzz input.
     pub(super) fn headers(
         &self,
         stream_id: u32,
@@ -301,7 +303,8 @@ impl RemotePeer {
         header_frames(stream_id, &self.sent.hpack.encode(headers, choices), end_stream, choices)
     }
 
-    /// Encodes as much of the next `length` bytes of a body as the windows allow.
+    /// Encodes up to `length` more bytes of the simulated peer's body as HTTP/2 DATA, as far as the flow-control
+    /// windows allow.
     pub(super) fn data(
         &self,
         stream_id: u32,
@@ -327,7 +330,8 @@ impl RemotePeer {
         open.flat_map(|stream_id| encode(DATA, END_STREAM, stream_id, &[])).collect()
     }
 
-    /// Returns the acknowledgements that are due, and window updates for every window that is less than half open.
+    /// Returns the HTTP/2 frames that unblock the fuzzed proxy: pending acknowledgements, and a WINDOW_UPDATE for every
+    /// flow-control window that is below half its initial size.
     pub(super) fn unblock(&mut self) -> Vec<u8> {
         let streams =
             self.streams().into_iter().map(|stream_id| (stream_id, self.received.stream_window(stream_id)));
@@ -379,7 +383,8 @@ fn header(name: &str, value: &str) -> Header {
     (name.into(), value.into())
 }
 
-/// Generates the headers of a request. It is valid if `choices` has only zeroes.
+/// Generates the headers of an HTTP/2 request from the fuzz input `choices`. An input of only zeroes gives a valid
+/// request.
 pub(super) fn request(stream_id: u32, choices: &mut Choices<'_>) -> Vec<Header> {
     let headers = vec![
         header(":method", choices.pick(&["POST", "GET", "HEAD", "OPTIONS"])),
@@ -391,13 +396,14 @@ pub(super) fn request(stream_id: u32, choices: &mut Choices<'_>) -> Vec<Header> 
     mutated(headers, choices)
 }
 
-/// Generates the headers of a response. It is valid if `choices` has only zeroes.
+/// Generates the headers of an HTTP/2 response from the fuzz input `choices`. An input of only zeroes gives a valid
+/// response.
 pub(super) fn response(stream_id: u32, choices: &mut Choices<'_>) -> Vec<Header> {
     let status = choices.pick(&["200", "200", "404", "103", "100", "101", "204", "304"]);
     mutated(vec![header(":status", status), header("etag", &stream_id.to_string())], choices)
 }
 
-/// Adds, removes and changes up to three headers. The result may be malformed.
+/// Mutates a header list for fuzzing by adding, removing or changing up to three headers. The result may be malformed.
 fn mutated(mut headers: Vec<Header>, choices: &mut Choices<'_>) -> Vec<Header> {
     #[rustfmt::skip]
     const HEADERS: &[(&str, &str)] = &[

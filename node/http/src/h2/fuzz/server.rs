@@ -37,12 +37,12 @@ pub fn h2_server(data: &[u8]) {
     run(|| Server::new(limits), choices);
 }
 
-/// The I/O-free parts of a server connection, assembled as in `Session`.
+/// The I/O-free parts of an HTTP/2 server connection, assembled for fuzzing in the same way as in production.
 pub(super) struct Server {
     receiver: RequestReceiver,
     mux: Rc<RefCell<Mux>>,
     pool: ObjectPool<Head>,
-    /// The valid requests in progress, by the slot of their stream.
+    /// The valid HTTP/2 requests in progress, keyed by the index of their stream in the stream table.
     pub(super) requests: HashMap<usize, (ServerStream, Box<Head>)>,
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct Decoder {
     huffman_buf: Vec<u8>,
 }
 
-/// The location of a decoded string literal.
+/// Where the bytes of a decoded HPACK string literal are stored.
 enum StringLiteral<'a> {
     Raw(&'a [u8]),
     /// The string was Huffman-encoded, and its decoded bytes are in [`Decoder::huffman_buf`].
@@ -37,8 +37,8 @@ impl<'a> StringLiteral<'a> {
 }
 
 impl Decoder {
-    /// Creates a decoder. `limit` is the advertised table size; the peer may use the default size until it acknowledges
-    /// that setting.
+    /// Creates an HPACK decoder. `limit` is the advertised dynamic table size; the peer may use the default size until
+    /// it acknowledges that setting.
     #[inline]
     pub(crate) fn new(limit: usize) -> Decoder {
         Decoder {
@@ -48,7 +48,7 @@ impl Decoder {
         }
     }
 
-    /// Sets the maximum table size that the peer may use, once it has acknowledged the setting.
+    /// Sets the maximum HPACK dynamic table size that the peer may use, once it has acknowledged the setting.
     pub(crate) fn set_max_table_size(&mut self, limit: usize) {
         self.max_table_size = limit;
     }
@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// Decodes a header block to text, and returns that with the resulting table size.
+    /// Decodes an HPACK header block, and returns its headers as text together with the resulting dynamic table size.
     fn read(decoder: &mut Decoder, block: &[u8]) -> Result<(String, usize), DecodeError> {
         let mut lines = String::new();
         decoder.decode(block, |name, value| {

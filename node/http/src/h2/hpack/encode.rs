@@ -12,7 +12,7 @@ use crate::{
     prefix_int,
 };
 
-/// Number of recently sent headers that are tracked to detect repetition.
+/// Number of recently sent headers that the HPACK encoder tracks to detect repeated ones.
 const CACHE_SLOTS: usize = 64;
 /// Maximum length of a value that is inserted into the dynamic table, in bytes.
 const VALUE_BYTES_MAX: usize = 512;
@@ -21,13 +21,14 @@ pub struct Encoder {
     table: DynamicTable,
     /// Total number of insertions into the dynamic table.
     insert_count: u32,
-    /// Recently sent headers, each in a slot chosen by its hash.
+    /// The HPACK encoder's cache of recently sent headers, each in a slot chosen by its hash.
     cache: Box<[CacheEntry; CACHE_SLOTS]>,
-    /// The smallest table size since the last size update was sent; `None` if the size has not changed.
+    /// The smallest HPACK dynamic table size since the last size update was sent; `None` if the size has not changed.
     pending_min_size: Option<usize>,
 }
 
-/// The inputs for the pseudo-headers of a request that are not part of its head.
+/// Options for encoding a request's HTTP/2 pseudo-headers: whether the scheme is `https`, and whether it is a WebSocket
+/// handshake.
 #[derive(Clone, Copy)]
 pub struct PseudoOptions {
     pub is_secure: bool,
@@ -42,8 +43,8 @@ struct CacheEntry {
     /// The total number of insertions into the HPACK dynamic table right after this header was inserted; 0 if it is not
     /// in the table.
     inserted_at: u32,
-    /// Whether this cached header was sent again since a different header last hashed to the same slot of the HPACK
-    /// encoder's cache.
+    /// Whether this header in the HPACK encoder's cache has been sent again since the last hash collision on its cache
+    /// slot.
     is_referenced: bool,
 }
 
@@ -120,7 +121,7 @@ impl Encoder {
         }
     }
 
-    /// Starts a header block with `:status`.
+    /// Starts the HPACK header block of a response by encoding its `:status` pseudo-header.
     pub(crate) fn encode_status(&mut self, status: u16, out: &mut Vec<u8>) {
         self.encode_size_update(out);
         let entry = match status {
@@ -208,7 +209,8 @@ impl Encoder {
     }
 }
 
-/// Returns the cache slot and the fingerprint of a header.
+/// Hashes a header, and returns its slot in the HPACK encoder's cache and a fingerprint that distinguishes it from
+/// other headers in that slot.
 fn cache_key(name: &[u8], value: &[u8]) -> (usize, u32) {
     let hash = hash_bytes(hash_bytes(value.len() as u64, name), value);
     let [a, b, c, d, slot, ..] = hash.to_be_bytes();

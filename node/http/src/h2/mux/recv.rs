@@ -21,7 +21,8 @@ use crate::h2::{
     window::{self, Sample, UPDATE_INTERVAL_MAX, UPDATES_PER_WINDOW},
 };
 
-/// A sender may be blocked by a window below this many bytes, because some implementations wait until a whole frame fits.
+/// Size of an HTTP/2 flow-control window, in bytes, below which the sender may be blocked, because some implementations
+/// wait until a whole frame fits.
 const LOW_WINDOW: i64 = 16 * 1024;
 
 impl Mux {
@@ -31,7 +32,7 @@ impl Mux {
         if end_stream { self.close_recv(slot) } else { self.wake_stream(slot) }
     }
 
-    /// Wakes the task of a stream.
+    /// Wakes the task that serves an HTTP/2 stream.
     pub(crate) fn wake_stream(&self, slot: usize) {
         self.streams[slot].wake();
     }
@@ -119,7 +120,7 @@ impl Mux {
         self.release_if_drained(slot);
     }
 
-    /// Reads bytes of the peer's body. Reads zero bytes at the end of the body.
+    /// Reads body bytes that the peer has sent on an HTTP/2 stream. A read of zero bytes marks the end of the body.
     pub fn poll_read(
         &mut self,
         slot: usize,
@@ -162,7 +163,7 @@ impl Mux {
         Poll::Ready(Ok(()))
     }
 
-    /// Whether the peer may still send some of its body.
+    /// Whether more body data may still arrive from the peer on an HTTP/2 stream.
     #[inline]
     pub fn is_receiving(&self, slot: usize) -> bool {
         let stream = &self.streams[slot];
@@ -196,13 +197,15 @@ impl Mux {
         self.peer == Peer::Client && self.streams[slot].is_send_closed
     }
 
-    /// Whether any client still sends its request after it was sent the whole response.
+    /// Whether the HTTP/2 connection has a stream on which the whole response was sent while the client is still
+    /// sending its request.
     #[inline]
     pub fn has_early_responses(&self) -> bool {
         self.open.iter().any(|(_, slot)| self.has_early_response(*slot))
     }
 
-    /// Whether the peer needs more credit to finish its body, as far as that is known.
+    /// Whether the peer needs more flow-control credit to finish sending its body on an HTTP/2 stream. Without a
+    /// `content-length`, this is assumed when the window is low.
     fn needs_credit(&self, slot: usize) -> bool {
         let stream = &self.streams[slot];
         // A configured window below the protocol's default is advertised, but not enforced.
@@ -262,7 +265,7 @@ impl Mux {
         configured.saturating_add_unsigned(self.growth.bytes()).min(WINDOW_MAX)
     }
 
-    /// Reopens the connection window if enough of it was used.
+    /// Sends a connection-level WINDOW_UPDATE if enough of the HTTP/2 connection's receive window has been used.
     fn update_connection_window(&mut self) {
         let size = self.connection_window_size();
         if UPDATES_PER_WINDOW * (size - self.recv_window) >= size {

@@ -85,8 +85,8 @@ impl Mux {
         Ok(())
     }
 
-    /// Sends as much of `bytes` as possible, and returns the number of bytes sent. If `end` is set, `bytes` is the end
-    /// of the body and `end` holds the trailers as HTTP/1.1 header lines.
+    /// Sends as much of `bytes` as possible on an HTTP/2 stream, and returns the number of bytes sent. If `end` is set,
+    /// `bytes` is the end of the body and `end` holds the trailers as HTTP/1.1 header lines.
     pub fn poll_send_body(
         &mut self,
         slot: usize,
@@ -164,7 +164,7 @@ impl Mux {
         }
     }
 
-    /// Sends more of a buffered body.
+    /// Sends as much as possible of the buffered response body that is waiting on an HTTP/2 stream.
     fn send_pending_body(&mut self, slot: usize) {
         let capacity = self.send_capacity(slot);
         let stream = &mut self.streams[slot];

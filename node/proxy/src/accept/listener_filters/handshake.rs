@@ -29,7 +29,7 @@ use crate::{
 /// The ClientHello of a connection whose TLS is passed through to the upstream.
 pub(super) struct PeekedHello {
     pub(super) name: Option<String>,
-    /// All bytes read from the client so far.
+    /// All bytes read from the client while looking for the TLS ClientHello.
     pub(super) read: Bytes,
 }
 
@@ -37,7 +37,8 @@ pub(super) struct PeekedHello {
 pub(super) struct PeekError {
     pub(super) close_reason: CloseReason,
     pub(super) read: Bytes,
-    /// Whether the client is still connected, and has sent other data or no complete ClientHello in time.
+    /// Whether the client is still connected after reading its ClientHello failed, because it sent other data or did
+    /// not complete the ClientHello in time.
     pub(super) is_open: bool,
 }
 
@@ -172,14 +173,14 @@ pub(super) async fn accept_tls(
     None
 }
 
-/// State that a handshake has collected so far. It is still available after a failure or timeout.
+/// State collected so far during a client's TLS handshake. It remains available after a failure or timeout.
 struct HandshakeProgress {
     admission: Option<AdmissionState>,
     server_name: Option<String>,
     worker_config: Option<Rc<WorkerConfig>>,
 }
 
-/// Why a handshake produced no session.
+/// Why a client's TLS handshake did not result in a connection to serve.
 enum HandshakeError {
     Failed(io::Error),
     UnknownName,

@@ -6,7 +6,7 @@ use rustls::server::{Accepted, Acceptor};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-/// Response to a plain HTTP request on an HTTPS port, as other servers send it too.
+/// The 400 response that is sent when a plain HTTP request arrives on an HTTPS port, as other web servers do.
 const PLAIN_HTTP_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 62\r\n\
     Connection: close\r\n\r\nplain HTTP was sent to a port for HTTPS; use https:// instead\n";

@@ -10,7 +10,8 @@ use crate::{
     files::watch::{self, ChangeDetector, DisplayPath, FileStamp},
 };
 
-/// Keys are looked up by their SHA-256, so the time of a lookup reveals nothing about them.
+/// The SHA-256 digests of the accepted API keys. Keys are looked up by digest, so the time of a lookup reveals nothing
+/// about them.
 type Digests = HashSet<[u8; 32]>;
 
 pub(super) struct ApiKeyAuth {
@@ -29,7 +30,7 @@ impl ApiKeyAuth {
         self.keys.load().contains(&digest(key))
     }
 
-    /// Reloads the keys if their file has changed. If it is invalid, its last valid content stays in use.
+    /// Reloads the API keys if their file has changed. If the file is invalid, its last valid content stays in use.
     pub(super) fn refresh(&self, app: &str) {
         if !self.stamps.detect_change(vec![FileStamp::from_path(self.config.file.clone())]) {
             return;
@@ -55,8 +56,8 @@ fn read(file: &Path) -> Result<Digests, String> {
     parse(watch::read(file)?.reveal()).map_err(|reason| format!("{}{reason}", DisplayPath(file)))
 }
 
-/// Parses one key per line, and skips empty lines and comments. Errors never quote the content. A file with only
-/// comments revokes all keys, but an empty one is rejected: it may be in the middle of being written.
+/// Parses an API key file with one key per line, skipping empty lines and comments. Errors never quote the content. A
+/// file with only comments revokes all keys, but an empty one is rejected: it may be in the middle of being written.
 fn parse(content: &[u8]) -> Result<Digests, String> {
     let text = String::from_utf8_lossy(content);
     if text.trim().is_empty() {

@@ -27,9 +27,11 @@ use crate::{
 const CONCURRENT_HASHES_MAX: usize = 2;
 /// How many password checks may be pending, including those whose hash is being computed.
 const PENDING_CHECKS_MAX: usize = 256;
-/// Maximum number of cached password verification results, across both halves of the cache.
+/// Maximum number of cached password verification results for Basic authentication, counting both the newer and the
+/// older half of the cache.
 const CACHE_ENTRIES_MAX: usize = 10_000;
-/// How long a verification result is cached. The password is then verified again, although its hash cannot have changed.
+/// How long the result of a Basic auth password check is cached. After that the password is verified again, even though
+/// its stored hash is unchanged.
 const CACHE_TTL: Duration = Duration::from_secs(300);
 
 /// A keyed hash of a user name and a password, which reveals neither.
@@ -87,7 +89,8 @@ impl BasicAuth {
         self.config.file.is_some()
     }
 
-    /// Reloads the password file if it has changed. If it is invalid, its last valid content stays in use.
+    /// Reloads the Basic auth password file if it has changed. If the file is invalid, its last valid content stays in
+    /// use.
     pub(super) fn refresh(&self, app: &str) {
         if !self.stamps.detect_change(file_stamps(&self.config)) {
             return;
@@ -100,7 +103,8 @@ impl BasicAuth {
         }
     }
 
-    /// Reloads the password file, whether or not it has changed. The cache is kept if the hashes are the same.
+    /// Reloads the Basic auth password file, whether or not it has changed. Cached verification results are kept if the
+    /// password hashes are the same.
     pub(super) fn reload(&self) -> Result<(), String> {
         let users = Users::read(&self.config)?;
         if users.hashes != self.users.load().hashes {
@@ -145,7 +149,7 @@ impl BasicAuth {
     }
 }
 
-/// Checks that the users of a configuration can be loaded.
+/// Checks that the users and password hashes of a Basic auth configuration can be loaded.
 pub(crate) fn validate_passwords(config: &BasicConfig) -> Result<(), String> {
     Users::read(config).map(drop)
 }
@@ -180,7 +184,8 @@ impl Users {
     }
 }
 
-/// Returns random bytes, so that an attacker cannot compute the fingerprints of guessed credentials.
+/// Returns random bytes for the key that hashes credentials in the password verification cache, so that an attacker
+/// cannot compute the hashes of guessed credentials.
 fn seed() -> Vec<u8> {
     use std::hash::{BuildHasher as _, RandomState};
     (0..4_u64).flat_map(|n| RandomState::new().hash_one(n).to_be_bytes()).collect()

@@ -17,7 +17,8 @@ impl Claims {
         Claims { token, payload: OnceCell::new() }
     }
 
-    /// Whether each claim has one of its required values. `scope` and `scp` are lists with spaces (RFC 8693 §4.2).
+    /// Whether each JWT claim named in `required` has one of the values accepted for it. `scope` and `scp` are treated
+    /// as space-separated lists (RFC 8693 §4.2).
     pub(super) fn satisfy(&self, required: &BTreeMap<String, Vec<String>>) -> bool {
         required.iter().all(|(name, accepted)| {
             let is_accepted = |value: &str| accepted.iter().any(|accepted| accepted == value);

@@ -166,7 +166,7 @@ struct BoolValue {
     value: bool,
 }
 
-/// Calls the authorization service, and applies its changes to the request.
+/// Calls the gRPC `ext_authz` authorization service, and applies its changes to the client's request.
 pub(super) async fn authorize<C: Downstream>(
     connection: &mut Connection<C>,
     worker_config: &WorkerConfig,
@@ -268,8 +268,8 @@ fn apply_check_response(
 }
 
 impl HeaderOption {
-    /// Adds this header to `mutations`. `default_action` is used if the authorization service does not specify an
-    /// append action.
+    /// Adds this header from the authorization service to a list of header changes. `default_action` is used if the
+    /// service does not specify an append action.
     fn add_to(self, mutations: &mut HeaderMutations, default_action: AppendAction) {
         let HeaderOption { header: Some(HeaderValue { key, value, raw_value }), append, append_action } =
             self

@@ -22,7 +22,8 @@ pub(super) enum AppendAction {
 pub(crate) struct HeaderMutations(Vec<(String, Vec<u8>, AppendAction)>);
 
 impl HeaderMutations {
-    /// Adds a header to the list, unless it is a framing or hop-by-hop header, or its value is invalid.
+    /// Adds a header to the list of header changes, unless it is a framing or hop-by-hop header, or its value is
+    /// invalid.
     pub(super) fn push(&mut self, name: String, value: Vec<u8>, action: AppendAction) {
         if may_be_copied(&name) && http::HeaderValue::from_bytes(&value).is_ok() {
             self.0.push((name, value, action));
@@ -58,7 +59,7 @@ impl HeaderMutations {
         pieces.collect::<Vec<_>>().concat()
     }
 
-    /// Whether the list has a header with this name, ignoring case.
+    /// Whether the list of header changes has a header with this name, ignoring case.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|(key, _, _)| key.eq_ignore_ascii_case(name))
     }

@@ -167,8 +167,8 @@ fn read_key_set(path: &Path) -> Result<KeySet, String> {
 }
 
 impl JwksCache {
-    /// Creates the JWKS cache of an app. A file must be valid now, because no request could be authenticated without
-    /// it. A URL is fetched later, because its server may still be starting.
+    /// Creates the JWKS cache of an app. A JWKS file is read immediately and must be valid, because no request could be
+    /// authenticated without it. A JWKS URL is fetched later, because its server may still be starting.
     pub(super) fn new(source: JwksSource, app: &str) -> Result<JwksCache, String> {
         let initial = source.read_file().transpose()?;
         let (key_set, refresh_requested, fetch_count) =
@@ -193,7 +193,8 @@ impl JwksCache {
         matches!(self.source, JwksSource::File { .. }) || self.source.root_certs().is_some()
     }
 
-    /// Checks the JWKS file or CA file for changes. A change triggers a new fetch.
+    /// Checks the JWKS file, or the CA file used to verify the JWKS server, for changes. A change triggers a new JWKS
+    /// fetch.
     pub(super) fn refresh(&self, app: &str) {
         let has_changed = match &self.source {
             JwksSource::File { path, stamps } => {
@@ -214,13 +215,13 @@ impl JwksCache {
         self.source.root_certs().map_or(Ok(()), RootCerts::reload)
     }
 
-    /// The latest key set; `None` before the first fetch has succeeded.
+    /// Returns the latest JWKS; `None` before the first fetch has succeeded.
     pub(super) fn key_set(&self) -> Option<Arc<KeySet>> {
         self.key_set.load_full()
     }
 
-    /// Returns a receiver to pass to [`JwksCache::refetch`]. Call this before reading the key set, so that a fetch in
-    /// between is not missed.
+    /// Returns a receiver that is notified of finished JWKS fetches, to pass to [`JwksCache::refetch`]. Call this
+    /// before reading the key set, so that a fetch in between is not missed.
     pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
         self.fetch_count.subscribe()
     }

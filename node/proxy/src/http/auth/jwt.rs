@@ -15,7 +15,7 @@ use crate::config::{JwtAlgorithm, JwtConfig};
 
 /// Maximum number of keys tried for a token without a key id. The key sets of large providers have about a dozen.
 const CANDIDATE_KEYS_MAX: usize = 16;
-/// Longest token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
+/// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// Minimum length of an RSA modulus in base64 characters: 2048 bits, less a leading zero or two. Shorter keys are not used.
 const MODULUS_CHARS_MIN: usize = 340;
@@ -42,7 +42,7 @@ pub(super) struct KeySet {
 
 struct Key {
     key: DecodingKey,
-    /// The only algorithms that the key may be used with.
+    /// The only signature algorithms that this JWT verification key may be used with.
     algorithms: &'static [Algorithm],
 }
 
@@ -67,7 +67,7 @@ pub(super) enum JwtError {
     Audience,
 }
 
-/// The part of a token's header that is used (RFC 7515 §4.1).
+/// The fields of a JWT's JOSE header that token verification uses (RFC 7515 §4.1).
 #[derive(Deserialize)]
 struct Header {
     alg: Algorithm,
@@ -109,8 +109,8 @@ enum Audience {
 }
 
 impl KeySet {
-    /// Parses a key set (RFC 7517 §5) or a single key. Unusable keys are skipped, and listed in `skipped`. Errors never
-    /// quote the content, because it may contain secrets.
+    /// Parses a JWKS (RFC 7517 §5) or a single JWK. Unusable keys are skipped, and listed in the result's `skipped`
+    /// field. Errors never quote the content, because it may contain secrets.
     pub(super) fn parse(json: &[u8]) -> Result<KeySet, String> {
         let document: Value = serde_json::from_slice(json).map_err(|error| {
             format!("invalid JWKS (RFC 7517): JSON error at line {}, column {}", error.line(), error.column())

@@ -24,7 +24,7 @@ pub(super) fn update(target: &str, set: &[(String, String)], remove: &[String]) 
     if pairs.is_empty() { path.to_owned() } else { format!("{path}?{}", pairs.join("&")) }
 }
 
-/// Returns the decoded name of a parameter.
+/// Returns the percent-decoded name of a query parameter.
 fn decoded_name(pair: &str) -> Vec<u8> {
     form_decoded(pair.split('=').next().unwrap_or_default().as_bytes()).collect()
 }

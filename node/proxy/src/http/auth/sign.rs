@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 /// A request that is ready to be sent upstream, as passed to a [`Sign`] implementation.
 pub struct UnsignedRequest<'a> {
-    /// The method, such as `GET`.
+    /// The HTTP method of the request to be signed, such as `GET`.
     pub method: &'a [u8],
-    /// The path and query.
+    /// The path and query of the request to be signed.
     pub target: &'a str,
     /// The host of the request, with the port if the client sent one.
     pub host: &'a str,
-    /// The address of the client.
+    /// The IP address of the client whose request is to be signed.
     pub client: IpAddr,
     pub(crate) head: &'a flotilla_http::head::Head,
 }
@@ -22,7 +22,8 @@ impl UnsignedRequest<'_> {
     }
 }
 
-/// Signs requests. Called on the hot path of every worker, so it must be fast and must not block.
+/// Signs HTTP requests before they are sent upstream. Called on the hot path of every worker thread, so it must be fast
+/// and must not block.
 pub trait Sign: Send + Sync {
     /// Returns the names and values of the headers to set on the request. They replace existing headers of the same
     /// name. Framing and hop-by-hop headers are ignored.
@@ -44,7 +45,7 @@ impl Signers {
         self.0.insert(name.into(), Arc::new(signer));
     }
 
-    /// Returns the names of all signers.
+    /// Returns the names of all registered request signers.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }

@@ -31,7 +31,7 @@ pub(super) struct AuthRequest<'a> {
 /// The response of an authorization service, without its head, which is in [`RequestBuffers::response`].
 pub(super) struct AuthResponse {
     pub(super) body: Vec<u8>,
-    /// The trailers, as header lines.
+    /// The trailers of the authorization service's response, serialized as header lines.
     pub(super) trailers: Vec<u8>,
 }
 

@@ -21,7 +21,7 @@ pub(super) enum Encoder {
     Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
     /// A Brotli encoder. Boxed, because it is several times larger than the gzip and zstd encoders.
     Brotli(Box<CompressorWriter<Vec<u8>>>),
-    /// The stream is finished; holds the remaining output.
+    /// The compressed stream is finished; holds the encoder's remaining output.
     Done(Vec<u8>),
 }
 
@@ -58,7 +58,7 @@ impl Encoder {
         }
     }
 
-    /// Flushes all input so far to the output, so that the client can decode it.
+    /// Flushes the compression encoder, so that the client can decode all data written to it so far.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         match self {
             Encoder::Gzip(encoder) => encoder.flush(),

@@ -160,7 +160,7 @@ impl BodySource for PausingBody {
     }
 }
 
-/// Decompresses as much as possible of a stream that may be unfinished.
+/// Decompresses as much as possible of a gzip, zstd or Brotli stream that may be incomplete.
 fn decompress(coding: ContentCoding, compressed: &[u8]) -> Vec<u8> {
     let mut text = Vec::new();
     let _may_be_truncated = match coding {

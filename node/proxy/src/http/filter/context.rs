@@ -23,7 +23,7 @@ pub(crate) struct FilterContext {
     state: Mutex<ContextState>,
 }
 
-/// The immutable properties of a request.
+/// The read-only properties of a request that are exposed to WebAssembly filters.
 pub(crate) struct RequestInfo {
     /// The client's address, and the source port of its connection to this proxy or to a trusted proxy in front of it.
     pub(crate) source: SocketAddr,
@@ -35,18 +35,19 @@ pub(crate) struct RequestInfo {
     pub(crate) pool: String,
 }
 
-/// The mutable state of a request and its response.
+/// The mutable state of a request and its response, as exposed to WebAssembly filters.
 #[derive(Default)]
 pub(super) struct ContextState {
     pub(super) request: Head,
     pub(super) response: Option<Head>,
     /// The trailers of the request and of the response, indexed by [`Direction`].
     pub(super) trailers: [Pairs; 2],
-    /// Whether the headers can still be changed, indexed by [`Direction`].
+    /// Whether WebAssembly filters can still change the request headers and the response headers, indexed by
+    /// [`Direction`].
     pub(super) is_mutable: [bool; 2],
-    /// The address of the endpoint that was picked.
+    /// The address of the upstream endpoint that was picked for the request.
     pub(super) upstream: Option<String>,
-    /// Properties that filters have set, which the other filters can read.
+    /// Request properties that WebAssembly filters have set, which the other filters in the chain can read.
     pub(super) stored_properties: Pairs,
     /// How many bytes of each body have entered the filters, indexed by [`Direction`].
     pub(super) body_bytes: [u64; 2],
@@ -83,7 +84,8 @@ fn pseudo_header_pairs(head: &Head, is_secure: bool) -> Vec<(&'static [u8], Cow<
     ]
 }
 
-/// Whether filters may add and remove a header. Unlike routes, they may change the length of a body.
+/// Whether WebAssembly filters may add and remove this header. Unlike a route's header changes, filters may change the
+/// length of a body.
 pub(super) fn is_end_to_end(tag: KnownHeader, name: &[u8]) -> bool {
     tag == KnownHeader::ContentLength || tag.is_editable(name)
 }
@@ -94,7 +96,7 @@ fn is_visible(field: &HeaderField<'_>) -> bool {
     is_end_to_end(field.kind, field.name) || matches!(field.kind, KnownHeader::Upgrade | KnownHeader::Te)
 }
 
-/// Returns the number of headers, including pseudo-headers, that [`pairs`] returns.
+/// Returns the number of headers, including pseudo-headers, that WebAssembly filters can read through [`pairs`].
 pub(super) fn count(head: &Head) -> usize {
     let pseudo_headers = if head.status() == 0 { 4 } else { 1 };
     pseudo_headers + head.iter().filter(is_visible).count()
@@ -220,7 +222,8 @@ fn set_header(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> boo
     true
 }
 
-/// Applies a change to the headers. Returns the name of a header that was skipped because it is invalid.
+/// Applies a WebAssembly filter's change to the headers of a message. Returns the name of a header that was skipped
+/// because it is invalid.
 fn apply_change(head: &mut Head, change: Change<'_>) -> Option<Vec<u8>> {
     match change {
         Change::Add(name, value) => {
@@ -247,7 +250,8 @@ fn apply_change(head: &mut Head, change: Change<'_>) -> Option<Vec<u8>> {
     }
 }
 
-/// Like [`apply_change`], for trailers. Headers that must precede the body are ignored (RFC 9110 §6.5.1).
+/// Applies a WebAssembly filter's change to the trailers, like [`apply_change`] does for headers. Fields that must
+/// precede the body are ignored (RFC 9110 §6.5.1).
 fn change_trailers(trailers: &mut Pairs, change: Change<'_>) -> Option<Vec<u8>> {
     let add = |trailers: &mut Pairs, name: &[u8], value: &[u8]| {
         if HeaderName::from_bytes(name).is_err() || HeaderValue::from_bytes(value).is_err() {

@@ -28,7 +28,8 @@ use crate::{
 /// How many new instances of a fail-open filter may fail while a request waits, before the request bypasses the filter.
 const FAIL_OPEN_STARTS_MAX: u64 = 3;
 
-/// A shared handle to a filter instance. A request keeps the instance that it started with, even if that has failed.
+/// A shared handle to a WebAssembly filter instance. A request keeps the instance that it started with, even if that
+/// instance has failed.
 pub(super) type InstanceHandle = Rc<RefCell<Instance>>;
 
 /// The state of one WebAssembly filter on one worker thread.
@@ -37,12 +38,13 @@ pub(crate) struct LocalFilter {
     instance: RefCell<Option<InstanceHandle>>,
     /// The total number of WebAssembly instances of the filter that this worker has used.
     starts: Cell<u64>,
-    /// The worker configurations, one per port and generation, that use the filter, newest last. HTTP calls made
-    /// outside of a request use one of them.
+    /// This worker's app configurations that use the WebAssembly filter, one per port and config generation, newest
+    /// last. HTTP calls that the filter makes outside of a request use one of them.
     worker_configs: RefCell<Vec<Weak<WorkerConfig>>>,
     /// The timer period that the filter last set, and the number of shared queues that it has subscribed to.
     subscriptions: Cell<(Option<Duration>, usize)>,
-    /// Wakes the [`run_event_loop`] task, including when this filter is dropped.
+    /// Wakes the [`run_event_loop`] task, which delivers timer and queue events to the WebAssembly filter. Also
+    /// notified when the filter is dropped.
     changed: Rc<Notify>,
     metrics: Rc<FilterMetrics>,
 }
@@ -158,7 +160,7 @@ impl LocalFilter {
         }
     }
 
-    /// Counts and logs a failure of the filter.
+    /// Counts and logs a failure of the WebAssembly filter.
     pub(super) fn record_failure(&self, crash: &Crash) {
         self.metrics.failed.inc();
         let config = &self.filter.config;
@@ -189,7 +191,7 @@ pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
     }
 }
 
-/// Runs an HTTP call of the filter, and delivers the response to the filter.
+/// Runs an HTTP call made by a WebAssembly filter, and delivers the response to that filter.
 async fn run_http_call(
     local: Rc<LocalFilter>,
     worker: Rc<Worker>,
@@ -222,7 +224,8 @@ fn invoke(
     }
 }
 
-/// Invokes a filter on each tick, and when one of its queues has an item. Ends when the instance fails or is dropped.
+/// Invokes a WebAssembly filter on each tick of its timer, and when one of its shared queues has an item. Ends when the
+/// filter's instance fails or is dropped.
 async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>>, worker: Weak<Worker>) {
     enum Event {
         Tick,

@@ -55,7 +55,7 @@ impl FilterChain {
         Ok(Some(LocalResponse { status: head.status(), header_lines, body }))
     }
 
-    /// Passes a complete response body through the filters.
+    /// Passes the complete body of a proxy-generated response through the WebAssembly filters.
     async fn filter_full_body(&mut self, body: &[u8], deadline: &Deadline) -> Result<Vec<u8>, ProxyError> {
         let (mut source, mut output) = (SubrequestBody::new(body, |_| Poll::Pending), Vec::new());
         poll_fn(|cx| {

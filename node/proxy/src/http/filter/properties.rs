@@ -52,7 +52,7 @@ fn nanoseconds(duration: Duration) -> Vec<u8> {
     number(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// The size of the names and values of all headers.
+/// Returns the total size of the names and values of a message's headers, in bytes.
 fn header_bytes(head: &Head, is_secure: bool) -> u64 {
     context::pairs(head, is_secure).iter().map(|(name, value)| (name.len() + value.len()) as u64).sum()
 }

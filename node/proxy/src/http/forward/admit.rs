@@ -51,8 +51,8 @@ pub(super) enum Destination {
 pub(super) struct RoutedRequest {
     /// The index of the pool that serves the request.
     pub(super) pool: usize,
-    /// The key by which the endpoint is picked: that of the request's sticky session, or its hash if the pool balances
-    /// by hash.
+    /// The hash key by which the load balancer picks the endpoint: the request's sticky session key, or the request's
+    /// hash if the pool balances by hash.
     pub(super) hash_key: Option<u64>,
     pub(super) body: Framing,
     /// Whether the request has no body and may be sent twice, see [`is_idempotent`].
@@ -65,7 +65,7 @@ pub(super) struct RoutedRequest {
 /// Whether a request path can be matched against routes byte by byte, or needs decoding and ambiguity checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathKind {
-    /// The path has only one interpretation, or the app sets `raw_paths`.
+    /// The request path has only one interpretation, or the app disables path normalisation with `raw_paths`.
     Plain,
     /// The path has percent-escapes, or targets may interpret it in several ways.
     Encoded,
@@ -338,8 +338,8 @@ fn identity<'a, C: Downstream>(
     connection.listener.tls.as_ref()?.identity(&worker_config.shared)
 }
 
-/// Runs the access checks. They also precede local responses and the 404, so that an unauthorized client learns nothing
-/// about the routes.
+/// Runs the authentication and authorization checks for a request. They also run before proxy-generated responses,
+/// including the 404 for no matching route, so that an unauthorized client learns nothing about the routes.
 pub(super) async fn authorize<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -393,8 +393,8 @@ pub(super) fn proxy_headers<C: Downstream>(
     Ok(())
 }
 
-/// Passes the request headers through the app's filters. The body of a request with a local response is not read, so
-/// filters see none.
+/// Passes the request headers through the app's WebAssembly filters. If the proxy responds to the request itself, the
+/// request body is not read, so the filters see no body.
 pub(super) async fn request_filters<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -438,7 +438,7 @@ pub(super) async fn request_filters<C: Downstream>(
     Ok(())
 }
 
-/// Applies the route's `request_headers` and `rewrite`.
+/// Applies the matched route's header changes (`request_headers`) and path rewrite (`rewrite`) to the request.
 pub(super) fn rewrite<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,

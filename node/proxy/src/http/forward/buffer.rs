@@ -55,8 +55,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Receives the body of a request that goes to a pool. Its trailers are dropped (RFC 9112 §7.1.2). A gRPC call is not
-/// buffered, because its client may wait for responses before it ends the request.
+/// Buffers the whole body of a request before it is sent to an upstream pool. Its trailers are dropped (RFC 9112
+/// §7.1.2). A gRPC call is not buffered, because its client may wait for responses before it ends the request.
 pub(super) async fn buffer_body<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,

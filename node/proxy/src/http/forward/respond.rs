@@ -85,7 +85,7 @@ pub(super) fn response_headers<C: Downstream>(
     Ok(ResponseKind::Body(upstream_response, plan))
 }
 
-/// Which connections can be reused after a response, and how its body is sent.
+/// Whether the client and upstream connections can be reused after a response, and how the response body is sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ResponsePlan {
     /// Whether the response allows the upstream connection to be reused.
@@ -290,7 +290,8 @@ pub(super) fn stream_body<C: Downstream>(
     }
 }
 
-/// The access log's reason for the end of a response. `abort`: how the connection is closed if the response is incomplete.
+/// Returns the access log's reason for the end of a response. `abort` is how the client connection is closed if the
+/// response is incomplete.
 fn log_reason(abort: Option<&CloseAction>) -> Reason {
     match abort {
         None => Reason::Done,

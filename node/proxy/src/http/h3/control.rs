@@ -13,16 +13,16 @@ const PUSH: u64 = 1;
 const ENCODER: u64 = 2;
 const DECODER: u64 = 3;
 
-/// Maximum size of a SETTINGS frame, in bytes. Known clients send about thirty.
+/// Maximum size of an HTTP/3 SETTINGS frame, in bytes. Known clients send about 30 bytes.
 const SETTINGS_BYTES_MAX: u64 = 4096;
-/// Maximum number of bytes to read from a stream at once.
+/// Maximum number of bytes to read at once from an HTTP/3 unidirectional stream.
 const CHUNK_BYTES: usize = 4096;
 
 /// Tracks which of the control, QPACK encoder and QPACK decoder streams the client has opened. Each is allowed once.
 #[derive(Default)]
 pub(super) struct ControlStreams([Cell<bool>; 3]);
 
-/// A connection error: the error code and the reason phrase.
+/// An HTTP/3 connection error: the error code and the reason phrase.
 type H3Error = (VarInt, &'static str);
 
 /// Reads a unidirectional stream to its end, and closes the connection on a protocol violation. Closing has no effect
@@ -81,7 +81,7 @@ async fn dispatch_stream(
     Err((error_code::CLOSED_CRITICAL_STREAM, "critical stream closed"))
 }
 
-/// Waits until `data` is not empty. Returns false if the stream has ended or failed.
+/// Reads from the QUIC stream until the buffer `data` is not empty. Returns false if the stream has ended or failed.
 async fn fill_buf(stream: &mut RecvStream, data: &mut Bytes) -> bool {
     while data.is_empty() {
         match stream.read_chunk(CHUNK_BYTES, true).await {

@@ -31,7 +31,8 @@ pub(crate) struct QuicShared {
     pub(crate) cid_key: Arc<CidKey>,
     pub(crate) process: u8,
     pub(crate) server: ServerConfig,
-    /// The transport settings with [`StreamWindow::Medium`] and [`StreamWindow::Large`].
+    /// The QUIC transport settings for connections whose stream receive window is [`StreamWindow::Medium`]; the next
+    /// field has those for [`StreamWindow::Large`].
     pub(crate) medium_windows: Arc<TransportConfig>,
     pub(crate) large_windows: Arc<TransportConfig>,
     pub(crate) initial_crypto: Arc<QuicServerConfig>,

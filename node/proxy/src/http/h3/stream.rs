@@ -36,7 +36,7 @@ use crate::{
     worker::Worker,
 };
 
-/// Maximum number of bytes to read from a stream at once.
+/// Maximum number of bytes to read at once from an HTTP/3 request stream.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum size of a body chunk that is copied after its frame header, so that both are written together.
 const COPY_MAX: usize = 4 * 1024;
@@ -49,7 +49,8 @@ const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Largest response, in bytes, for which the proxy does not wait for delivery: such a response is sent at once, and
 /// retransmitted at once if lost.
 const SMALL_RESPONSE_BYTES: u64 = 12 * 1024;
-/// How long an incomplete response gets for delivery before the stream is reset, which discards unsent data.
+/// How long to wait for an incomplete HTTP/3 response to be delivered before its stream is reset, which discards unsent
+/// data.
 const RESET_DELAY: Duration = Duration::from_millis(300);
 
 /// One request stream of a downstream HTTP/3 connection.
@@ -62,12 +63,12 @@ pub(crate) struct StreamIo {
     window_share: WindowShare,
 }
 
-/// An error while reading a request.
+/// An error while reading a request from an HTTP/3 stream.
 #[derive(Debug)]
 pub(super) enum RequestError {
     /// The client has reset the stream or closed the connection.
     Aborted,
-    /// A connection error occurred, and the connection was closed.
+    /// An HTTP/3 connection error occurred, and the whole QUIC connection was closed.
     Connection,
     /// The request is malformed (RFC 9114 §4.1.2), or exceeds a limit.
     Malformed(MalformedHead),
@@ -91,7 +92,7 @@ impl From<RequestError> for io::Error {
     }
 }
 
-/// The part of a request that is expected next.
+/// The part of an HTTP/3 request that is expected next on its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecvState {
     Head,
@@ -101,7 +102,7 @@ enum RecvState {
     Done,
 }
 
-/// The next item read from a request stream.
+/// The next item read from an HTTP/3 request stream, such as body data or a header block.
 enum RecvEvent {
     /// Request body bytes are available at the start of the stream's receive buffer, `data`.
     Data,
@@ -110,11 +111,11 @@ enum RecvEvent {
     End,
 }
 
-/// The receiving half of a request stream.
+/// The receiving half of an HTTP/3 request stream.
 struct RecvHalf {
     recv: RecvStream,
     connection: Connection,
-    /// Bytes that were received but not yet read.
+    /// Bytes that were received on the HTTP/3 request stream but not yet consumed.
     data: Bytes,
     frames: FrameReader,
     state: RecvState,
@@ -122,22 +123,23 @@ struct RecvHalf {
     header_block: Vec<u8>,
     /// Maximum size of a header block, in bytes.
     header_list_max: usize,
-    /// The trailers, as header lines.
+    /// The trailers of the HTTP/3 request, serialized as header lines.
     trailers: Vec<u8>,
     /// Bytes of the `content-length` that no DATA frame has covered yet; `None` if the client sent no length.
     content_length_left: Option<u64>,
 }
 
-/// The sending half of a request stream.
+/// The sending half of an HTTP/3 request stream, which carries the response.
 struct SendHalf {
     send: SendStream,
     state: SendState,
-    /// Bytes to write before anything else: frame headers, header blocks and small body chunks.
+    /// Buffered bytes to write to the HTTP/3 stream before anything else: frame headers, header blocks and small body
+    /// chunks.
     write_buf: Vec<u8>,
     write_pos: usize,
     /// Payload bytes of the current DATA frame that have not been written yet.
     payload_left: u64,
-    /// Total number of bytes written to the stream.
+    /// Total number of response bytes written to the HTTP/3 stream.
     bytes_written: u64,
     /// A future that completes when the client sends STOP_SENDING or the connection closes.
     stop_future: Option<Pin<Box<dyn Future<Output = ()>>>>,
@@ -147,7 +149,7 @@ struct SendHalf {
 enum SendState {
     Head,
     Body,
-    /// The whole response is in `write_buf` or was written. The stream is finished after the flush.
+    /// The whole HTTP/3 response has been buffered or written. The stream is finished once the write buffer is flushed.
     Finishing,
     Done,
 }
@@ -188,8 +190,8 @@ impl StreamIo {
         u32::try_from(self.input.recv.id().index()).unwrap_or(u32::MAX)
     }
 
-    /// Reads the request head into `head`. Ready once it is also known whether the request has a body, which is the
-    /// returned value.
+    /// Reads the HTTP/3 request head into `head`. Ready once it is also known whether the request has a body; returns
+    /// `true` if it has one.
     pub(super) fn poll_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -235,8 +237,8 @@ impl StreamIo {
         let _closed = self.input.recv.stop(code);
     }
 
-    /// Whether there is nothing left to wait for: the request has ended, and the response was written and is small
-    /// enough to count as delivered.
+    /// Whether the HTTP/3 stream is done: the request has ended, and the response was written and is small enough to
+    /// count as delivered.
     pub(super) fn is_finished(&mut self) -> bool {
         if self.input.is_awaiting_fin() {
             let _end = self.input.poll_next(&mut Context::from_waker(Waker::noop()));
@@ -296,8 +298,8 @@ impl StreamIo {
 }
 
 impl RecvHalf {
-    /// Reads the next item of the request. Body bytes stay in `data`, and count as part of the current frame until they
-    /// are consumed.
+    /// Reads the next item from the HTTP/3 request stream. Body bytes stay in the receive buffer, and count as part of
+    /// the current frame until they are consumed.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<RecvEvent, RequestError>> {
         loop {
             if self.state == RecvState::Done {
@@ -416,13 +418,13 @@ impl RecvHalf {
         error.into()
     }
 
-    /// Closes the connection with a connection error.
+    /// Closes the QUIC connection with an HTTP/3 connection error.
     fn close(&self, code: VarInt, reason: &[u8]) -> RequestError {
         self.connection.close(code, reason);
         RequestError::Connection
     }
 
-    /// Reads bytes of the body. Reads zero bytes at the end of the body.
+    /// Reads bytes of the HTTP/3 request body; zero bytes means the end of the body.
     fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             match ready!(self.poll_next(cx))? {
@@ -460,7 +462,8 @@ impl SendHalf {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes as much of the buffer as possible without waiting. The rest is sent with the next write.
+    /// Writes as many buffered bytes to the HTTP/3 stream as possible without waiting. The rest is sent with the next
+    /// write.
     fn flush(&mut self) -> io::Result<()> {
         match self.poll_flush(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => result,

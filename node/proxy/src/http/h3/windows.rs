@@ -26,10 +26,10 @@ const LARGE_BYTES: u32 = 4 << 20;
 /// The initial and the maximum send window of a connection: how many response bytes may be unsent or unacknowledged.
 pub(crate) const SEND_BYTES: u64 = 1 << 20;
 const SEND_BYTES_MAX: u64 = 16 << 20;
-/// How many bytes a stream reads or writes between two adjustments of a window.
+/// How many bytes an HTTP/3 stream reads or writes between two adjustments of the connection's flow-control windows.
 const STEP_BYTES: u64 = 64 << 10;
 
-/// The receive window of the streams of a connection.
+/// The size class of the flow-control receive window that each stream of an HTTP/3 connection gets.
 #[derive(Clone, Copy)]
 pub(crate) enum StreamWindow {
     /// The configured stream receive window, which is not charged to the flow-control memory budget.
@@ -73,19 +73,19 @@ fn window_for(buffered: u64) -> u64 {
     buffered.saturating_add(buffered.div_ceil(7))
 }
 
-/// The send and receive windows of one connection.
+/// The flow-control send and receive windows of one HTTP/3 connection.
 pub(super) struct Windows {
     quic: Connection,
     initial_receive_window: u64,
-    /// How many bytes a stream may buffer without drawing on the flow-control memory budget; `stream_max` is the limit
-    /// when it does.
+    /// How many bytes an HTTP/3 stream may buffer without drawing on the flow-control memory budget. With that budget,
+    /// it may buffer up to `stream_max` bytes.
     stream_initial: u64,
     stream_max: u64,
     /// Total bytes of the connection's receive window that request bodies have reserved beyond the initial window of
     /// each stream.
     claimed: Cell<u64>,
     receive_growth: RefCell<Reservation>,
-    /// The number of open streams that have adjusted the send window.
+    /// The number of open HTTP/3 streams whose responses have adjusted the connection's send window.
     downloads: Cell<u32>,
     send_growth: RefCell<Reservation>,
 }
@@ -132,7 +132,7 @@ impl Windows {
     }
 }
 
-/// One stream's share of the connection's [`Windows`]. It is released on drop.
+/// One HTTP/3 stream's share of its connection's flow-control [`Windows`]. The share is released on drop.
 pub(super) struct WindowShare {
     windows: Rc<Windows>,
     /// Bytes of the request body that had not been read at the last receive window adjustment; `u64::MAX` if the length
@@ -151,7 +151,7 @@ impl WindowShare {
         WindowShare { windows: Rc::clone(windows), remaining: 0, read: 0, claimed: 0, written: 0 }
     }
 
-    /// Extends the connection's window for a request body of `length` bytes, or of unknown length.
+    /// Extends the HTTP/3 connection's receive window for a request body of `length` bytes, or of unknown length.
     pub(super) fn begin_upload(&mut self, length: Option<u64>) {
         self.remaining = length.unwrap_or(u64::MAX);
         if self.remaining > self.windows.stream_initial {

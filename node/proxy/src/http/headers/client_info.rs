@@ -24,7 +24,7 @@ pub(crate) struct ClientInfo {
     pub(crate) is_secure: bool,
     /// TLS version of the connection to this proxy; `None` if TLS is terminated downstream or not used.
     pub(crate) tls: Option<TlsVersion>,
-    /// Whether `ip` is the address of a client or of a load balancer.
+    /// Whether the recorded client IP address belongs to an actual client or to a load balancer.
     pub(crate) address_kind: AddressKind,
     /// The direct peer of the connection.
     peer: PeerInfo,

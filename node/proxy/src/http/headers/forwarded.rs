@@ -16,7 +16,7 @@ use crate::net::ip_rules::Networks;
 pub(super) struct ForwardedInfo {
     /// The address of the client, or of the last known proxy if the headers do not identify the client.
     pub(super) client: IpAddr,
-    /// Whether `client` is the address of a client, and not of a proxy.
+    /// Whether the address taken from the forwarding headers is that of a client, and not of a proxy.
     pub(super) is_client: bool,
     /// Whether the client used TLS; `None` if the headers give no scheme.
     pub(super) is_secure: Option<bool>,
@@ -46,8 +46,9 @@ pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> Forward
     info
 }
 
-/// Returns the first address not in `trusted`, searching backwards from the last proxy, and whether it belongs to a
-/// client. An entry that is not an address ends the search, because the hops before it cannot be trusted.
+/// Searches the addresses in a forwarding header backwards from the last proxy. Returns the first one that is not a
+/// trusted proxy, and whether it belongs to a client. An entry that is not an address ends the search, because the hops
+/// before it cannot be trusted.
 fn find_client(
     addresses: impl Iterator<Item = Option<IpAddr>>,
     trusted: &Networks,

@@ -26,7 +26,7 @@ fn serialized(head: &Head) -> String {
     String::from_utf8(out).unwrap()
 }
 
-/// The headers, sorted and with lower-case names, except those in `without`.
+/// Returns the headers of a message, sorted and with lower-case names, except those listed in `without`.
 fn sorted_headers(head: &Head, without: &[KnownHeader]) -> String {
     let mut lines: Vec<String> = head
         .iter()

@@ -9,7 +9,8 @@ use crate::{
     upstream::conn_pool::LocalEndpoint,
 };
 
-/// The host of a request on both sides of the proxy.
+/// The host names of a request as the client sent it and as the upstream received it, for rewriting URLs and cookies in
+/// the response.
 struct Hosts<'a> {
     /// The scheme that the client used.
     scheme: &'a str,
@@ -17,12 +18,13 @@ struct Hosts<'a> {
     client: &'a str,
     /// The `Host` that the target received.
     target: &'a str,
-    /// The endpoint as `host:port`: as its target is written, and its address.
+    /// The upstream endpoint as `host:port` in two forms: as written in the configuration, and as its resolved address.
     endpoint: [&'a str; 2],
 }
 
 impl Hosts<'_> {
-    /// Whether the authority of a URL refers to the target. Servers build it from `Host`, or from their own name and port.
+    /// Whether the authority of a URL in a response refers to the upstream server that sent it. Servers build the
+    /// authority from `Host`, or from their own name and port.
     fn is_own(&self, authority: &str) -> bool {
         let port_of = |authority: &str| authority[without_port(authority).len()..].to_owned();
         let all = [self.target, self.client, self.endpoint[0], self.endpoint[1]];
@@ -33,7 +35,8 @@ impl Hosts<'_> {
 }
 
 impl Rewrite {
-    /// Rewrites `Location`, `Content-Location`, `Refresh` and `Set-Cookie`. `request` is the request as it was sent upstream.
+    /// Maps the upstream's URLs and cookie scopes in the `Location`, `Content-Location`, `Refresh` and `Set-Cookie`
+    /// response headers back to those that the client uses. `request` is the request as it was sent upstream.
     pub(crate) fn reverse(
         &self,
         request: &Head,
@@ -65,7 +68,8 @@ impl Rewrite {
         }
     }
 
-    /// URLs of other hosts and relative references stay as they are.
+    /// Maps a URL in an upstream response back to the URL that the client uses. URLs of other hosts and relative
+    /// references are left unchanged.
     fn reverse_url(&self, url: &str, hosts: &Hosts<'_>) -> String {
         let has_scheme =
             |scheme: &&str| url.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme));
@@ -120,7 +124,8 @@ impl Rewrite {
         result
     }
 
-    /// Replaces the added prefix with the stripped one. A path outside of the added prefix stays as it is.
+    /// Reverses a route's prefix rewrite on a path in a response: replaces the prefix that was added to the request
+    /// with the one that was stripped. A path outside the added prefix is left unchanged.
     fn reverse_path(&self, path: &str) -> String {
         let rest = path.strip_prefix(self.add.as_deref().unwrap_or_default());
         match (rest, self.strip.as_deref()) {

@@ -13,27 +13,29 @@ use crate::{
     port::{connection_info::TlsSession, tls_client::Identity},
 };
 
-/// A text with placeholders. Braces around anything else are literal text.
+/// A template for a header value or redirect path, with placeholders in braces. Braces around anything other than a
+/// known placeholder are literal text.
 #[derive(Debug)]
 pub(crate) struct Template {
     parts: Vec<Part>,
-    /// The route's path regex, if a part refers to one of its groups.
+    /// The route's path regex, if a placeholder in the template refers to one of its capture groups.
     pattern: Option<Regex>,
 }
 
-/// What placeholders expand to, besides the request head.
+/// The values, other than the request head, from which the placeholders in a header or redirect template are expanded.
 #[derive(Clone, Copy)]
 pub(crate) struct TemplateInput<'a> {
     pub(crate) client_info: &'a ClientInfo,
     pub(crate) identity: Option<&'a Identity>,
     pub(crate) claims: Option<&'a Claims>,
     pub(crate) tls: Option<&'a TlsSession>,
-    /// Empty unless a template uses it.
+    /// The request id for the `{request_id}` placeholder; empty unless a template uses it.
     pub(crate) request_id: &'a [u8],
 }
 
 impl<'a> TemplateInput<'a> {
-    /// Returns the input for a client of which nothing else is known.
+    /// Creates the values for template placeholders from the client info alone, without a client certificate, JWT
+    /// claims, TLS session or request id.
     pub(crate) fn new(client_info: &'a ClientInfo) -> Self {
         TemplateInput { client_info, identity: None, claims: None, tls: None, request_id: b"" }
     }
@@ -47,7 +49,7 @@ enum Part {
     Group(usize),
 }
 
-/// A property of the request or its connection.
+/// A property of the request or its connection that a template placeholder expands to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variable {
     ClientIp,
@@ -80,7 +82,8 @@ const VARIABLES: [(&str, Variable); 12] = [
 ];
 
 impl Template {
-    /// Parses a request header value; `None` if it has no placeholders. `pattern` is the route's path regex.
+    /// Parses a configured request header value as a template; `None` if it has no placeholders. `pattern` is the
+    /// route's path regex.
     pub(crate) fn for_header(text: &str, pattern: Option<&Regex>) -> Option<Template> {
         Template::parse(text, pattern, push_variables)
     }
@@ -112,7 +115,7 @@ impl Template {
         self.parts.contains(&Part::Variable(Variable::RequestId))
     }
 
-    /// Appends the expanded text to `out`. A placeholder without a value expands to nothing.
+    /// Appends the template to `out` with its placeholders expanded. A placeholder without a value expands to nothing.
     pub(crate) fn expand(&self, request: &Head, input: TemplateInput<'_>, out: &mut Vec<u8>) {
         let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(request.path_bytes()));
         for part in &self.parts {
@@ -130,7 +133,8 @@ impl Template {
     }
 }
 
-/// Templates are equal if they expand alike.
+/// Two header or redirect templates are equal if they have the same literal text, placeholders and path regex, and so
+/// expand to the same text.
 impl PartialEq for Template {
     fn eq(&self, other: &Template) -> bool {
         self.parts == other.parts

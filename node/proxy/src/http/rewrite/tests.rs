@@ -174,7 +174,7 @@ fn framing_headers_and_line_breaks_are_rejected() {
 }
 
 proptest! {
-    /// For any accepted edits, the edited request head parses back to the same head.
+    /// For any valid set of header changes, the edited request head can be serialized and parsed back to the same head.
     #[test]
     fn an_edited_request_reparses_strictly_to_the_same_message(
         target in "/[!-~]{0,20}", name in "[!-~]{1,8}", value in "[ -~\t\u{0}-\u{2}\r\n]{0,12}",

@@ -4,14 +4,15 @@
 use super::{PathForm, RouteRequest};
 use crate::http::path;
 
-/// The other encodings of a path that a condition is matched against, besides the normalised path.
+/// Which other percent-encodings of the request path a route's path condition is matched against, besides the
+/// normalised path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spellings {
     None,
     /// Also match the path as the client sent it, and its other percent-encodings from [`path::alternate_spellings`].
     Encoded,
-    /// Match the same forms of the path as `Encoded`, and also each of them with `~` percent-encoded. This applies even
-    /// to a path without escapes.
+    /// Match the path as the client sent it and its other percent-encodings, like `Encoded`, and also each of those
+    /// forms with `~` percent-encoded. This applies even to a path without escapes.
     EncodedTilde,
 }
 

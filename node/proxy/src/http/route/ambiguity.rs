@@ -3,7 +3,8 @@
 use super::{Route, RouteDestination, RouteFilters, RouteRequest, Router, RuleAction};
 use crate::http::{headers::BadRequest, path};
 
-/// The components that make decisions based on the request path.
+/// Which parts of the proxy make decisions based on the request path: only routes, or also authorization services,
+/// filters and tower layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathConsumers {
     /// Only routes depend on the request path. They can be matched again for each way in which an upstream server may
@@ -14,7 +15,7 @@ pub(crate) enum PathConsumers {
     External,
 }
 
-/// Which form of the path is safe to send upstream.
+/// Which form of the request path is safe to send upstream: the one that the client sent, or the normalised one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SafePath {
     AsSent,
@@ -22,9 +23,9 @@ pub(crate) enum SafePath {
 }
 
 impl Router {
-    /// Verifies that every interpretation of a path matches `route`, which its normalised form in `request` has
-    /// matched. `sent` is the path as the client sent it. Returns the route to use, and the form of the path to
-    /// forward.
+    /// Verifies that every way in which an upstream server may interpret the request path matches `route`, the route
+    /// that the normalised path in `request` has matched. `sent` is the path as the client sent it. Returns the route
+    /// to use, and the form of the path to forward.
     pub(crate) fn check_ambiguity<'a>(
         &'a self,
         request: &RouteRequest<'_>,
@@ -98,7 +99,8 @@ impl Router {
 }
 
 impl RouteFilters {
-    /// Whether `self` and `base` send the same request upstream, and `self` includes all of `base`'s response edits.
+    /// Whether this route sends the same request upstream as the route `base`, and applies all of that route's response
+    /// header changes.
     fn extends(&self, base: &RouteFilters) -> bool {
         let RouteFilters { timeout: _, rewrite, request, response, mirror, has_security_policy } = self;
         !has_security_policy

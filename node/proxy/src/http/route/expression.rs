@@ -23,7 +23,8 @@ use http::Method;
 use super::{CompileError, PathForm, RouteRequest, Spellings, matcher::query_parameters};
 use crate::config::RouteConfig;
 
-/// Maximum length of an expression, in bytes. Together with the limit on headers, this bounds the cost of one evaluation.
+/// Maximum length of a route's CEL expression, in bytes. Together with the limit on request headers, this bounds the
+/// cost of one evaluation.
 const EXPRESSION_BYTES_MAX: usize = 1024;
 
 thread_local! {
@@ -90,7 +91,7 @@ impl Expression {
     }
 }
 
-/// The variables of an expression, resolved by their qualified names, such as `request.path`.
+/// The variables of a route's CEL expression, resolved by their qualified names, such as `request.path`.
 struct Variables<'a> {
     host: &'a str,
     path: &'a str,

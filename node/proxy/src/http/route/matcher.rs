@@ -28,7 +28,7 @@ const PROGRAM_BYTES_MAX: usize = 128 * 1024;
 pub(crate) struct RouteRequest<'a> {
     /// The `Host` header as received, in any case, with or without a port.
     pub(crate) host: &'a [u8],
-    /// The path without the query.
+    /// The request path, without the query.
     pub(crate) path: &'a str,
     /// Whether the path may have percent-escapes, which compare equal to the characters that they encode.
     pub(crate) is_encoded: bool,
@@ -63,7 +63,8 @@ impl<'a> RouteRequest<'a> {
         }
     }
 
-    /// Marks the path as the normalised form of `sent`, a path that has escapes or otherwise needed normalisation.
+    /// Records that this request's path is the normalised form of `sent`, the path that the client sent, which had
+    /// percent-escapes or otherwise needed normalisation.
     pub(crate) fn with_sent_path(self, sent: &'a str) -> RouteRequest<'a> {
         RouteRequest {
             is_encoded: true,
@@ -72,7 +73,7 @@ impl<'a> RouteRequest<'a> {
         }
     }
 
-    /// Describes a TLS session, for which only the server name (SNI) is known.
+    /// Creates the input for route matching from a TLS session, for which only the server name (SNI) is known.
     pub(crate) fn from_server_name(name: &'a str) -> RouteRequest<'a> {
         RouteRequest {
             host: name.as_bytes(),

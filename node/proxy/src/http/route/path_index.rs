@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use super::{PathCondition, PathMatcher, RouteRequest, Rule};
 
-/// Number of rules from which hash lookups cost less than comparing each rule.
+/// Minimum number of routing rules for which a path index is built. From this size on, hash lookups cost less than
+/// comparing each rule.
 const INDEXED_RULES_MIN: usize = 32;
 
 /// Indexes of routing rules, in file order.
@@ -16,11 +17,13 @@ pub(super) struct RuleList {
 
 #[derive(Debug, Default)]
 struct PathIndex {
-    /// The rules for each exact path or prefix.
+    /// The indexes of the routing rules, keyed by their exact path or path prefix.
     by_literal: HashMap<Box<str>, Vec<usize>>,
-    /// Bit N is set if a key has N slashes, or for the last bit at least that many. Other depths are not looked up.
+    /// A bit set of the path depths in the route index: bit N is set if an indexed path has N slashes (N or more for
+    /// the last bit). Other depths are not looked up.
     depths: u64,
-    /// The rules that may match any path: those without a path, with a regex, or with percent-escapes.
+    /// The routing rules that cannot be indexed by path and so are always checked: those without a path, with a regex,
+    /// or with percent-escapes.
     others: Vec<usize>,
 }
 
@@ -33,7 +36,7 @@ impl RuleList {
         self.all.len()
     }
 
-    /// Builds the index, once all rules have been added.
+    /// Builds the index of routing rules by path, once all rules have been added.
     pub(super) fn index_paths(&mut self, rules: &[Rule]) {
         if self.all.len() < INDEXED_RULES_MIN {
             return;
@@ -52,7 +55,8 @@ impl RuleList {
         }
     }
 
-    /// Returns the index of the first rule that matches the request and comes before `before`, else `before`.
+    /// Returns the index of the first routing rule that matches the request, if that index is below `before`; otherwise
+    /// returns `before`.
     #[inline]
     pub(super) fn first_match(&self, rules: &[Rule], before: usize, request: &RouteRequest<'_>) -> usize {
         match &self.index {

@@ -18,7 +18,8 @@ pub(crate) struct PoolCookie {
     /// The name of the target's session cookie.
     session: String,
     name: String,
-    /// A hash of the pool's name, the same on every node and in every generation.
+    /// The value of the affinity cookie: a hash of the upstream pool's name, the same on every node and in every config
+    /// generation.
     value: String,
 }
 

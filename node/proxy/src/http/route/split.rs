@@ -21,7 +21,7 @@ pub(crate) struct Split {
     cumulative_weights: Vec<(u64, usize)>,
     /// The part of a request that pins it to one pool, such as a cookie. With `None`, each request is assigned at random.
     pub(crate) sticky: Option<HashOn>,
-    /// The index and the cookie of each pool; empty unless the split is sticky by cookie.
+    /// The index and the affinity cookie of each upstream pool; empty unless the traffic split is sticky by cookie.
     cookies: Vec<(usize, Arc<PoolCookie>)>,
 }
 
@@ -58,7 +58,7 @@ impl Split {
         Ok(Split { cumulative_weights, sticky: config.sticky.clone(), cookies })
     }
 
-    /// The indexes of the pools that receive requests.
+    /// Returns the indexes of the upstream pools that receive requests in this traffic split.
     pub(crate) fn pools(&self) -> impl Iterator<Item = usize> {
         self.cumulative_weights.iter().map(|(_, pool)| *pool)
     }

@@ -29,7 +29,8 @@ const EXPECT_WAIT: Duration = Duration::from_secs(1);
 /// How many bytes of interim responses may precede the final one (RFC 9110 §15.2). They are buffered for a client that
 /// does not read. The limit is not a count, because a long operation may send `102 Processing` every few seconds.
 const INTERIM_BYTES_MAX: usize = 256 * 1024;
-/// The size that each interim response is charged in addition to its headers, in bytes.
+/// The fixed overhead, in bytes, that each interim (1xx) response adds to the size of its headers when counted against
+/// the limit on interim responses.
 const INTERIM_OVERHEAD: usize = 32;
 /// How long sending a request body to an endpoint may stall. This is below the connection's `TCP_USER_TIMEOUT`, whose
 /// expiry would look like a reset and cause a 502 instead of a 504.

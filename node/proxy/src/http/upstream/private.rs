@@ -68,7 +68,7 @@ pub(super) struct Lease {
     existing: Option<IdleConnection>,
     /// Whether the current attempt reuses the client's existing dedicated upstream connection.
     is_reused: bool,
-    /// The HTTP/2 connection of the current attempt.
+    /// The upstream HTTP/2 connection used by the request's current attempt, if any.
     http2: Option<ClientConn>,
 }
 
@@ -86,7 +86,7 @@ struct Entry {
     id: u64,
     scope: Scope,
     status: AuthStatus,
-    /// The connection while it is idle; `None` while it is leased to a request.
+    /// The client's dedicated upstream connection while it is idle; `None` while it is leased to a request.
     idle: Option<IdleConnection>,
     /// When a request last took this upstream connection, in milliseconds of the worker's clock.
     leased_at: u64,
@@ -109,7 +109,7 @@ struct IdleConnection {
 
 enum Transport {
     Http1(UpstreamConn),
-    /// An HTTP/2 connection, used for gRPC and for endpoints without HTTP/1.1.
+    /// An upstream HTTP/2 connection dedicated to one client, used for gRPC and for endpoints without HTTP/1.1.
     Http2(ClientConn),
 }
 
@@ -138,7 +138,8 @@ impl ConnectionOwner<'_> {
 }
 
 impl UpstreamRequest<'_> {
-    /// Whether the request carries NTLM or Negotiate credentials, or its client has a private connection to its pool.
+    /// Whether the request carries NTLM or Negotiate credentials, or its client already has a dedicated upstream
+    /// connection to the request's pool.
     pub(in crate::http) fn is_private(&self, worker_config: &WorkerConfig) -> bool {
         let has_connection = |owner: ConnectionOwner<'_>| {
             !owner.connections.is_empty() && owner.has_connection(&worker_config.local.generation, self.pool)
@@ -228,12 +229,12 @@ impl Lease {
         }
     }
 
-    /// Keeps an HTTP/2 connection for the client, and opens a stream on it.
+    /// Keeps an upstream HTTP/2 connection as dedicated to the client, and opens a stream on it.
     pub(super) fn open_stream(&mut self, connection: ClientConn) -> UpstreamConn {
         UpstreamConn::http2(self.http2.insert(connection).new_stream())
     }
 
-    /// Updates the connection's authentication status from this response.
+    /// Updates the NTLM or Negotiate authentication status of the upstream connection from this response.
     pub(super) fn record(&self, response: &Head) {
         let is_denied = matches!(response.status(), 401 | 407);
         let is_challenge = connection_auth::is_challenge(response);
@@ -255,7 +256,8 @@ impl Lease {
         entries.push(entry);
     }
 
-    /// Keeps the connection for the client's next request. `conn`: `None` if an HTTP/1.1 connection cannot be reused.
+    /// Keeps the dedicated upstream connection for the same client's next request. `conn` is `None` if an HTTP/1.1
+    /// connection cannot be reused.
     pub(super) fn release(&mut self, endpoint: &Rc<LocalEndpoint>, conn: Option<UpstreamConn>) {
         let connection = match conn {
             Some(conn) if conn.is_http2() => self.http2.take().map(Transport::Http2),

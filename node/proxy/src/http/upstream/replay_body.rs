@@ -27,7 +27,7 @@ struct ReplayBuffer {
     bytes: Vec<u8>,
     /// How many of the buffered body bytes have been sent on the current upstream connection.
     position: usize,
-    /// Whether further bytes are buffered as they are sent.
+    /// Whether further request body bytes are buffered for a retry as they are sent upstream.
     is_recording: bool,
 }
 
@@ -42,9 +42,9 @@ impl<'a, F: RequestSource> ReplayBody<'a, F> {
         ReplayBody { source, buffer: None, is_truncated: false }
     }
 
-    /// Starts an attempt on another connection. Bytes buffered during the previous attempt are replayed. If that
-    /// attempt did not buffer, its bytes are already in the request writer, and only the rest follows. `is_recording`:
-    /// whether to buffer what is sent in this attempt.
+    /// Prepares the request body for an attempt on another upstream connection. Bytes buffered during the previous
+    /// attempt are replayed. If that attempt did not buffer, its bytes are already in the request's write buffer, and
+    /// only the rest follows. `is_recording` is whether to buffer what is sent in this attempt.
     pub(super) fn start_attempt(&mut self, is_recording: bool) {
         if is_recording || self.buffer.is_some() {
             let buffer = self.buffer.get_or_insert_default();
@@ -54,12 +54,12 @@ impl<'a, F: RequestSource> ReplayBody<'a, F> {
         }
     }
 
-    /// Whether the whole body can still be sent.
+    /// Whether the whole request body can still be resent on a retry.
     pub(super) fn can_replay(&self) -> bool {
         !self.is_truncated
     }
 
-    /// The buffered bytes that have yet to be replayed.
+    /// Returns the buffered request body bytes that have yet to be resent in the current upstream attempt.
     fn pending_replay(&self) -> &[u8] {
         self.buffer.as_ref().map_or(&[], |buffer| buffer.remaining())
     }

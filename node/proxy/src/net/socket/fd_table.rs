@@ -10,7 +10,8 @@ use rustix::{
     process::{Resource, getrlimit},
 };
 
-/// Maximum number of descriptors to preallocate, which takes 2 MiB of kernel memory. Beyond that the table grows on demand.
+/// Maximum number of entries to preallocate in the process's file descriptor table, which takes 2 MiB of kernel memory.
+/// Beyond that the table grows on demand.
 const RESERVED_MAX: i32 = 1 << 18;
 
 /// Grows the process's file descriptor table to `RLIMIT_NOFILE` entries, but at most `RESERVED_MAX`. The table never

@@ -8,7 +8,7 @@ use std::os::fd::AsFd;
 
 use socket2::SockRef;
 
-/// The purpose of an outgoing connection.
+/// The purpose of an outgoing connection, marked on its socket: proxied traffic or node-to-node traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
     /// Marks a connection that carries proxied traffic, whose destination comes from an app's configuration and whose

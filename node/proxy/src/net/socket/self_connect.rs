@@ -8,7 +8,8 @@ use std::{io, net::SocketAddr, os::fd::AsFd, time::Duration};
 
 use socket2::SockRef;
 
-/// Fails with `ConnectionRefused` if `socket`, which is connected to `target`, also has that as its local address.
+/// Detects a TCP self-connect: fails with `ConnectionRefused` if the socket's local address equals `target`, the
+/// address that it is connected to.
 pub(crate) fn reject_self_connect(socket: &impl AsFd, target: SocketAddr) -> io::Result<()> {
     let socket = SockRef::from(socket);
     if socket.local_addr()?.as_socket() != Some(target) {

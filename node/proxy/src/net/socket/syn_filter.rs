@@ -68,8 +68,8 @@ mod tests {
 
     const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-    /// Checks that a client whose handshake is unfinished when the SYNs are dropped is served, and that the next one
-    /// gets no SYN-ACK.
+    /// Checks that after a listener starts dropping SYNs, a client whose TCP handshake was in progress is still served,
+    /// and that a new client gets no SYN-ACK.
     #[track_caller]
     fn check(listen: &str, clients: &[&str], drop_syns: fn(&Socket) -> io::Result<()>) {
         let listener = TcpListener::bind(listen).unwrap();

@@ -17,7 +17,7 @@ pub(super) struct Table(Vec<u32>);
 /// small pool gets a small table.
 const SIZES: [(usize, usize); 4] = [(20, 2_039), (160, 16_381), (655, 65_537), (usize::MAX, 655_373)];
 
-/// Maximum number of slots to probe for an endpoint that was not tried yet.
+/// Maximum number of Maglev table slots to probe when looking for an endpoint that was not tried yet.
 const PROBES_MAX: u64 = 8;
 
 impl Balance for Maglev {
@@ -42,7 +42,7 @@ impl Balance for Maglev {
     }
 }
 
-/// One endpoint's permutation of the table slots, and its current position in it.
+/// One endpoint's permutation of the Maglev table slots, and its current position in that permutation.
 struct Permutation {
     endpoint: u32,
     next: usize,

@@ -82,7 +82,7 @@ impl Balance for Random {
     }
 }
 
-/// Returns the number of in-flight requests per unit of weight.
+/// Returns an endpoint's load: its number of in-flight requests divided by its weight.
 fn load(candidates: &Candidates<'_>, entry: usize) -> f64 {
     let pending = (candidates.pending)(candidates.set.available[entry] as usize);
     f64::from(pending) / weight(candidates, entry)

@@ -25,7 +25,7 @@ struct ScoredEndpoint {
     weight: f64,
 }
 
-/// Number of high bits of a key that select its bucket.
+/// Number of high bits of a hash key that select its bucket in the precomputed rendezvous hashing table.
 const BUCKET_BITS: u32 = 16;
 /// Maximum number of endpoints for which the rendezvous hashing result of each key bucket is precomputed. That takes
 /// the control thread about 20 ms, or 200 ms with unequal weights.
@@ -82,7 +82,8 @@ impl ScoredEndpoint {
         mix(self.identity ^ key) >> 11
     }
 
-    /// Returns the weighted score `-w / ln(u)`, where `u` is uniformly distributed in (0, 1) over endpoints and keys.
+    /// Returns an endpoint's weighted rendezvous hashing score for a key: `-w / ln(u)`, where `w` is the weight and `u`
+    /// is uniformly distributed in (0, 1) over endpoints and keys.
     fn score(&self, key: u64) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "53 bits fit exactly")]
         let unit = (self.hash(key) as f64 + 0.5) / (1_u64 << 53) as f64;

@@ -16,7 +16,7 @@ pub(super) struct Ring(Vec<(u64, u32)>);
 /// 1/sqrt(160) = 8 %.
 const POINTS_PER_ENDPOINT: u64 = 160;
 const DEFAULT_WEIGHT: u64 = 100;
-/// Largest number of points of a whole ring, at 16 bytes each. Larger pools get fewer points per endpoint.
+/// Maximum number of points on a consistent hash ring, at 16 bytes each. Larger pools get fewer points per endpoint.
 const POINTS_MAX: usize = 1 << 20;
 
 impl Balance for RingHash {

@@ -19,17 +19,17 @@ use crate::upstream::EndpointSet;
 /// lockstep.
 #[derive(Default)]
 pub(super) struct RoundRobin {
-    /// Sequence number of the next pick when weights are equal; `None` before the first pick.
+    /// Sequence number of the next round robin pick when all endpoint weights are equal; `None` before the first pick.
     counter: Cell<Option<u64>>,
     schedule: RefCell<Schedule>,
 }
 
-/// The stride schedule for one set of endpoints with unequal weights.
+/// The weighted round robin schedule (stride scheduling) for one set of endpoints with unequal weights.
 #[derive(Default)]
 struct Schedule {
     version: u64,
-    /// Min-heap of positions in `available`, ordered by the virtual time of each endpoint's next weighted round robin
-    /// pick. One full round takes [`ROUND`] units of virtual time.
+    /// Min-heap of positions in the list of available endpoints, ordered by the virtual time of each endpoint's next
+    /// weighted round robin pick. One full round takes [`ROUND`] units of virtual time.
     due: BinaryHeap<Reverse<(u128, usize)>>,
 }
 
@@ -56,7 +56,7 @@ impl Balance for RoundRobin {
 }
 
 impl RoundRobin {
-    /// Advances the rotation and returns the next position in `available`.
+    /// Advances the round robin rotation, and returns the next endpoint's position in the list of available endpoints.
     fn next_entry(&self, Candidates { set, random, .. }: &Candidates<'_>) -> usize {
         if set.weighted_index.is_uniform() {
             let counter = self.counter.get().unwrap_or(*random);

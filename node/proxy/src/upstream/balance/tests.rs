@@ -11,7 +11,8 @@ use crate::upstream::Endpoint;
 
 mod hashing;
 
-/// Returns candidates that are idle and have no latency samples, for a request without a hash key.
+/// Returns test inputs for a load balancing decision: idle endpoints without latency samples, and a request without a
+/// hash key.
 fn candidates(set: &EndpointSet, random: u64) -> Candidates<'_> {
     Candidates { set, pending: &|_| 0, latency: &|_| None, key: None, tried: &[], random }
 }
@@ -33,7 +34,8 @@ fn random(seed: u64) -> impl FnMut() -> u64 {
     }
 }
 
-/// Returns every strategy with its name and the function for its lookup data.
+/// Returns every load balancing strategy with its name and the function, if any, that precomputes its lookup data, such
+/// as a hash ring.
 fn all_strategies() -> Vec<(String, Box<dyn Balance>, Option<Layout>)> {
     let strategies = Strategies::default();
     let one = |name: &str| (name.to_owned(), strategies.get(name).unwrap(), strategies.layout(name));
@@ -304,7 +306,8 @@ fn least_conn_picks_the_least_loaded_endpoint() {
     }
 }
 
-/// Picks endpoints for requests that never end, and returns the smallest and the largest load.
+/// Load balances simulated requests that never finish, and returns the lowest and the highest number of requests that
+/// an endpoint received.
 fn fill(strategy: &dyn Balance, weights: &[u32], balls: u32, seed: u64) -> (u32, u32) {
     let set = set(weights, &[]);
     let loads: Vec<Cell<u32>> = vec![Cell::new(0); weights.len()];
@@ -333,8 +336,9 @@ fn p2c_is_never_worse_than_random_and_least_conn_never_worse_than_p2c() {
     }
 }
 
-/// Simulates one request per millisecond to endpoints that take `millis` milliseconds per request (0 = fail
-/// immediately) and queue the rest. Returns how many requests each endpoint received in the second half.
+/// Simulates load balancing one request per millisecond over endpoints that serve requests sequentially, taking
+/// `millis` milliseconds each (0 = fail immediately). Returns how many requests each endpoint received in the second
+/// half of the simulation.
 fn simulate(strategy: &dyn Balance, millis: &[u64], seed: u64) -> Vec<u32> {
     use crate::upstream::ewma::Latency;
     let set = set(&vec![100; millis.len()], &[]);

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::LocalEndpoint;
 use crate::upstream::h2::{ClientConn, ClientStreamIo};
 
-/// How long to wait for a connect that another request started. After that, the waiting request connects itself.
+/// How long a request waits for an HTTP/2 connection that another request is opening, before it opens its own.
 const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The pool of HTTP/2 connections to one endpoint.
@@ -22,7 +22,7 @@ const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) struct MultiplexedPool {
     conns: RefCell<Vec<ClientConn>>,
     pending_connects: Cell<u32>,
-    /// Requests that are waiting for a pending connect.
+    /// Wakers of the requests that are waiting for an upstream HTTP/2 connection that is still being opened.
     waiters: RefCell<Vec<Waker>>,
 }
 

@@ -32,15 +32,17 @@ use crate::{
 
 /// How long to wait for an endpoint's first bytes when it is not known to support HTTP/2.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long request bodies may be blocked without any progress before the connection gets no more requests. A shorter
-/// pause may only mean that the endpoint is busy.
+/// How long request bodies may be blocked without any progress before an upstream HTTP/2 connection gets no more
+/// requests. A shorter pause may only mean that the endpoint is busy.
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a connection gets no requests after the endpoint has refused a stream. gRPC servers count a stream until
 /// its handler has finished, which is later than its last frame.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(50);
-/// How long an endpoint may take to read the last bytes and close its side of the connection.
+/// How long an endpoint may take to read the remaining bytes and close its side, when the proxy closes an HTTP/2
+/// connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many bytes the receive windows of one connection may grow by. Further responses keep their initial window.
+/// Maximum total growth of the flow-control receive windows on one upstream HTTP/2 connection, in bytes. Once it is
+/// reached, further response streams keep their initial window.
 const WINDOW_GROWTH_MAX: u64 = 16 * GROWN_BYTES_MAX;
 
 /// The pool's handle to an upstream HTTP/2 connection. Once it is dropped, the connection closes after its last request.
@@ -52,12 +54,13 @@ pub(crate) struct ClientConn {
     last_used_at: u64,
 }
 
-/// State shared by the pool's handle, the requests and the connection task.
+/// The state of an upstream HTTP/2 connection, shared by the connection pool, the requests and the task that drives the
+/// connection.
 pub(super) struct SharedState {
     pub(super) streams: ClientStreams,
     /// Whether the connection uses TLS.
     pub(super) is_secure: bool,
-    /// Number of requests that are in flight or about to be sent.
+    /// Number of requests on this upstream HTTP/2 connection that are in flight or about to be sent.
     active_requests: u32,
     /// Number of request bodies that are blocked by backpressure from the endpoint.
     blocked_bodies: usize,
@@ -119,7 +122,8 @@ impl ClientConn {
         ClientConn { state, is_used: true, last_used_at: 0 }
     }
 
-    /// Waits briefly, and returns whether the endpoint has responded with HTTP/1. A silent endpoint is assumed to be slow.
+    /// Waits briefly for the endpoint's reply to the HTTP/2 preface, and returns whether it was in HTTP/1. An endpoint
+    /// that sends nothing is assumed to be a slow HTTP/2 server.
     pub(crate) async fn peer_is_http1(&self) -> bool {
         let detected = poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
@@ -129,7 +133,8 @@ impl ClientConn {
         timeout(DETECT_TIMEOUT, detected).await == Ok(false)
     }
 
-    /// Whether the connection is neither full nor stalled. No task is woken when that changes.
+    /// Whether the upstream HTTP/2 connection can take another request: it is neither at its stream limit nor stalled.
+    /// No task is woken when that changes.
     pub(crate) fn has_capacity(&self) -> bool {
         let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, .. } =
             &*self.state.borrow();
@@ -143,7 +148,8 @@ impl ClientConn {
             && refused_at.is_none_or(|since| since.elapsed() > REFUSED_BACKOFF)
     }
 
-    /// Creates the handle for a new request, even if the connection is full.
+    /// Creates the stream handle for a new request on the upstream HTTP/2 connection, even if the connection is at its
+    /// stream limit.
     pub(crate) fn new_stream(&mut self) -> ClientStreamIo {
         self.is_used = true;
         self.state.borrow_mut().active_requests += 1;
@@ -173,7 +179,7 @@ impl Drop for ClientConn {
 }
 
 impl SharedState {
-    /// Records that a request body has become blocked.
+    /// Records that sending a request body on the upstream HTTP/2 connection is blocked by backpressure.
     pub(super) fn on_body_blocked(&mut self) {
         self.blocked_bodies += 1;
         self.stalled_since.get_or_insert_with(Instant::now);
@@ -243,7 +249,8 @@ impl ConnTask {
         }
     }
 
-    /// Reads and writes frames. Ready with the GOAWAY error code when this side closes the connection.
+    /// Reads and writes the frames of an upstream HTTP/2 connection. Resolves to the GOAWAY error code when the proxy
+    /// closes the connection.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Reason>> {
         self.state.borrow_mut().streams.mux.begin_poll(cx);
         while let Poll::Ready(n) = self.read_buf.poll_fill(cx, &self.buffers, &mut self.io)? {
@@ -261,7 +268,7 @@ impl ConnTask {
         if self.state.borrow().is_finished() { Poll::Ready(Ok(Reason::NO_ERROR)) } else { Poll::Pending }
     }
 
-    /// Processes all complete frames in the read buffer.
+    /// Processes all complete HTTP/2 frames in the upstream connection's read buffer.
     fn process_frames(&mut self) -> Result<(), H2Error> {
         let mut state = self.state.borrow_mut();
         // An HTTP/1 response parses as an oversized frame.

@@ -17,16 +17,17 @@ use super::describe_io_error;
 use crate::files::SecretValue;
 
 const USER_AGENT: &str = "flotilla-check";
-/// Maximum number of bytes of a response body that are searched for the expected text.
+/// Maximum number of bytes of an HTTP health check's response body that are searched for the expected text.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) struct HttpCheck<'a> {
     pub(super) path: &'a str,
     pub(super) host: &'a str,
     pub(super) headers: &'a [(String, String)],
-    /// Status codes that pass, as inclusive ranges.
+    /// HTTP status codes that pass the health check, as inclusive ranges.
     pub(super) statuses: &'a [(u16, u16)],
-    /// Text that the body must contain. If it is empty the body is not read, so its length does not matter.
+    /// Text that the body of a health check response must contain. If it is empty, the body is not read and may have
+    /// any length.
     pub(super) body: &'a str,
 }
 

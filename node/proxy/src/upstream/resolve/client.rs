@@ -24,9 +24,9 @@ use tokio::{
 
 use super::resolv_conf::ResolvConf;
 
-/// How long to wait for the other address family once one has been answered. RFC 8305 §3 suggests 50 ms for interactive
-/// use. A server that never responds for one family thus causes little delay, and one that is merely slow is queried
-/// again soon.
+/// How long a DNS lookup waits for the second of its A and AAAA answers once the first has arrived. RFC 8305 §3
+/// suggests 50 ms for interactive use. A server that never responds for one address family thus causes little delay,
+/// and one that is merely slow is queried again soon.
 const RESOLUTION_DELAY: Duration = Duration::from_millis(250);
 /// How long to wait for the other address family after NXDOMAIN, which some servers wrongly return for one family only
 /// (RFC 4074 §4.2).
@@ -42,20 +42,20 @@ static QUERY_PERMITS: Semaphore = Semaphore::const_new(1_024);
 /// The result of one query to one DNS server.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum DnsResponse {
-    /// Records of the requested type, with the lowest TTL among them and their CNAME chain, in seconds.
+    /// DNS records of the requested type, with the lowest TTL among them and their CNAME chain, in seconds.
     Records(Vec<RData>, u32),
     /// A CNAME whose target's records are not in the response, with its TTL in seconds.
     Cname(Name, u32),
     /// The name exists, but has no records of the requested type (NODATA).
     NoRecords,
     NxDomain,
-    /// The server failed or refused to resolve the name.
+    /// The DNS server failed or refused to resolve the name.
     Failed(String),
-    /// The exchange with the server failed with an I/O error.
+    /// The query to the DNS server failed with an I/O error.
     Unreachable(String),
 }
 
-/// The merged answers to the queries for one name.
+/// The merged DNS answers for one name, across all queried record types.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Records {
     pub(super) all: Vec<RData>,
@@ -78,8 +78,8 @@ pub(super) enum LookupError {
     NoResponse(String),
 }
 
-/// Queries the servers in `order` until one gives a definitive answer. An unresponsive server is moved to the end of
-/// `order`, so that a lookup across several search domains waits for it only once.
+/// Queries the DNS servers listed in `order` until one gives a definitive answer. An unresponsive server is moved to
+/// the end of the list, so that a lookup across several search domains waits for it only once.
 pub(super) async fn query_servers(
     servers: &ResolvConf,
     order: &mut Vec<SocketAddr>,
@@ -111,7 +111,8 @@ pub(super) async fn query_servers(
     Err(server_error.unwrap_or(no_response))
 }
 
-/// Queries one server for all record types concurrently, each from its own port. Returns the responses that arrive in time.
+/// Queries one DNS server for all requested record types concurrently, each from its own source port. Returns the
+/// responses that arrive in time.
 async fn query_server(
     servers: &ResolvConf,
     server: SocketAddr,
@@ -208,7 +209,7 @@ async fn query_following_cnames(
     DnsResponse::Failed("CNAME chain is too long".to_owned())
 }
 
-/// Classifies a response and extracts the records of the requested type.
+/// Classifies a DNS response and extracts the records of the requested type.
 fn classify_response(message: &Message, record_type: RecordType) -> DnsResponse {
     match message.response_code {
         ResponseCode::NoError => {}
@@ -241,7 +242,7 @@ fn classify_response(message: &Message, record_type: RecordType) -> DnsResponse 
     }
 }
 
-/// Sends one query and returns its response.
+/// Sends one DNS query to a server and returns the response.
 async fn exchange(
     servers: &ResolvConf,
     server: SocketAddr,

@@ -16,7 +16,8 @@ use tokio::{
 use super::{Query, QueryKind, Resolver};
 use crate::{app_group::Membership, config::ResolveConfig, upstream::Resolution};
 
-/// How long to wait for one address before the next one is tried as well (RFC 8305 §5, Connection Attempt Delay).
+/// How long to wait for a connection to one address before also trying the next one (RFC 8305 §5, Connection Attempt
+/// Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to a host, given as a name or an IP address. Names are resolved like those of targets, with `/etc/hosts`
@@ -26,13 +27,14 @@ pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     connect_from(None, host, port).await
 }
 
-/// Like [`connect`], but binds to the local address `source` if it is compatible with the destination. The peer may
-/// identify a multi-homed machine by one of its addresses.
+/// Opens a TCP connection to a host like [`connect`], but binds to the local address `source` if it is compatible with
+/// the destination. The peer may identify a multi-homed machine by one of its addresses.
 pub async fn connect_from(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     connect_any(source, resolve_host(host).await?, port).await
 }
 
-/// Like [`connect`], but connects only to addresses in the networks that the app's group is allowed to reach.
+/// Opens a TCP connection to a host like [`connect`], but only to addresses in the networks that the app's group is
+/// allowed to reach.
 pub(crate) async fn connect_within(membership: &Membership, host: &str, port: u16) -> io::Result<TcpStream> {
     let (allowed, denied): (Vec<_>, Vec<_>) =
         resolve_host(host).await?.into_iter().partition(|ip| membership.may_connect_to(*ip));

@@ -28,11 +28,12 @@ const HOSTS_FILE_TTL: u32 = u32::MAX;
 pub(super) struct DnsAnswer {
     pub(super) addresses: Vec<ResolvedAddress>,
     pub(super) ttl: Duration,
-    /// Whether the answer for one of the address families is missing.
+    /// Whether the DNS answer is incomplete, because the A or the AAAA query got no answer.
     pub(super) is_partial: bool,
 }
 
-/// The last answer for each address family of a host, and when it was received.
+/// A cache of the last DNS answer for each host name and address family (A or AAAA), with the time at which it was
+/// received.
 #[derive(Debug, Default)]
 pub(super) struct FamilyCache(HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>);
 
@@ -44,8 +45,8 @@ struct HostAnswer {
 }
 
 impl FamilyCache {
-    /// Fills in a missing address family from the cache, unless the entry is older than `stale`, and caches the new
-    /// answers.
+    /// Fills in the A or AAAA addresses that are missing from a DNS answer with cached ones younger than the duration
+    /// `stale`, and caches the addresses that were received.
     fn fill_missing(&mut self, name: &str, host: &mut HostAnswer, now: Instant, stale: Duration) {
         for kind in [RecordType::A, RecordType::AAAA] {
             let key = (name.to_owned(), kind);
@@ -170,8 +171,8 @@ fn is_localhost(name: &str) -> bool {
     last.is_some_and(|label| label.eq_ignore_ascii_case("localhost"))
 }
 
-/// Queries each candidate from the search list until one resolves. A failed candidate does not stop the search, unless
-/// no server responds at all.
+/// Looks up each candidate name from the DNS search list until one resolves. A failed candidate does not stop the
+/// search, unless no server responds at all.
 async fn search(
     system: &SystemConfig,
     name: &str,

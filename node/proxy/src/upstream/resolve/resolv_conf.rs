@@ -42,7 +42,8 @@ impl Hosts {
         Hosts(hosts)
     }
 
-    /// Returns the addresses of all lines with this name, ignoring case. For IPv4, `::1` counts as 127.0.0.1.
+    /// Returns the addresses of all `/etc/hosts` lines with this name, ignoring case. For an IPv4 lookup, `::1` counts
+    /// as 127.0.0.1.
     pub(super) fn find(&self, name: &str, family: Family) -> Vec<IpAddr> {
         let of_family = |ip: &IpAddr| match (family, ip.to_canonical()) {
             (Family::V4, IpAddr::V6(Ipv6Addr::LOCALHOST)) => Some(Ipv4Addr::LOCALHOST.into()),
@@ -65,18 +66,18 @@ impl Hosts {
 pub(super) struct ResolvConf {
     /// The DNS servers in the order in which they are queried; never empty.
     pub(super) addresses: Vec<SocketAddr>,
-    /// Domains in which a short name is searched.
+    /// The DNS search list: domains that are appended to a short name to resolve it.
     search: Vec<String>,
     /// Minimum number of dots for a name to be tried as an absolute name before the search list is applied.
     ndots: usize,
-    /// How long to wait for a response from one server.
+    /// How long to wait for a response from one DNS server.
     pub(super) timeout: Duration,
-    /// Number of times that an unresponsive server is queried.
+    /// Number of times that an unresponsive DNS server is queried.
     pub(super) attempts: u32,
-    /// Whether the server that is queried first rotates round robin.
+    /// Whether lookups rotate through the DNS servers round robin, instead of always starting with the first.
     pub(super) rotate: bool,
     pub(super) use_edns: bool,
-    /// Whether queries use TCP only (`use-vc`).
+    /// Whether DNS queries use TCP only (the `use-vc` option of `/etc/resolv.conf`).
     pub(super) use_tcp: bool,
     /// Whether AAAA queries are suppressed (`no-aaaa`).
     pub(super) no_aaaa: bool,
@@ -105,11 +106,11 @@ impl Default for ResolvConf {
 /// The environment variables and host name that complement `/etc/resolv.conf`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ResolverEnv {
-    /// The variable `LOCALDOMAIN`, which replaces `search`.
+    /// The environment variable `LOCALDOMAIN`, which replaces the `search` list of `/etc/resolv.conf`.
     pub(super) local_domain: Option<String>,
-    /// The variable `RES_OPTIONS`, which is applied after `options`.
+    /// The environment variable `RES_OPTIONS`, which is applied after the `options` lines of `/etc/resolv.conf`.
     pub(super) options: Option<String>,
-    /// The host name. The part after its first dot is the search domain if no other is configured.
+    /// The machine's host name. The part after its first dot is the DNS search domain if no other is configured.
     pub(super) host_name: String,
 }
 
@@ -145,7 +146,8 @@ impl ResolvConf {
         servers
     }
 
-    /// Applies the options of an `options` line or of `RES_OPTIONS`. Unknown and irrelevant options are ignored.
+    /// Applies DNS resolver options from an `options` line of `/etc/resolv.conf` or from `RES_OPTIONS`. Unknown and
+    /// irrelevant options are ignored.
     fn apply_options(&mut self, options: &str) {
         for option in options.split_whitespace() {
             let (name, number) = option.split_once(':').unwrap_or((option, ""));

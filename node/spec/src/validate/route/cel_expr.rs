@@ -21,7 +21,7 @@ enum Type {
     Text,
     Bytes,
     Null,
-    /// A map from strings to strings, such as `headers` and `query`.
+    /// The CEL type of a map from strings to strings, such as the request variables `headers` and `query`.
     StringMap,
     Map,
     List,
@@ -74,7 +74,7 @@ pub(super) fn check(text: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the type of an expression. `scope` holds the variables of the enclosing macros.
+/// Returns the type of a CEL expression. `scope` holds the variables bound by the enclosing macros.
 fn type_of(expr: &IdedExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, String> {
     match &expr.expr {
         Expr::Literal(literal) => Ok(match literal {
@@ -132,7 +132,8 @@ fn unknown_variable_message(name: &str) -> String {
     format!("unknown variable `{name}`; expected one of {}", names.join(", "))
 }
 
-/// Returns the type of a comprehension, which the parser expands the macros `all`, `exists`, `filter` and `map` to.
+/// Returns the type of a CEL comprehension, the form to which the parser expands the macros `all`, `exists`, `filter`
+/// and `map`.
 fn type_of_comprehension(
     comprehension: &ComprehensionExpr,
     scope: &mut Vec<(String, Type)>,
@@ -248,7 +249,7 @@ fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type
     }
 }
 
-/// Returns the string literals of an operand: the operand itself, or the elements of a list.
+/// Returns the string literals in an operand of a CEL expression: the operand itself, or the elements of a list.
 fn string_literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
     let elements = match &expr.expr {
         Expr::List(list) => list.elements.as_slice(),
@@ -260,7 +261,7 @@ fn string_literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Checks that a request variable can ever equal the literal that it is compared with.
+/// Checks that a request variable in a CEL expression can ever equal the string literal that it is compared with.
 fn check_possible_value(variable: &IdedExpr, text: &str) -> Result<(), String> {
     let Expr::Select(select) = &variable.expr else { return Ok(()) };
     let Expr::Ident(name) = &select.operand.expr else { return Ok(()) };

@@ -23,7 +23,8 @@ mod ports;
 mod teams;
 mod users;
 
-/// Approximate maximum size of a change in bytes, so that it fits into one log entry.
+/// Approximate maximum size of one cluster state change in a backup restore, in bytes, so that it fits into one Raft
+/// log entry.
 const CHANGE_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Default)]
@@ -32,15 +33,16 @@ pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
     pub(super) apps: Vec<AppChanged>,
     pub(super) balancers: Vec<String>,
-    /// Descriptions of the restored teams, secrets, certificates and CA settings.
+    /// Descriptions of the teams, secrets, certificates and CA settings restored from the backup.
     pub(super) keys: Vec<String>,
-    /// The restored users, each with its role.
+    /// The users restored from the backup, each with its role.
     pub(super) users: Vec<String>,
-    /// Descriptions of the restored manual scales and target overrides.
+    /// Descriptions of the manually set replica counts and the target overrides (weights and drains) restored from the
+    /// backup.
     pub(super) overrides: Vec<String>,
-    /// Items that cannot be restored now, but may be when the restore is repeated.
+    /// Items of the backup that cannot be restored now, but may succeed when the restore is repeated.
     pub(super) missing: Vec<RestoreIssue>,
-    /// Differences from the backup that repeating the restore does not remove.
+    /// Differences between the restored cluster and the backup that would remain even if the restore were repeated.
     pub(super) warnings: Vec<RestoreIssue>,
     /// Whether some items are not restored because the backup's data encryption key is not available.
     pub(super) has_undecrypted: bool,
@@ -87,7 +89,8 @@ pub(super) struct Clocks {
     pub(super) wall: Timestamp,
 }
 
-/// Plans a restore. `place` chooses the nodes for an app, given the preferred ones, or returns why there are none.
+/// Plans the changes that restore a backup. The callback `place` chooses the nodes for an app, given the preferred
+/// nodes, or returns why no node is suitable.
 pub(super) fn plan(
     fleet: &Fleet,
     backup: &Fleet,
@@ -195,7 +198,7 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Restores apps that all belong to the same team, or to none.
+    /// Adds a batch of apps from the backup to the restore plan. The apps must all belong to the same team, or to none.
     fn apply(&mut self, apps: Vec<RestoreApp>) -> Result<(), String> {
         let team = apps.first().and_then(|app| self.team_of(&app.apply.spec));
         let change = match self.with_history {
@@ -212,7 +215,8 @@ impl RestorePlanner<'_> {
         Ok(())
     }
 
-    /// Makes restored apps roll out like a rollback: gated on readiness, without canary steps or a promotion.
+    /// Makes the rollouts of apps restored from a backup wait only for readiness, without canary steps or manual
+    /// promotion, as in a rollback.
     fn expedite(&mut self) {
         for changed in self.plan.apps.clone() {
             if let Some(promotion) = pace::expedite(&self.fleet, &changed)
@@ -223,8 +227,9 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Restores the scale and the target overrides of an app that the cluster has. A target override that was set since
-    /// the backup is kept: an old file must not send traffic to a server that is under repair.
+    /// Restores an existing app's manual replica count and target overrides (weights and drains) from the backup. A
+    /// target override set since the backup is kept: an old backup must not send traffic to a server that is under
+    /// repair.
     fn restore_overrides(&mut self, saved: &App) {
         let app = &saved.spec.name;
         let current = Arc::clone(&self.fleet.apps[app]);

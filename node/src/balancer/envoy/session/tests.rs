@@ -38,7 +38,7 @@ fn request(names: &[&str], nonce: &str, nack_error: Option<&str>) -> DiscoveryRe
     }
 }
 
-/// The hosts of a resource, each as its address and health status.
+/// Returns the address and health status of each endpoint in an xDS resource.
 fn hosts(resource: &Any) -> Vec<(String, i32)> {
     let assignment = ClusterLoadAssignment::decode(resource.value.as_slice()).unwrap();
     let endpoints = assignment.endpoints.iter().flat_map(|group| &group.lb_endpoints);
@@ -107,7 +107,8 @@ fn fleet(states: &[(&str, EndpointState)]) -> BTreeMap<String, Arc<Service>> {
     states.iter().map(one).collect()
 }
 
-/// Returns the acknowledged state of each service, and whether the client has acknowledged the last response.
+/// Returns the endpoint state that the xDS client has acknowledged for each service, and whether it has acknowledged
+/// the last response.
 fn ack_status(session: &impl Session) -> (Vec<Option<EndpointState>>, bool) {
     let stream = session.stream();
     let acked = stream.acked.values().map(|acked| acked.as_ref().map(|service| service.endpoints[0].state));

@@ -34,7 +34,8 @@ fn service(endpoints: &[(u8, EndpointState)]) -> Service {
     }
 }
 
-/// Builds a backend from rows such as `flotilla1 10.0.0.1:8080 100 0`: name, address, weight, admin bits.
+/// Builds an HAProxy backend for tests from rows such as `flotilla1 10.0.0.1:8080 100 0`: server name, address, weight,
+/// admin state bits.
 fn backend(rows: &[&str]) -> Backends {
     let server = |row: &&str| {
         let fields: Vec<&str> = row.split(' ').collect();

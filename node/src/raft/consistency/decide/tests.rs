@@ -11,7 +11,7 @@ fn cluster(id: &str) -> ClusterRef {
     ClusterRef { id: ClusterId(id.to_owned()), name: "fra".to_owned() }
 }
 
-/// Node 1 of the voters 1, 2 and 3 in cluster `b`, with a log up to index 10.
+/// Builds the local node of a test: node 1 of the voters 1, 2 and 3 in cluster `b`, with a Raft log up to index 10.
 fn me(words: &str) -> LocalNode {
     let has = |word| words.split(' ').any(|flag| flag == word);
     LocalNode {
@@ -30,7 +30,7 @@ fn me(words: &str) -> LocalNode {
     }
 }
 
-/// A peer whose log ends at index 20. The first word is its id.
+/// Builds a test peer whose Raft log ends at index 20. The first word of the description `words` is the peer's id.
 fn peer(words: &str) -> PeerState {
     let has = |word| words.split(' ').any(|flag| flag == word);
     let id = NodeId(words[..1].parse().unwrap());

@@ -39,7 +39,7 @@ fn token(algorithm: Algorithm, kid: Option<&str>, claims: &Value, key: &Encoding
     encode(&header, claims, key).unwrap()
 }
 
-/// A token with these claims, signed with the secret `s`.
+/// Returns a test JWT with these claims, signed with the one-letter HMAC secret "s".
 fn token_with_claims(claims: &Value) -> String {
     token(Algorithm::HS256, Some("a"), claims, &EncodingKey::from_secret(b"s"))
 }
@@ -105,7 +105,7 @@ fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
     assert_eq!(verify_token(&forged, &set, &config(), NOW), Err(JwtError::Signature));
 }
 
-/// A token with this header, signed with the secret `s`.
+/// Returns a test JWT with this JOSE header, signed with the one-letter HMAC secret "s".
 fn token_with_header(header: &Value) -> String {
     let signed =
         format!("{}.{}", b64(header.to_string().as_bytes()), b64(valid_claims().to_string().as_bytes()));

@@ -122,7 +122,7 @@ fn forwarding_headers_need_a_trusted_peer_and_apply_to_one_request_only() {
     );
 }
 
-/// The headers that are sent upstream, except `Host`.
+/// Returns the headers that the proxy sends upstream for a test request, except `Host`.
 fn upstream_headers(headers: &str) -> Vec<String> {
     let mut head = request(headers);
     let client_info = client_info_of(&head);

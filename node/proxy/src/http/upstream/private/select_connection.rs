@@ -5,7 +5,8 @@ use crate::http::connection_auth::Credentials;
 /// The progress of NTLM or Negotiate authentication on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AuthStatus {
-    /// The target has sent a challenge, and waits for the client's reply.
+    /// The upstream server has sent an NTLM or Negotiate challenge on this connection, and waits for the client's
+    /// reply.
     Challenged,
     /// A multi-step NTLM or Negotiate handshake has succeeded on the connection. Repeating it on another connection
     /// costs more than a short wait for this one.
@@ -29,9 +30,9 @@ pub(super) type Candidate = (u64, AuthStatus, Usage);
 pub(super) enum Choice {
     Existing(u64),
     Wait,
-    /// A new connection, which becomes private to the client.
+    /// Use a new upstream connection, which becomes dedicated to the client.
     New,
-    /// A connection from the pool that all clients share.
+    /// Use an upstream connection from the pool that all clients share.
     Pooled,
 }
 

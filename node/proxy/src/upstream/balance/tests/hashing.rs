@@ -35,7 +35,7 @@ fn set_with_ports(numbers: &[u16], down: &[u16]) -> EndpointSet {
     EndpointSet::new(numbers.iter().map(endpoint).collect(), available)
 }
 
-/// Maps endpoint indexes to port numbers, because an index changes with the list.
+/// Maps the indexes of picked endpoints to their port numbers, which stay the same when endpoints are added or removed.
 fn owner_ports(owners: &[u32], numbers: &[u16]) -> Vec<u32> {
     owners.iter().map(|&owner| numbers[owner as usize].into()).collect()
 }

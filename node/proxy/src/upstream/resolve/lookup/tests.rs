@@ -22,7 +22,8 @@ fn system_config(servers: &[&NameServer], options: &str) -> SystemConfig {
     SystemConfig { hosts: Hosts::parse("10.0.0.7 Listed"), servers }
 }
 
-/// Returns the resolved addresses, followed by `+` if the answer is partial, or else the error message.
+/// Runs a DNS lookup and formats the result as text: the addresses, followed by `+` if the answer is partial, or else
+/// the error message.
 async fn lookup_text(system: &SystemConfig, query: &Query, family_cache: &mut FamilyCache) -> String {
     match look_up(system, query, family_cache).await {
         Ok(DnsAnswer { addresses, ttl: _, is_partial }) => {

@@ -7,11 +7,13 @@ use flotilla_spec::{AppName, Replicas};
 
 use super::{RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
-/// Maximum number of (app, node) pairs in one command, so that it fits into a log entry.
+/// Maximum number of (app, node) pairs in one command that reserves ports during a backup restore, so that the command
+/// fits into a Raft log entry.
 const RESERVATIONS_PER_CHANGE: usize = 4_096;
 
 impl RestorePlanner<'_> {
-    /// Reserves the ports of all apps before the first one is restored, so that none takes the port of another.
+    /// Reserves the ports of all apps in the backup before the first app is restored, so that no app is allocated the
+    /// port of another.
     pub(super) fn reserve_ports(&mut self) {
         let (mut apps, mut size) = (BTreeMap::new(), 0);
         for app in live_apps(self.backup) {
@@ -40,7 +42,7 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Compares the ports after the restore with those in the backup.
+    /// Reports the apps whose ports after the restore differ from those in the backup.
     pub(super) fn report_ports(&mut self) {
         for app in live_apps(self.backup) {
             let (name, saved) = (&app.spec.name, saved_ports(self.backup, app));
@@ -59,7 +61,8 @@ impl RestorePlanner<'_> {
     }
 }
 
-/// Lists the port changes that clients of the app would notice, as pairs of subject and explanation.
+/// Lists the differences between an app's ports in the backup and after the restore that its clients would notice, each
+/// as a subject and an explanation.
 fn differences(
     app: &AppName,
     saved: &PortsByNode,

@@ -35,14 +35,15 @@ impl RestorePlanner<'_> {
         change.in_team(self.backup.teams.team_of(object), self.fleet.index)
     }
 
-    /// The team to which a restored app belongs. An app that exists keeps its owner.
+    /// Returns the team that owns an app restored from a backup. An app that already exists in the cluster keeps its
+    /// current owner.
     pub(super) fn team_of(&self, spec: &AppSpec) -> Option<String> {
         let fleet = if self.fleet.apps.contains_key(&spec.name) { &self.fleet } else { self.backup };
         fleet.teams.team_of_app(&spec.name).map(str::to_owned)
     }
 
-    /// Authorizes an app as `app apply` would. Also rejects it if it refers to a secret or certificate whose name a
-    /// team has taken since the backup.
+    /// Authorizes an app from a backup as `app apply` would. Also rejects the app if it refers to a secret or
+    /// certificate whose name a team has taken since the backup.
     pub(super) fn authorize(&self, spec: &AppSpec) -> Result<(), String> {
         let checked = Scope::of_team(self.team_of(spec)).check_specs(&self.fleet, &[spec]);
         checked.map_err(|denial| format!("{}; {}", denial.message, denial.help))?;

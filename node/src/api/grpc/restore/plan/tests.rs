@@ -68,7 +68,7 @@ impl TestCluster {
         self.0.fleet.assignments_of(node, &app(name)).next_back().unwrap().1.ports[0]
     }
 
-    /// Plans a restore and applies its changes.
+    /// Plans the restore of a backup, and applies the planned changes to the test cluster.
     fn restore(&mut self, backup: &Fleet) -> Plan {
         let plan = self.plan(backup);
         for change in &plan.changes {
