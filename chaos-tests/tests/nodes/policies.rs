@@ -321,7 +321,7 @@ async fn a_sticky_cookie_works_on_every_node_through_a_rollout_a_restart_and_a_d
     site.apply(&settings(&[3004, 3003, 3000])).await;
     expect_session(&site).await;
     let target = format!("{}:{port}", site.target.ip());
-    site.fleet.cli(["target", "drain", "web", &target]).await.assert_exit(0);
+    site.fleet.cli(["target", "drain", "web", &target, "--yes"]).await.assert_exit(0);
     eventually("the target gets no new sessions", SOON, async || {
         for node in [0, 0, 0, 0, 1, 1, 1, 1] {
             anyhow::ensure!(visit(&site, node, "").await.0 != Some(port));

@@ -24,7 +24,7 @@ const DAY_SECS: u64 = 24 * 3600;
 #[command(
     allow_missing_positional = true,
     after_help = "Examples:
-    flotilla app explain web 'GET http://web.example//admin?x=1'
+  flotilla app explain web 'GET http://web.example//admin?x=1'
   flotilla app explain -f web.toml 'POST http://web.example/login' -H 'x-canary: 1' --client 10.0.0.7"
 )]
 pub(crate) struct Args {

@@ -22,7 +22,7 @@ use crate::{
     generation::policy::{filter_indexes, foreign_auth_headers},
     http::{
         cors::{self, Cors},
-        direct_response::{LocalResponse, Redirect},
+        direct_response::Redirect,
         error::ProxyError,
         error_page,
         headers::{self, BadRequest, ClientInfo, RequestOptions},

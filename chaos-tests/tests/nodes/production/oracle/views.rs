@@ -16,6 +16,7 @@ use crate::production::{
     deployment::{ExpectedState, try_flotilla, wait_until},
     machine::{Machine, State},
     shell::try_sh,
+    site::has_0_3_settings,
 };
 
 /// The exit code of commands that need a leader and find none.
@@ -111,7 +112,8 @@ async fn no_quorum(nodes: &[Machine]) -> Result<()> {
 async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     let ports = json("app ports").await?;
     let mut placement = Placement::new();
-    for app in CLIENTS.iter().map(|client| client.app) {
+    // The client of `api` also checks `docs`, which shares its host.
+    for app in CLIENTS.iter().map(|client| client.app).chain(has_0_3_settings().then_some("docs")) {
         let serving = items(&ports["items"]).filter(|port| port["app"] == app && port["desired"] == "serve");
         let assigned =
             serving.map(|port| (text(&port["node"]).to_owned(), port["port"].to_string().parse().unwrap()));
@@ -129,7 +131,9 @@ async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
 }
 
 fn serving_nodes(nodes: &[Machine], placement: &Placement, app: &str) -> BTreeSet<IpAddr> {
-    let serving = nodes.iter().filter(|node| should_serve(node) && placement[app].contains_key(&node.name));
+    let serving = nodes.iter().filter(|node| {
+        should_serve(node) && placement.get(app).is_some_and(|on| on.contains_key(&node.name))
+    });
     serving.map(|node| node.address.into()).collect()
 }
 
