@@ -103,7 +103,7 @@ async fn api_policies(http: &mut Http<'_>, bearer: &str) -> Result<()> {
     let response = http.get("/feeds/a", &[("x-api-key", API_KEY), ("cookie", cookie)]).await?;
     ensure!(!response.headers().contains_key("set-cookie"), "the sticky cookie {cookie} was replaced");
     let response = http.get("/docs/intro", &[]).await?;
-    expect_page(http.session, &response, "www", "/intro").context("the app below /docs")
+    expect_body(&response, 200, targets::page("www", "/intro").as_bytes()).context("the app below /docs")
 }
 
 pub(super) async fn download(session: &mut Session, version: Version) -> Result<()> {
