@@ -157,7 +157,8 @@ impl TestFleet {
         self.cli_with_program(&self.program, &[node]).run(arguments).await
     }
 
-    /// Returns a CLI that runs `program`, such as another version, against the given nodes.
+    /// Returns a test handle that runs the CLI binary `program`, such as one from another release, against the given
+    /// nodes.
     pub fn cli_with_program(&self, program: &Path, nodes: &[usize]) -> Cli {
         let addresses: Vec<_> =
             nodes.iter().map(|&node| self.nodes[node].cluster_address().to_string()).collect();

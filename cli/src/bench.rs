@@ -236,7 +236,7 @@ impl Protocol {
     }
 }
 
-/// Runs a load until it completes or Ctrl-C is pressed, then prints the results.
+/// Runs a load test until it completes or Ctrl-C is pressed, then prints the results.
 async fn run_and_report(
     kind: &str,
     connect: &ConnectArgs,

@@ -234,7 +234,7 @@ fn render(style: Style, headers: bool, listed: &[Certificate]) -> String {
     table::render(style, headers.then_some(&head[..]), rows.collect()).trim_end().to_owned()
 }
 
-/// Formats the expiry time. A certificate that has not been issued yet has none.
+/// Formats a certificate's expiry time, or returns "pending" if the certificate has not been issued yet.
 fn format_expiry(certificate: &Certificate, zone: &TimeZone) -> String {
     if certificate.not_after_ms == 0 {
         "pending".to_owned()

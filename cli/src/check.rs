@@ -55,7 +55,7 @@ struct FleetSnapshot {
     apps: Vec<App>,
     targets: Vec<Target>,
     now_ms: u64,
-    /// Whether only one node was queried (`--local`).
+    /// Whether `flotilla check` queried only one node (`--local`) instead of the whole cluster.
     is_local: bool,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct Section {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Check {
     pub(crate) verdict: Verdict,
-    /// Code for `flotilla explain`; empty if the check passed.
+    /// The error code of a diagnostic check, which can be looked up with `flotilla explain`; empty if the check passed.
     pub(crate) code: String,
     pub(crate) message: String,
     pub(crate) help: String,

@@ -50,7 +50,8 @@ const KEEPALIVE: Duration = Duration::from_secs(3);
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 /// Maximum backoff between two attempts of a write.
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// Maximum response size in bytes. With 10,000 apps, the response to `app list` is a few MiB.
+/// Maximum size in bytes of a gRPC response that the CLI accepts. With 10,000 apps, the response to `app list` is a few
+/// MiB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The error code returned by a node that belongs to no cluster yet. Other nodes in the client's address list may still
@@ -93,8 +94,9 @@ struct Node {
     dialer: Dialer,
     /// Connection to the node. It is established on first use and reconnects automatically.
     channel: OnceCell<Channel>,
-    /// Replacement connection with a client certificate that the user obtained after `channel` was established, for
-    /// example because mTLS was enabled in the meantime.
+    /// A second gRPC connection to the node, which presents a client certificate that the user obtained after the first
+    /// connection was established, for example because mTLS was enabled in the meantime. It replaces the first
+    /// connection.
     authenticated_channel: OnceCell<Channel>,
 }
 
@@ -102,7 +104,7 @@ struct Node {
 enum Unavailable {
     /// Connecting failed, so the request was never sent. Holds the reason.
     ConnectFailed(String),
-    /// The request was sent and its outcome is unknown, or the node returned a retryable error.
+    /// The CLI's gRPC request was sent and its outcome is unknown, or the node returned a retryable error.
     Transient(Status),
     /// The node is not a member of any cluster.
     NoCluster(Status),
@@ -292,8 +294,9 @@ impl Client {
         if self.nodes.len() > 1 { FAILOVER_AFTER } else { deadline.saturating_duration_since(Instant::now()) }
     }
 
-    /// Tries each node once, until one responds. If none does and some were only slow to connect, waits for those until
-    /// `deadline`. The inner error lists why each node was unavailable; the outer error is not retryable.
+    /// Tries an API call on each node once, until one responds. If none does, waits until `deadline` for the nodes that
+    /// were only slow to connect. In the nested result, the inner error lists why each node was unavailable; the outer
+    /// error is a failure that must not be retried.
     async fn try_each_node(
         &self,
         limit: Duration,
@@ -380,8 +383,8 @@ impl Node {
         known.get_or_try_init(|| self.connect(&self.dialer, handshake)).await.cloned()
     }
 
-    /// Sends the call to this node, and retries once with a new client certificate if it is rejected as
-    /// unauthenticated. The outer error is the reason why connecting failed.
+    /// Sends a gRPC call to one node, and retries once with a new client certificate if the node rejects it as
+    /// unauthenticated. Returns a nested `Result` whose outer error is the reason why connecting failed.
     async fn send(
         &self,
         limit: Duration,

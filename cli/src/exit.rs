@@ -21,7 +21,7 @@ pub(crate) enum Exit {
     Unreachable = 3,
     /// The cluster has no leader, so nothing can be changed.
     NoLeader = 4,
-    /// The cluster or the app is no longer at the version that the command expected.
+    /// Exit code for a version conflict: the cluster or the app is no longer at the version that the command expected.
     Conflict = 5,
     /// The named app, version, node or other object does not exist.
     NotFound = 6,

@@ -43,10 +43,10 @@ pub(crate) struct RolloutRef {
     pub(crate) generation: u64,
 }
 
-/// The point at which to stop following a rollout.
+/// The point at which the CLI stops watching a rollout's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitUntil {
-    /// Stop when the new config generation is ready on every live node.
+    /// Stop following the rollout when the new config generation is ready on every live node.
     Ready,
     /// Stop when the rollout has finished, successfully or not.
     Finished,
@@ -60,7 +60,7 @@ impl WaitUntil {
 
 /// The final state of the watched rollouts, and the resulting exit code.
 pub(crate) struct WatchResult {
-    /// The watched rollouts, in the order in which they finished.
+    /// The rollouts whose progress the CLI followed, in the order in which they finished.
     pub(crate) rollouts: Vec<Rollout>,
     pub(crate) exit: Exit,
 }

@@ -56,7 +56,7 @@ pub(crate) struct GlobalArgs {
     /// The CLI context name and node addresses of each cluster that the command runs against, if `--context` names
     /// several clusters.
     regions: Vec<(String, Vec<String>)>,
-    /// Output file, if `-o` was given a path instead of a format.
+    /// The file to write the command's output to, if the CLI flag `-o` was given a path instead of an output format.
     pub(crate) output_file: Option<PathBuf>,
     /// The name of a CLI context (saved cluster connection) that the user requested but that does not exist.
     pub(crate) unknown_context: Option<String>,
@@ -135,7 +135,7 @@ impl GlobalArgs {
         Client::new(&self.addresses).with_timeout(self.request_timeout())
     }
 
-    /// Whether the command applies to several clusters.
+    /// Whether the CLI command runs against several clusters.
     pub(crate) fn has_regions(&self) -> bool {
         !self.regions.is_empty()
     }

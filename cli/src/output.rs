@@ -96,7 +96,7 @@ pub(crate) struct Output {
     pub(crate) format: Format,
     /// Whether progress and hints are suppressed. Data and errors are still printed.
     pub(crate) quiet: bool,
-    /// Whether tables have a header row.
+    /// Whether the tables that the CLI prints have a header row.
     pub(crate) headers: bool,
     pub(crate) stdout: Style,
     pub(crate) stderr: Style,

@@ -23,15 +23,16 @@ pub(crate) struct Region {
     pub(crate) globals: GlobalArgs,
 }
 
-/// The output of one region, split up so that it can be merged into a multi-region table.
+/// The output of a CLI command for one region (a separate cluster), split into parts so that it can be merged into a
+/// multi-region table.
 pub(crate) struct RegionOutput {
-    /// Summary lines for the region, printed above the table. Each line ends with a newline, as in `footer`.
+    /// Summary lines of one region's CLI output, printed above the multi-region table. Each line ends with a newline.
     pub(crate) header: String,
     pub(crate) columns: Vec<&'static str>,
     pub(crate) rows: Vec<Vec<TableCell>>,
     pub(crate) footer: String,
     pub(crate) json: Value,
-    /// The exit code that the command would have for this region alone.
+    /// The exit code that a multi-region CLI command would have if it had run against this region alone.
     pub(crate) exit: Exit,
 }
 

@@ -326,7 +326,7 @@ impl SpecError<'_> {
     }
 }
 
-/// Lets miette render the error with a source snippet.
+/// Lets the `miette` crate render an error in a spec file with a source snippet.
 impl miette::Diagnostic for SpecError<'_> {
     fn code<'b>(&'b self) -> Option<Box<dyn fmt::Display + 'b>> {
         Some(Box::new(self.diagnostic.code))

@@ -67,7 +67,8 @@ const RECONCILE_BATCH_SIZE: usize = 64;
 /// aborts, and the next one starts with the previous generation. If no generation is activating, a restart would not
 /// help.
 const STALL_MAX: Duration = Duration::from_secs(5);
-/// Timeout for compiling one config generation. Compiling takes milliseconds; a slow generation would block all others.
+/// Timeout for compiling one config generation of an app. Compiling normally takes milliseconds; without a timeout, one
+/// slow compilation would block all others.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for compiling an app with WebAssembly filters, which takes a second per megabyte of module plus filter
 /// start-up.
@@ -83,9 +84,9 @@ const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 
 pub(crate) type GenerationKey = (AppName, GenerationId);
 
-/// The running state that this node reports to the leader, and the Raft log index up to which it has reconciled. If
-/// that index were too high, the rollout coordinator would mistake a config generation that has not started yet for a
-/// removed one.
+/// The state of this node's apps as reported to the leader, and the Raft log index up to which the node has applied its
+/// assignments to the proxy. If that index were too high, the leader would mistake a config generation that has not
+/// started yet for a removed one.
 #[derive(Clone, Default)]
 pub(crate) struct RunningState {
     /// Raft log index up to which the node's agent has fully reconciled the proxy; 0 until it has processed the apps
@@ -116,7 +117,8 @@ pub(crate) struct Agent {
     desired_state: watch::Receiver<LastKnownGood>,
     /// The cluster state that the agent is reconciling, or last reconciled.
     applied_fleet: Arc<Fleet>,
-    /// Apps to reconcile in the next pass, whether or not they have changed.
+    /// Apps whose running state the node's agent must reconcile with the cluster state in its next pass, whether or not
+    /// they have changed.
     dirty: BTreeSet<AppName>,
     /// Changed apps that the agent has not reconciled yet.
     pending: BTreeSet<AppName>,
@@ -663,7 +665,8 @@ impl Agent {
         }
     }
 
-    /// Compares the running state with the desired state and queues all apps for batched checks. Drift is not expected.
+    /// Checks for configuration drift, which should never occur: compares the proxy's running state with the desired
+    /// state, and queues all apps to be rechecked in batches.
     async fn check_drift(&mut self) {
         if self.drift_check_queue.is_empty() {
             self.drift_check_queue = self.all_apps();

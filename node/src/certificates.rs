@@ -37,7 +37,7 @@ const PEM_BYTES_MAX: usize = 256 << 10;
 /// allow 255 bytes.
 const NAME_BYTES_MAX: usize = 250;
 
-/// Returns whether the load balancer with a given name is observed to route to an app on a port.
+/// A callback that returns whether the named external load balancer is observed to route traffic to an app on a port.
 pub(crate) type RoutesTo = Arc<dyn Fn(&str, &AppName, u16) -> bool + Send + Sync>;
 
 /// A validated certificate import, ready to be proposed to Raft.

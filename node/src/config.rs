@@ -90,7 +90,8 @@ pub struct AdminSection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JoinSection {
-    /// `host:port` of members to send the join request to. They are also contacted at every start.
+    /// `host:port` of the cluster members to which this node sends its join request. They are also contacted at every
+    /// start of the node.
     pub addresses: Vec<String>,
     /// File with the join token from `flotilla cluster token create`, for a cluster secured with mTLS.
     pub token_file: Option<PathBuf>,
@@ -279,7 +280,8 @@ pub struct Config {
     pub log_level: String,
     pub log_format: LogFormat,
     pub log_directory: PathBuf,
-    /// Number of metric series at which further per-route and per-target series are aggregated.
+    /// Limit on the number of metric series. Once it is reached, further per-route and per-target series are
+    /// aggregated.
     pub series_max: usize,
     /// The OTLP collector for traces and metrics; `None` disables the export.
     pub otlp: Option<OtlpConfig>,

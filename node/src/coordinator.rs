@@ -150,8 +150,8 @@ struct Coordinator {
     /// The check for moving apps between nodes to balance the load, while it runs on the blocking pool. With 10,000
     /// apps it is slow, so planning rounds do not wait for it.
     rebalance_task: Option<JoinHandle<(RebalanceInputs, Vec<Transition>)>>,
-    /// The inputs for which the last rebalance check found no app to move between nodes. The check is skipped until
-    /// they change.
+    /// The inputs of the last check for uneven load across nodes that found no app to move. The check is skipped until
+    /// these inputs change.
     last_balanced: Option<RebalanceInputs>,
     sampled_at: Instant,
     demands: autoscale::DemandHistory,
@@ -161,14 +161,14 @@ struct Coordinator {
     cleanup_deferred_since: Option<Instant>,
     /// When the rollout coordinator last planned a batch of its periodic resync of all apps.
     resynced_at: Instant,
-    /// Log index at which this leader took control of the rollouts; `None` if it has not yet.
+    /// Raft log index at which this leader took over coordinating the cluster's rollouts; `None` if it has not yet.
     in_control_since: Option<u64>,
 }
 
 /// The state that determines whether apps should be moved between nodes to balance the load.
 #[derive(PartialEq)]
 struct RebalanceInputs {
-    /// The Raft log index of the cluster state that the rebalance check used.
+    /// The Raft log index of the cluster state that was used to check whether apps should be rebalanced across nodes.
     index: u64,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,

@@ -58,7 +58,7 @@ pub use explain::explain;
 /// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
 pub use flotilla_proxy::Extensions;
-/// Settings of [`Standalone`].
+/// Settings of the proxy, as used by [`Standalone`] to serve apps without a cluster.
 pub use flotilla_proxy::ProxyConfig;
 pub use node::{
     run, take_over,

@@ -163,8 +163,8 @@ struct Node {
     last_known_good_file: Option<LastKnownGoodFile>,
     /// The background task that opens the node's Raft store; empty when no such task is running.
     opening: JoinSet<StoreOpenResult>,
-    /// The task that holds an interrupted attempt to rejoin the cluster until the disk allows creating a new Raft
-    /// store.
+    /// The task that waits until the disk allows creating a new Raft store, so that the node's interrupted attempt to
+    /// rejoin the cluster can resume.
     postponed_rejoin: JoinSet<Rejoin>,
     /// Cancelled when the node's listeners are about to close, which stops the agent that reconciles the proxy with the
     /// cluster state.
@@ -220,7 +220,8 @@ impl Node {
         }
     }
 
-    /// Runs the main loop. Returns the stop signal streams if the process must stay as the supervisor after an upgrade.
+    /// Runs the node's main loop. Returns the SIGTERM and SIGINT streams if, after a binary upgrade, this process must
+    /// keep running to supervise the new one.
     async fn run(mut self) -> anyhow::Result<Option<supervisor::StopSignals>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -514,7 +515,8 @@ impl Node {
         Ok(())
     }
 
-    /// Replaces the control plane that the APIs and the node's other tasks use, and returns the previous replica.
+    /// Replaces the control plane that the APIs and the node's other tasks use, and returns the Raft replica of the
+    /// previous control plane.
     fn publish(&self, control: Option<Arc<ControlPlane>>) -> Option<Arc<Replica>> {
         self.control_plane.send_replace(control.clone());
         self.balancers.send_replace(control.as_ref().map(|control| control.balancers.clone()));

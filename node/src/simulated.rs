@@ -72,7 +72,8 @@ pub enum Verdict {
     Duplicate,
 }
 
-/// How a member polls the others for its consistency checks.
+/// The seed addresses and RPC transport with which a simulated member polls the others to check that their Raft
+/// replicas are consistent.
 #[derive(Clone)]
 pub struct Poller<R> {
     pub seeds: Vec<String>,
@@ -111,7 +112,8 @@ impl Verdict {
     }
 }
 
-/// The parts of a simulated member's Raft store that the simulation provides.
+/// The data that the simulation supplies in place of a member's Raft store: the cluster state, the end of the log, and
+/// the log progress of the other members.
 pub struct Store {
     pub fleet: watch::Receiver<Arc<Fleet>>,
     pub log_end: LogEnd,
@@ -139,7 +141,8 @@ pub fn profile(name: &str, zone: &str) -> flotilla_raft_store::Member {
 }
 
 impl Member {
-    /// Creates a member that does not take part in Raft until [`Self::run`]. `wall` is its wall clock, which may jump.
+    /// Creates a simulated cluster member that does not take part in Raft until [`Self::run`] is called. `wall` is its
+    /// wall clock, which may jump.
     pub fn new(
         identity: Identity,
         zone: &str,
@@ -257,7 +260,7 @@ impl Member {
         self.replica.propose(Some(request), change).await.ok()
     }
 
-    /// Builds the change that `app apply` would propose for a spec on this member.
+    /// Builds the cluster state change that `app apply` would propose for an app spec if it ran on this simulated node.
     pub fn place(&self, spec: AppSpec) -> Change {
         let fleet = self.fleet();
         let is_assigned = |node: &NodeId| fleet.assignments_of(*node, &spec.name).next().is_some();
@@ -307,7 +310,7 @@ impl Member {
         self.replica.progress.merge(progress);
     }
 
-    /// The highest committed index that this member knows `node` to have stored.
+    /// The highest committed Raft log index that this cluster member knows `node` to have stored.
     pub fn progress_of(&self, node: NodeId) -> u64 {
         self.replica.progress_of(node)
     }
@@ -330,7 +333,8 @@ impl Member {
     }
 }
 
-/// Handlers for the RPCs of other members, equivalent to those in `api::grpc::peers`.
+/// A simulated cluster member's handlers for node-to-node RPCs, equivalent to the real gRPC handlers in
+/// `api::grpc::peers`.
 impl Member {
     /// Handles AppendEntries. Returns `None` if the request was rejected or Raft has stopped.
     pub async fn append_entries(

@@ -47,7 +47,7 @@ pub struct Applied {
     pub removed: Vec<AppName>,
 }
 
-/// Why [`Standalone::apply`] changed nothing.
+/// Why [`Standalone::apply`] failed to apply app specs to a proxy that runs without a cluster. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error("app `{app}`: {source}")]
@@ -160,8 +160,9 @@ impl Standalone {
         }
     }
 
-    /// Prepares all apps or none. Apps that release a host or port are prepared before those that take it. The
-    /// `removed` apps are drained if another app needs their hosts or ports.
+    /// Prepares the new configurations of all given apps, or of none if one fails. Apps that stop using a host name or
+    /// port are prepared before those that take it over. Apps that are being deleted (`removed`) are drained if another
+    /// app needs their host names or ports.
     async fn prepare_all(
         &mut self,
         apps: Vec<AppSpec>,

@@ -111,7 +111,7 @@ pub enum Change {
         quiet: Duration,
         /// Whether the node leaves the cluster after the drain.
         leaves: bool,
-        /// Whether the drain skips to its final phase because the node is already down.
+        /// Whether the node drain skips to its final phase because the node is already down.
         cut: bool,
     },
     /// Creates or updates apps atomically: if one is rejected, none is changed.
@@ -123,7 +123,8 @@ pub enum Change {
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
-    /// Stores the port reservations or a load balancer from a backup, which take effect later in the restore.
+    /// Stores settings from a backup that take effect later in the restore: ports reserved for apps, or a load balancer
+    /// that is added once its node joins.
     Restore(RestoreChange),
     DeleteApp {
         app: AppName,
@@ -174,11 +175,12 @@ pub enum Change {
     },
     /// Records an event from an external program that syncs specs to the cluster. Changes nothing else.
     Tell {
-        /// Human-readable name of the source that the specs are synced from.
+        /// Human-readable name of the source from which an external program syncs app specs to the cluster.
         source: String,
         message: String,
     },
-    /// Makes a new leader the rollout coordinator, and records its wall-clock offset.
+    /// Makes a new Raft leader the rollout coordinator, and records the offset between its wall clock and the cluster's
+    /// monotonic clock.
     TakeControl {
         term: u64,
         node: NodeId,
@@ -192,8 +194,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// Wraps the change in [`Change::InTeam`] if there is a team. `authorized_at` is the log index of the cluster state
-    /// against which the change was authorized.
+    /// Wraps a cluster state change in [`Change::InTeam`] if it is made on behalf of a team. `authorized_at` is the log
+    /// index of the cluster state against which the change was authorized.
     #[must_use]
     pub fn in_team(self, team: Option<&str>, authorized_at: u64) -> Self {
         match team {
@@ -267,7 +269,8 @@ pub enum Transition {
     Forget { node: NodeId, app: AppName, generation: GenerationId },
     /// Places the serving config generation on an additional node, or again on a node that is draining or removing it.
     Place { app: AppName, generation: GenerationId, node: NodeId },
-    /// Assigns an app to a node during an unfinished rollout, with the stable generation from which the rollout started.
+    /// Assigns an app to a node during an unfinished rollout, using the stable config generation from before the
+    /// rollout.
     PlaceStable { app: AppName, generation: GenerationId, node: NodeId },
     /// Adds a node to the unfinished rollout to `generation`. The node prepares it, and shifts traffic when the rollout
     /// reaches it.
@@ -286,7 +289,7 @@ pub enum Transition {
 }
 
 impl Transition {
-    /// The app that the transition applies to; `None` if it applies only to a node.
+    /// Returns the app that this decision of the rollout coordinator applies to; `None` if it applies only to a node.
     pub fn app(&self) -> Option<&AppName> {
         match self {
             Self::Advance { app, .. }
@@ -390,12 +393,14 @@ pub enum Rejection {
     Team { why: String },
     #[error("{why}")]
     QuotaExceeded { why: String },
-    /// A leader of another Raft term became the rollout coordinator after this command was proposed.
+    /// The command is stale: after it was proposed, the leader of another Raft term took over the coordination of
+    /// rollouts.
     #[error("term {proposed} has ended: the current term is {current}")]
     StaleTerm { proposed: u64, current: u64 },
-    /// The state changed after the command was planned, so its preconditions no longer hold.
+    /// The Raft command is rejected because the cluster state changed after it was planned, so its preconditions no
+    /// longer hold.
     ///
-    /// The text of `why` is stored with the reply, so a replayed log must produce the same text in every version.
+    /// The reason text is stored with the reply, so a replayed log must produce the same text in every version.
     #[error("stale: {why}")]
     Stale { why: String },
     /// The client has already sent a request with a higher sequence number.

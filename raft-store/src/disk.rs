@@ -42,7 +42,7 @@ pub use self::{
 };
 use crate::{Fleet, log::LogStore, state_machine::StateMachine};
 
-/// A store that has been opened and validated, and may participate in Raft.
+/// A Raft store (log and state machine) that has been opened and validated, so that its node may participate in Raft.
 #[derive(Debug)]
 pub struct OpenedStore {
     pub identity: Identity,

@@ -134,7 +134,7 @@ pub struct Fleet {
     pub orders: OrdMap<String, Arc<Order>>,
     /// The audit log: recent changes requested by users, oldest first.
     pub audit: Vector<Arc<Audit>>,
-    /// Recent events, oldest first.
+    /// Recent cluster events, oldest first.
     pub events: Vector<Arc<Event>>,
     /// The last request of each client and its result, for deduplicating retries.
     pub requests: OrdMap<String, Arc<CompletedRequest>>,
@@ -165,7 +165,7 @@ pub struct Controller {
 /// A human-readable record of something that happened in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Log index of the command that caused the event. Several events may share one.
+    /// Raft log index of the command that caused the cluster event. Several events may have the same index.
     pub index: u64,
     /// When the event happened, as wall-clock time since the Unix epoch.
     pub time: Timestamp,

@@ -9,7 +9,8 @@ use crate::{Batch, Fleet, codec};
 /// One state machine command of each kind, encoded as existing Raft stores hold them.
 pub(crate) static EVERY_COMMAND: LazyLock<Vec<u8>> =
     LazyLock::new(|| decode_hex(include_str!("../testdata/batch.hex")));
-/// The encoded cluster state that results from applying [`EVERY_COMMAND`].
+/// The encoded cluster state that results from applying [`EVERY_COMMAND`], a test batch with one Raft command of each
+/// kind.
 pub(crate) static FLEET: LazyLock<Vec<u8>> =
     LazyLock::new(|| decode_hex(include_str!("../testdata/fleet.hex")));
 
@@ -19,8 +20,8 @@ fn decode_hex(hex: &str) -> Vec<u8> {
     digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()
 }
 
-/// Checks that a batch survives an encoding round trip, and that two replicas that apply it are identical after each
-/// command: one built from the log, and one restored from a snapshot.
+/// Fuzz target: checks that a batch of Raft commands survives an encoding round trip, and that two replicas that apply
+/// it are identical after each command. One replica is built from the log, and the other is restored from a snapshot.
 pub fn fleet_commands(data: &[u8]) {
     let Ok(batch) = codec::decode_batch(data) else { return };
     let decoded = codec::decode_batch(&codec::encode_batch(&batch)).expect("an encoded batch decodes");

@@ -104,7 +104,7 @@ impl LogStore {
 pub struct LogEnd(Arc<dyn Fn() -> Option<LogId> + Send + Sync>);
 
 impl LogEnd {
-    /// Wraps a function that returns the id of the last entry of a log.
+    /// Creates a handle for reading the id of the last Raft log entry, from a function that returns that id.
     pub fn new(last: impl Fn() -> Option<LogId> + Send + Sync + 'static) -> Self {
         Self(Arc::new(last))
     }

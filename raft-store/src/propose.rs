@@ -26,7 +26,7 @@ const COMMAND_BYTES_MAX: usize = 3 << 20;
 /// Maximum number of queued commands; further ones are rejected with [`ProposeError::Busy`].
 const WAITING_MAX: usize = 1_024;
 
-/// Timeouts for proposing commands.
+/// Timeouts for proposing commands to the Raft log.
 #[derive(Clone, Copy, Debug)]
 pub struct ProposeOptions {
     /// Maximum time from proposing an entry to receiving its results. openraft 0.9 may never complete the write of a
@@ -44,7 +44,7 @@ impl Default for ProposeOptions {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Nothing was proposed: another node is the leader, or there is no leader.
+    /// The command was not proposed to Raft, because another node is the leader or there is no leader.
     #[error("this node is not the leader")]
     NotLeader { leader: Option<NodeId> },
     /// Nothing was proposed: a majority of voters is not responding.
@@ -70,7 +70,8 @@ pub struct Proposer {
     waiting: mpsc::Sender<PendingCommand>,
 }
 
-/// Proposes the commands that [`Proposer`]s submit, until the last `Proposer` is dropped.
+/// The task that proposes to Raft the commands submitted through [`Proposer`] handles. It runs until the last handle is
+/// dropped.
 pub struct ProposerTask {
     raft: Raft,
     options: ProposeOptions,
@@ -185,11 +186,12 @@ impl ProposerTask {
     }
 }
 
-/// Removes the commands for the next entry from `waiting`, in order, as many as fit.
+/// Takes the commands for the next Raft log entry from the queue `waiting`, in order, as many as fit.
 ///
-/// Ids are derived from the log index, so two changes that could create the same kind of id (for the same app, or for
-/// members) never share an entry. The later change is deferred, along with all changes to that app that are queued
-/// behind it. Coordinator decisions create no ids, so all decisions of one round may share an entry.
+/// The ids of new config generations and members are derived from the log index, so two changes that could create the
+/// same kind of id (for the same app, or for members) never share an entry. The later change is deferred, along with
+/// all changes to that app that are queued behind it. Decisions of the rollout coordinator create no ids, so all
+/// decisions of one planning round may share an entry.
 fn take_batch(waiting: &mut VecDeque<PendingCommand>) -> Vec<PendingCommand> {
     let mut batch: Vec<PendingCommand> = Vec::new();
     let mut bytes = 0;

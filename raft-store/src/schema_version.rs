@@ -113,7 +113,8 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
 /// spec's canonical form.
 const OLD_PANIC_THRESHOLD: u32 = 30;
 
-/// The newest feature that a change uses, and the schema version that introduced it.
+/// The newest feature that a change to the cluster state uses, and the version of the Raft log schema that introduced
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RequiredVersion {
     since: SchemaVersion,
@@ -174,11 +175,11 @@ impl Fleet {
         if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: feature }) }
     }
 
-    /// Rewrites a spec into the form that every member stores identically, where that has the same effect.
+    /// Rewrites an app spec into an equivalent form that cluster members of all versions store identically.
     ///
-    /// Before 0.3, `max_parallel = 1` was the default and was omitted. The default is still one node at a time while
-    /// such members remain. `panic_threshold = 30` was omitted in the same way: older members keep using 30, and newer
-    /// ones use 0 until the spec is applied again after the upgrade.
+    /// Before version 0.3, `max_parallel = 1` was the default and was omitted from the stored spec. Rollouts still
+    /// default to one node at a time while such members remain. `panic_threshold = 30` was omitted in the same way:
+    /// older members keep using 30, and newer ones use 0 until the spec is applied again after the upgrade.
     pub fn normalize_for_members(&self, spec: &mut AppSpec) {
         if spec.rollout.parallelism() == MaxParallel::Nodes(1)
             && self.supported_schema_version() < SchemaVersion::V0_3
@@ -216,7 +217,8 @@ impl From<SchemaVersion> for u32 {
     }
 }
 
-/// The schema version that a change requires; `None` if every version supports it.
+/// The version of the Raft log schema that a change to the cluster state requires; `None` if every version supports the
+/// change.
 fn required_by_change(change: &Change) -> Option<RequiredVersion> {
     match change {
         Change::ApplyApps { apps } => {

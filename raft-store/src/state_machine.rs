@@ -47,7 +47,7 @@ pub struct SnapshotBuilder {
     disk: Disk,
 }
 
-/// The state that results from the entries applied so far, which is also what a snapshot restores.
+/// The state of the Raft state machine after the log entries applied so far, which is also what a snapshot restores.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub fleet: Arc<Fleet>,

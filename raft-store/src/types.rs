@@ -13,8 +13,8 @@ use crate::{ApplyResult, Batch, NodeId, codec};
 pub use crate::compat::types::*;
 
 openraft::declare_raft_types!(
-    /// A log entry is a `Batch`. A snapshot is an open file at offset 0, so that it is sent and received in chunks and
-    /// is never held in memory twice.
+    /// The openraft type configuration. A Raft log entry holds a `Batch` of commands. A snapshot is an open file at
+    /// offset 0, so that it is sent and received in chunks and is never held in memory twice.
     pub TypeConfig:
         D = Batch,
         R = ApplyResults,

@@ -98,10 +98,11 @@ struct Client {
     stream: Option<TcpStream>,
     state: State,
     due: Option<Instant>,
-    /// Bytes of the request that are still to be sent.
+    /// Number of bytes of the benchmark request that are still to be sent.
     unsent: usize,
     head: Vec<u8>,
-    /// Bytes still to be received; `None` until the response head has been parsed.
+    /// Bytes of the response that the benchmark client has yet to receive; `None` until the response head has been
+    /// parsed.
     remaining: Option<usize>,
 }
 
@@ -111,7 +112,7 @@ enum State {
     Free,
     Connecting,
     Waiting,
-    /// The response is complete, and the client waits for the server to close.
+    /// The benchmark client has received the complete response, and waits for the server to close the connection.
     Closing,
 }
 

@@ -28,11 +28,13 @@ use crate::{
     targets,
 };
 
-/// Request rate through node 1, which receives all of the traffic and runs a third of the apps.
+/// Requests per second that the benchmark sends through node 1, which receives all of the traffic and runs a third of
+/// the apps.
 const PER_SECOND: f64 = 4_000.0;
 const CLIENTS: usize = 64;
-/// Number of background apps: together with the app under load, the maximum for a region. Each app has one replica, so
-/// that a node opens only a third of the ports: a port costs two file descriptors per worker.
+/// Number of background apps in the benchmark. Together with the app under load, they reach a region's maximum number
+/// of apps. Each has one replica, so that a node opens only a third of the ports, each of which costs two file
+/// descriptors per worker.
 const APPS: usize = 9_999;
 /// The run fails unless all apps are serving within this time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(240);
@@ -43,7 +45,7 @@ const HEARTBEAT_MS: u32 = 500;
 const ELECTIONS: usize = 5;
 const CHANGES: usize = 30;
 
-/// What the control plane does during a measurement.
+/// The control plane activity, such as elections or config changes, during which a benchmark measures proxy latency.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Activity {
     Idle,

@@ -19,7 +19,7 @@ use crate::proxy::{FLOTILLA, cpu_seconds, is_installed, with_children};
 const CLIENTS: &str = "50";
 const NAMES: [&str; 2] = ["flotilla", "nginx"];
 
-/// A process with its children. Killed when dropped.
+/// A process started by a benchmark. Dropping this handle kills the process and its children.
 struct Process(Child);
 
 impl Process {

@@ -168,7 +168,7 @@ async fn connect(running: &RunningProxy) -> SendRequest<Bytes> {
     client
 }
 
-/// Opens a stream and reads the first message of the response.
+/// Opens an HTTP/2 stream for a benchmark request or gRPC call, and reads the first message of the response.
 async fn open_stream(client: &SendRequest<Bytes>, workload: Workload) -> (SendStream<Bytes>, RecvStream) {
     let call = |name| {
         Request::post(format!("http://bench.test/bench.Echo/{name}"))

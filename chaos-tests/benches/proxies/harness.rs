@@ -35,8 +35,8 @@ const SWITCHING_PROTOCOLS: &[u8] =
 /// The behaviour of a benchmark's backend server: HTTP, echo or an endless stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TargetKind {
-    /// An HTTP backend that serves `/` (11 bytes), `/64k`, `/1m`, `/page` (text) and `/ws` (a WebSocket). A PUT has a
-    /// body of [`HUGE`] bytes.
+    /// An HTTP backend for benchmarks that serves `/` (11 bytes), `/64k`, `/1m`, `/page` (text) and `/ws` (a
+    /// WebSocket). It expects PUT requests to have a body of [`HUGE`] bytes.
     Http,
     /// A backend that echoes the bytes it receives.
     Echo,
@@ -68,14 +68,14 @@ struct Responses {
     endless: Rc<[u8]>,
 }
 
-/// One connection to a target.
+/// The server side of one connection from the benchmarked proxy to a backend of the benchmark harness.
 struct Connection {
     stream: TcpStream,
     target: TargetKind,
     head: Vec<u8>,
     /// Bytes of the request body that are still to be received.
     upload_remaining: usize,
-    /// The response being sent, and the number of bytes already written.
+    /// The response that the benchmark backend is sending, and the number of its bytes already written.
     sending: Option<(Rc<[u8]>, usize)>,
 }
 

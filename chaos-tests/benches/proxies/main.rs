@@ -59,15 +59,15 @@ const RUNS_PER_PROCESS: usize = 8;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
-    /// Rows to measure, by name, or one of the experiments thesis, workers, control, http3, dns, filters, grpc,
-    /// compression; by default all rows
+    /// Benchmark cases (rows of the result table) to run, by name, or one of the experiments thesis, workers, control,
+    /// http3, dns, filters, grpc, compression; by default all cases
     rows: Vec<String>,
     #[arg(long, default_value_t = 7)]
     rounds: usize,
     /// Duration of each measurement
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Measure only these proxies
+    /// Benchmark only the proxies with these names
     #[arg(long, value_delimiter = ',')]
     peers: Vec<String>,
     #[arg(long, value_name = "FILE", conflicts_with = "check")]
@@ -77,7 +77,7 @@ struct Args {
     /// Print each measurement as it completes
     #[arg(short, long)]
     verbose: bool,
-    /// Passed by cargo to every benchmark
+    /// The `--bench` flag, which cargo passes to every benchmark
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -184,7 +184,7 @@ impl<'a> Bench<'a> {
         Bench { harness, targets, capabilities, proxies, duration, verbose: args.verbose, capacity: None }
     }
 
-    /// Measures the proxies alternately, rotating which one runs first.
+    /// Runs the benchmark cases on each of the compared proxies in turn, rotating which proxy runs first.
     fn measure(&mut self, rows: &[&Row], rounds: usize) -> Results {
         let names: Vec<_> = self.proxies.iter().map(|proxy| proxy.name).collect();
         let mut results = Results::new(names);

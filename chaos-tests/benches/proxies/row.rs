@@ -19,9 +19,11 @@ const TAIL_LOAD: f64 = 0.6;
 /// Number of clients in the slow-client benchmark, each sending one request per second. One second is longer than
 /// Flotilla keeps an async task for an idle connection.
 const SLOW_CLIENTS: usize = 2_000;
-/// Number of idle connections. At L4, each costs two file descriptors in the proxy and two in this program.
+/// Number of idle client connections in the benchmark. At L4, each costs two file descriptors in the proxy and two in
+/// the benchmark process.
 const IDLE_CLIENTS: usize = 4_000;
-/// Number of active clients that the proxy serves while it holds the idle connections and releases unused memory.
+/// Number of active clients that the proxy serves during the idle connection memory benchmark, while it holds the idle
+/// connections and releases unused memory.
 const BACKGROUND_CLIENTS: usize = 50;
 const SETTLE_ROUNDS: usize = 4;
 const GIB: f64 = (1u64 << 30) as f64;
@@ -150,8 +152,8 @@ impl Row {
         }
     }
 
-    /// Number of runs per proxy for the given number of benchmark rounds. Memory hardly varies between runs, and tail
-    /// latency varies most.
+    /// Returns how many times each proxy runs this workload, given the number of benchmark rounds. Memory workloads get
+    /// the fewest runs, as their results hardly vary; tail latency varies most and gets extra runs.
     pub(crate) fn runs(&self, rounds: usize) -> usize {
         match self.workload {
             Workload::IdleMemory(_) => rounds.min(crate::FRESH_ROUNDS),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::proxy::{FLOTILLA, RunningProxy, free_port, haproxy_servers, haproxy_with, nginx_with};
 
-/// The working directory, listening port and targets of a proxy.
+/// The working directory, listening port and upstream targets of a benchmarked proxy.
 #[derive(Clone, Copy)]
 pub(crate) struct SinglePortSetup<'a> {
     pub(crate) directory: &'a Path,
@@ -52,8 +52,8 @@ impl SinglePortSetup<'_> {
         command
     }
 
-    /// Configures nginx. `listen` holds options of that directive, and `location` the body of `location /`. The
-    /// upstream is named `app`.
+    /// Returns the command that runs nginx for a benchmark. `listen` holds the options of nginx's `listen` directive,
+    /// and `location` the body of its `location /` block. The upstream is named `app`.
     pub(crate) fn nginx(&self, listen: &str, location: &str) -> Command {
         let server = format!("listen 127.0.0.1:{} {listen}; location / {{ {location} }}", self.port);
         nginx_with(self.directory, 1, self.targets, &server, "")

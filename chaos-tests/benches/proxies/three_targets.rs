@@ -15,7 +15,8 @@ use crate::{
 
 const REQUESTS: u64 = 100_000;
 const CONNECTIONS: usize = 250;
-/// Minimum number of runs of the three-target benchmark, which needs more than the default of seven rounds.
+/// Minimum number of runs of the throughput benchmark with three upstream targets, for which the default of seven is
+/// too few.
 const RUNS_MIN: usize = 20;
 
 type Tool = (&'static str, fn(&mut Harness, &str) -> LoadResult);

@@ -24,7 +24,8 @@ const WORKLOADS: [(&str, Exchange, usize); 3] = [
 ];
 /// Number of trials for each connection count. Each trial opens new connections, which hash to other workers.
 const TRIALS: usize = 15;
-/// Requests per second in a trial: about a third of the capacity of two workers on two shared cores.
+/// Requests per second in each trial of the worker imbalance benchmark: about a third of the capacity of two worker
+/// threads on two shared cores.
 const TRIAL_RATE: f64 = 15_000.0;
 
 pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {

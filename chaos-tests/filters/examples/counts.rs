@@ -15,7 +15,8 @@ struct Counts;
 impl Context for Counts {}
 
 impl Counts {
-    /// Increments the request count with compare-and-swap, and retries if another worker changed it concurrently.
+    /// Increments the request counter in the filter's Proxy-Wasm shared data with compare-and-swap, and retries if
+    /// another worker changed it concurrently.
     fn count(&self) -> u32 {
         loop {
             let (count, version) = self.get_shared_data("count");

@@ -122,7 +122,7 @@ pub fn child_environment() -> [(&'static str, String); 2] {
     [(FILE_VARIABLE, env::var(FILE_VARIABLE).unwrap_or_default()), (TEST_VARIABLE, thread_name())]
 }
 
-/// Reports the panics of this process to the test that has started it, if there is one. For the start of `main`.
+/// Reports the panics of this process to the test that started it, if any. Call this at the start of `main`.
 pub fn report_to_parent() {
     let Some(path) = env::var_os(FILE_VARIABLE) else { return };
     let test = env::var(TEST_VARIABLE).unwrap_or_default();

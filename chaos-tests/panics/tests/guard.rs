@@ -57,7 +57,8 @@ mod samples {
         assert!(command("child").output().unwrap().status.success());
     }
 
-    /// Acts as the `main` function of a child process, so it runs without a panic guard.
+    /// Serves as the `main` function of a child process that a test starts, so it runs without the guard that fails a
+    /// test when a background thread panics.
     #[core::prelude::v1::test]
     #[ignore = "run by the test above"]
     fn child() {

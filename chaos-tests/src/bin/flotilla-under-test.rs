@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 use flotilla_node::failpoints::Failpoint;
 use nix::sys::{prctl::set_pdeathsig, signal::Signal};
 
-/// Injects the fault that the `fault` label of a spec selects. Only this binary has these faults.
+/// Injects the test fault, such as an abort or a stall, that is named by the `fault` label of an app spec. These faults
+/// exist only in this test binary.
 fn inject_fault(failpoint: Failpoint, labels: &BTreeMap<String, String>, stall: &dyn Fn()) {
     match (failpoint, labels.get("fault").map(String::as_str)) {
         (Failpoint::TakeOver, _) if std::env::var_os("FLOTILLA_FAILS_TO_TAKE_OVER").is_some() => {

@@ -18,7 +18,7 @@ pub enum Outcome {
     Timeout,
     /// The request failed with an HTTP status other than 2xx.
     BadStatus,
-    /// A response that belongs to another request, or is not HTTP.
+    /// The load test operation failed because its response belongs to another request, or is not HTTP.
     Mismatch,
     /// The operation failed with an unclassified error, usually on the client's machine, such as running out of ports
     /// or file descriptors.
@@ -118,7 +118,7 @@ impl Report {
         self.stats.outcomes.values().sum()
     }
 
-    /// Number of successful responses by origin name; HTTP only.
+    /// Number of successful HTTP responses in a load test, by the name of the origin server that sent them.
     pub fn responses_by_origin(&self) -> &BTreeMap<String, u64> {
         &self.stats.responses_by_origin
     }

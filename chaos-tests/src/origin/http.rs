@@ -44,7 +44,7 @@ use tokio::{
 
 use super::{Server, pattern::Pattern};
 
-/// Size of the chunks in which a body is sent.
+/// Size in bytes of the chunks in which the test HTTP server sends a response body.
 const CHUNK_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug)]

@@ -34,7 +34,8 @@ impl AddressBlock {
         panic!("no block of loopback addresses is free");
     }
 
-    /// Returns the loopback address at `index` in the reserved block. `index` must be below 250.
+    /// Returns the address at `index` in the block of loopback addresses reserved for this test. `index` must be below
+    /// 250.
     pub fn address(&self, index: usize) -> Ipv4Addr {
         assert!(index < 250, "a block has 250 addresses");
         Ipv4Addr::new(127, self.second, self.third, u8::try_from(index + 1).expect("below 251"))

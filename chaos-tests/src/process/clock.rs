@@ -36,7 +36,7 @@ impl SkewedClock {
         fs::rename(next, &self.offset_file).unwrap();
     }
 
-    /// Returns the environment variables that make a process use this clock.
+    /// Returns the environment variables that make a process use this skewed test clock.
     pub fn environment(&self) -> [(&'static str, &Path); 2] {
         [("LD_PRELOAD", &self.library), ("CLOCK_AHEAD", &self.offset_file)]
     }

@@ -34,7 +34,7 @@ pub struct NodeSettings {
     pub traffic: Option<Ipv4Addr>,
     /// Network namespace that the node runs in; `None` = the test's namespace.
     pub namespace: Option<String>,
-    /// Data directory; `None` = one in the node's own directory.
+    /// Data directory of the test node; `None` = a subdirectory of the directory that the test creates for that node.
     pub data_dir: Option<PathBuf>,
     /// How long connections may drain: `[traffic] drain` in the node's config file.
     pub drain: String,
@@ -53,7 +53,8 @@ pub struct NodeSettings {
     pub log_level: String,
     /// Environment variables of the node's process.
     pub environment: Vec<(String, String)>,
-    /// Binary that the node runs, such as another version; `None` = the fleet's binary.
+    /// The binary that the test node runs, such as another Flotilla version; `None` = the test cluster's default
+    /// binary.
     pub program: Option<PathBuf>,
 }
 
@@ -158,7 +159,7 @@ impl Node {
         .await;
     }
 
-    /// Starts a process that is expected to exit by itself, and waits for the exit.
+    /// Starts a test node's process that is expected to exit by itself, and waits for it to exit.
     pub async fn start_and_fail(&mut self) -> ExitStatus {
         self.spawn();
         self.wait_for_exit().await
@@ -282,7 +283,7 @@ format = "text"
         self.signal(Signal::SIGCONT);
     }
 
-    /// Waits until the process exits, by itself or because of an earlier signal.
+    /// Waits until the test node's process exits, by itself or because of an earlier signal.
     pub async fn wait_for_exit(&mut self) -> ExitStatus {
         let child = self.process.as_mut().expect("the node is running");
         let status = eventually(&format!("{} exits", self.name), SOON, async || {

@@ -43,8 +43,8 @@ struct Disaster {
     /// Apps created by acknowledged writes. At the end of the simulation, each must be in the fleet state or be
     /// reported by a consistency alarm.
     acknowledged: BTreeSet<AppName>,
-    /// Apps from acknowledged writes that must survive in the fleet state; reporting their loss with a consistency
-    /// alarm is not enough.
+    /// Apps whose writes were acknowledged and that must still be in the cluster state after the simulated disaster.
+    /// Losing one fails the test even if the cluster reports the loss with a consistency alarm.
     protected: BTreeSet<AppName>,
     is_partitioned: bool,
     /// The time since which two Raft replicas have diverged without raising a consistency alarm.
@@ -52,7 +52,8 @@ struct Disaster {
     sequence: u64,
 }
 
-/// Runs the scenario that `seed` selects, and panics on a violation. With `verbose`, events are printed to stderr.
+/// Runs the Raft disaster simulation that `seed` selects, and panics if an invariant is violated. With `verbose`,
+/// events are printed to stderr.
 pub async fn run(seed: u64, verbose: bool) -> RunSummary {
     let random = Random::new(seed);
     let env = Environment {
@@ -99,7 +100,8 @@ impl Disaster {
         self.run_for(Duration::from_secs(5)).await;
     }
 
-    /// Takes disk snapshots at different times, restores most machines from theirs, and starts them in random order.
+    /// Simulates restoring a cluster from inconsistent backups: takes disk snapshots at different times, restores most
+    /// machines from their own snapshot, and starts them in random order.
     async fn restore_disks(&mut self) {
         let random = self.env.random.clone();
         let (size, snapshot_percent) = (self.machines.len(), random.pick(&[15, 50]));
@@ -230,8 +232,8 @@ impl Disaster {
         false
     }
 
-    /// Checks that every acknowledged write is in the fleet state, or in a Raft store named by a consistency alarm,
-    /// where `node diff` finds it.
+    /// Checks that no acknowledged write is silently lost: each must be in the cluster state, or in a diverged Raft
+    /// store that an alarm points to, where `node diff` finds it.
     fn check_writes(&self) {
         let fleet = self.members()[0].fleet();
         let lost_in = |node: &str, store: &str| {
@@ -354,7 +356,8 @@ impl Disaster {
         true
     }
 
-    /// Advances time, while nodes archive their stores and rejoin as their consistency checks require.
+    /// Advances simulated time. Meanwhile, each node whose Raft consistency check requires it archives its Raft store
+    /// and rejoins the cluster.
     async fn run_for(&mut self, duration: Duration) {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {

@@ -60,7 +60,8 @@ pub struct DurableState {
     purged: Option<LogId>,
     committed: Option<LogId>,
     snapshot: Option<(SnapshotMeta, Vec<u8>)>,
-    /// The high-water marks (the highest known Raft log positions) that the node has recorded for the other members.
+    /// For each other cluster member, the highest Raft log position that this node has recorded that member as having
+    /// reached.
     pub progress: Vec<Reached>,
 }
 
@@ -99,7 +100,8 @@ impl DurableState {
         Self { vote: Some(Vote::new(term, identity.node)), purged: last, snapshot, ..Self::default() }
     }
 
-    /// Changes the applied state without a log entry, as faulty memory or a bug would.
+    /// Corrupts the Raft state machine on a simulated disk by changing it without a log entry, as faulty memory or a
+    /// bug would.
     pub fn corrupt(&mut self) {
         let AppliedState { mut fleet, applied, membership } =
             self.replay(self.committed.map_or(0, |id| id.index));
@@ -112,7 +114,8 @@ impl DurableState {
         self.snapshot = Some((meta, codec::encode_fleet(&fleet)));
     }
 
-    /// Makes a former leader stand for election again, as the real store does when it is opened.
+    /// Marks a former leader's own vote on the simulated disk as uncommitted, so that it must win an election again.
+    /// The real Raft store does the same when it is opened.
     pub fn resign(&mut self, node: flotilla_raft_store::NodeId) {
         if let Some(vote) = self.vote.as_mut().filter(|vote| vote.leader_id.node_id == node) {
             vote.committed = false;
@@ -195,7 +198,8 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Changes the disk, unless it has been reopened or has lost power since this handle was created.
+    /// Applies a change to the simulated disk, unless the disk has been reopened or has lost power since this log store
+    /// handle was created.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.disk.state();
         if state.epoch == self.epoch {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 pub struct RunSummary {
     /// Number of simulation steps. The invariants were checked after each step.
     pub steps: u64,
-    /// Number of acknowledged writes.
+    /// Number of writes that the cluster acknowledged during the simulation run.
     pub writes: u64,
     /// A checksum of all logged events, which is the same for every run with the same seed.
     pub trace: u32,
@@ -30,7 +30,8 @@ struct HistoryState {
     /// Whether the simulation may roll back disks without a consistency check, so that the nodes' Raft logs can diverge
     /// and Raft's guarantees do not hold.
     may_fork: bool,
-    /// The id and checksum of the first entry that any node applied at each log index.
+    /// For each Raft log index, the log id and checksum of the entry that the first simulated node to reach that index
+    /// applied.
     entries: BTreeMap<u64, (LogId, u32)>,
     /// The node that acted as the leader of each term.
     leaders: BTreeMap<u64, NodeId>,
@@ -66,7 +67,7 @@ impl History {
     }
 
     /// Creates the event history of a simulation run in which the Raft log may diverge between nodes. It checks only
-    /// the invariants of each single fleet state.
+    /// the invariants that apply to each cluster state on its own.
     pub fn forking(verbose: bool) -> Self {
         let history = Self::new(verbose);
         history.lock().may_fork = true;

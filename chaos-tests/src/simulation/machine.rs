@@ -44,7 +44,7 @@ pub(super) struct Machine {
     pub(super) cluster: ClusterId,
     pub(super) node: NodeId,
     pub(super) disk: Disk,
-    /// An earlier copy of the disk that can be restored.
+    /// A backup of the simulated machine's disk, which a test scenario can restore.
     pub(super) backup: Option<DurableState>,
     /// How far the simulated machine's wall clock is ahead of the true time, in milliseconds.
     pub(super) clock_offset_ms: Arc<AtomicI64>,
@@ -54,7 +54,8 @@ pub(super) struct Machine {
 /// Whether a starting node first compares its store with those of its peers, as a real node does.
 pub(super) enum StartMode {
     Unchecked,
-    /// The starting node compares its Raft store with those of its peers, and also polls these seed addresses.
+    /// At startup, the simulated node checks its Raft store for consistency with those of its peers and of the nodes at
+    /// these seed addresses.
     Checked(Vec<String>),
 }
 
@@ -69,8 +70,8 @@ impl Environment {
         Timestamp(EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap())
     }
 
-    /// Runs one step of every simulated member, which sends its status report to the leader it knows and persists the
-    /// Raft log high-water marks of its peers.
+    /// Runs one step of every simulated cluster member: it sends its status report to the leader it knows, and persists
+    /// the highest Raft log index that each peer is known to have stored.
     pub(super) fn exchange_reports(&self, machines: &[Machine]) {
         let Self { random, network, .. } = self;
         for machine in machines {

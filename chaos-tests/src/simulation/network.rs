@@ -25,7 +25,8 @@ use super::{
     random::Random,
 };
 
-/// Timeout for a simulated RPC; longer than any member's own timeout for a pre-vote or a high-water mark query.
+/// Timeout for a simulated RPC; longer than any cluster member's own timeout for a pre-vote or for a query about Raft
+/// log progress.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a machine on the simulated network. The identifier stays the same when the machine's node rejoins under a
@@ -48,7 +49,7 @@ struct State {
     incarnations: u64,
     /// Machines that are partitioned from the rest and reach only each other.
     isolated: BTreeSet<Host>,
-    /// The percentage of messages that are dropped.
+    /// The percentage of messages that the simulated network drops.
     loss_percent: u64,
 }
 
@@ -125,13 +126,14 @@ impl Transport {
         self.call(host, CALL_TIMEOUT, async |member| member.handle_pre_vote(me, last)).await.ok()
     }
 
-    /// Queries the node at `address` for its Raft log high-water mark, regardless of its node id and cluster.
+    /// Sends a simulated consistency check to whichever node is at `address`, regardless of its node id and cluster.
+    /// The reply includes the highest Raft log index that it knows the sender to have stored.
     pub async fn query_high_water_mark(self, address: String, request: RecallRequest) -> Option<RecallReply> {
         let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
         self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?
     }
 
-    /// The member that owns this transport, if it is still running.
+    /// Returns the simulated cluster member that owns this network transport, if it is still running.
     fn member(&self) -> Option<Arc<Member>> {
         self.process(self.host)
             .filter(|(incarnation, _)| *incarnation == self.incarnation)

@@ -41,7 +41,7 @@ struct Simulation {
     last_fault: Instant,
     /// Apps that at least one node served after the last simulation step.
     served: BTreeSet<AppName>,
-    /// Sequence number of the last write that the simulation made as the operator.
+    /// Sequence number of the last write request that the simulated operator sent to the cluster.
     sequence: u64,
 }
 

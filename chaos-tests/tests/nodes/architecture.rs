@@ -38,7 +38,8 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Returns the workspace dependencies of each crate, of any kind, except a dev-dependency on the panic guard.
+/// Returns the workspace crates that each crate depends on, by any kind of dependency. A dev-dependency on the test
+/// crate that detects panics is ignored.
 fn imports() -> BTreeMap<String, BTreeSet<String>> {
     let metadata = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--offline", "--format-version=1"])

@@ -25,7 +25,7 @@ async fn run(fleet: &TestFleet, command: &str) -> String {
     fleet.cli(command.split(' ')).await.assert_exit(0).stdout
 }
 
-/// Runs a list command, and returns the given fields of each item.
+/// Runs a CLI command that lists items, and returns the given fields of each item in its JSON output.
 async fn list_fields(fleet: &TestFleet, command: &str, fields: &[&str]) -> BTreeSet<String> {
     let list: Value = serde_json::from_str(&run(fleet, &format!("{command} -o json")).await).unwrap();
     let row = |item: &Value| {

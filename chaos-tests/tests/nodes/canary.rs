@@ -60,7 +60,7 @@ async fn request(client: u64, node: SocketAddr) -> std::io::Result<String> {
     Ok(response.split(' ').nth(1).unwrap_or_default().to_owned())
 }
 
-/// Succeeds if any node has this line in its metrics.
+/// Succeeds if the Prometheus metrics of any node in the test cluster contain the given line.
 async fn has_metric(fleet: &TestFleet, line: &str) -> Result<(), String> {
     let name = line.split('{').next().unwrap_or(line);
     let mut others = Vec::new();

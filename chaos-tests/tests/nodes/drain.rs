@@ -33,7 +33,7 @@ struct Balancer {
 }
 
 impl Balancer {
-    /// Starts the balancer with its output redirected to `balancer.log`.
+    /// Starts the test's external load balancer process, with its output redirected to `balancer.log`.
     fn start(fleet: &TestFleet, address: SocketAddr, command: &mut Command) -> Self {
         let log = File::create(fleet.directory().join("balancer.log")).unwrap();
         let process = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn();

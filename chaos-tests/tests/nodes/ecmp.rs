@@ -34,12 +34,14 @@ const PORT: u16 = 9000;
 /// 198.18.0.0/15, which is reserved for benchmarks (RFC 2544).
 struct Network {
     ip: PathBuf,
-    /// The third octet of all addresses, derived from the process id to keep concurrent test processes apart.
+    /// The third octet of all IPv4 addresses in the test network, derived from the process id so that concurrent test
+    /// processes do not conflict.
     subnet: u8,
 }
 
 impl Network {
-    /// Creates the network, or prints the reason and returns `None` if the host does not support it.
+    /// Creates the test's network namespaces and ECMP router, or prints the reason and returns `None` if the host does
+    /// not support them.
     fn build() -> Option<Self> {
         let ip = peers::program("ip")?;
         let subnet = u8::try_from(process::id() % 256).expect("below 256");
@@ -122,7 +124,8 @@ impl Network {
         format!("flotilla-{}-n{}", process::id(), node + 1)
     }
 
-    /// The name of the client's link to the router. Interface names are limited to 15 bytes.
+    /// The name of the network interface that links the test client to the ECMP router. Interface names are limited to
+    /// 15 bytes.
     fn client_link(&self) -> String {
         format!("flt{}", process::id())
     }

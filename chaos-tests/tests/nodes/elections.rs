@@ -64,7 +64,8 @@ impl Writer {
         .await;
     }
 
-    /// Stops writing, and returns the number of successful writes and the longest gap between them.
+    /// Stops the test client's writes to the cluster, and returns the number of successful writes and the longest gap
+    /// between them.
     async fn finish(mut self) -> (u64, Duration) {
         self.stop.store(true, Ordering::Relaxed);
         self.task.join_next().await.unwrap().unwrap();

@@ -220,7 +220,7 @@ fn unique_client_id() -> String {
     format!("nobody-{}", LAST.fetch_add(1, SeqCst))
 }
 
-/// A response with its complete body.
+/// An HTTP response that a test has received, with its complete body.
 struct FullResponse {
     status: StatusCode,
     headers: HeaderMap,
@@ -366,8 +366,8 @@ struct Fixture {
     ca: TestCa,
     h1: TlsConnector,
     h2: TlsConnector,
-    /// The `Authorization` header value with which the test client uses Basic auth. The `bearer` field holds the
-    /// corresponding value for JWT auth.
+    /// The `Authorization` header value that the test client sends for Basic auth. The `bearer` field holds the value
+    /// that it sends for JWT auth.
     basic: String,
     bearer: String,
     unix_origin: UnixOrigin,

@@ -80,7 +80,7 @@ impl SseStream {
         Self { _curl: curl, lines }
     }
 
-    /// Returns the next event, or `None` at the end of the stream.
+    /// Returns the next server-sent event, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<SseEvent> {
         let mut event = SseEvent::default();
         loop {

@@ -158,7 +158,8 @@ async fn wait_for_phase(fleet: &TestFleet, leader: usize, phase: Phase) {
     }
 }
 
-/// Returns the app's spec. Its readiness probe makes the preparing phase long enough to kill the leader in it.
+/// Returns the test app's spec. Its readiness probe prolongs the rollout's prepare phase, so that the test can kill the
+/// leader during that phase.
 fn app(origin: &Echo, bake: &str, round: usize) -> String {
     let probe = r#"
 [[app.probe]]

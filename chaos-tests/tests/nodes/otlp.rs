@@ -84,7 +84,7 @@ async fn start_node(otlp: String) -> TestFleet {
     fleet
 }
 
-/// Sends a request with a `traceparent`.
+/// Sends a GET request with the given `traceparent` header, and asserts that the response status is 200.
 async fn send_traced(address: SocketAddr, path: &str, parent: &str) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request =

@@ -21,7 +21,8 @@ enum Supervisor {
     Prompt,
     /// The supervisor restarts the crashed node after several times the rollout's observation period (bake time).
     Slow,
-    /// The supervisor restarts the crashed node only after the rollout has been rolled back.
+    /// The simulated process supervisor restarts the crashed node only after the rollout that caused the crash has been
+    /// rolled back.
     Absent,
 }
 
@@ -81,8 +82,8 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
     assert_eq!(whoami(address).await.unwrap(), "next");
 }
 
-/// Checks that for `time` no other node activates the config generation that crashed `victim`, and that the status
-/// explains why.
+/// Checks that, for the duration `time`, no other node activates the config generation that crashed the node `victim`,
+/// and that the rollout status explains why.
 async fn assert_rollout_waits(fleet: &TestFleet, victim: &str, time: Duration) {
     let until = Instant::now() + time;
     while Instant::now() < until {

@@ -75,7 +75,7 @@ impl Site {
         )
     }
 
-    /// Applies the app, and returns the command's warnings.
+    /// Runs `flotilla app apply` for the test app with the given settings, and returns the warnings that it prints.
     async fn apply(&self, settings: &str) -> String {
         self.fleet.apply(&self.spec(settings)).await.assert_exit(0).stderr
     }

@@ -17,7 +17,7 @@ use crate::PROGRAM;
 
 /// The number of apps that the benchmark creates per Raft log entry.
 const APPS_PER_ENTRY: usize = 250;
-/// The first port of the idle background apps.
+/// The first of the ports used by the idle apps that the config propagation benchmark creates in the background.
 const FIRST_PORT: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -164,7 +164,8 @@ struct ExternalProxy {
     child: Child,
     listen: SocketAddr,
     set_target: Box<dyn Fn(SocketAddr)>,
-    /// Whether the proxy has finished starting or reloading, and can accept the next change.
+    /// Whether the third-party proxy under comparison has finished starting or reloading, and can accept the next
+    /// config change.
     is_ready_for_reload: Box<dyn Fn() -> bool>,
     _files: tempfile::TempDir,
 }

@@ -31,8 +31,8 @@ struct Runbook {
     exported: BTreeMap<String, String>,
 }
 
-/// Returns the commands below a heading of a page, up to the next heading of that level. An empty heading stands for the
-/// introduction.
+/// Returns the shell commands below a heading of a documentation page, up to the next heading of that level. An empty
+/// heading stands for the page's introduction.
 fn commands(page: &str, heading: &str) -> Vec<String> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page)).unwrap();
     let (mut current, mut is_code, mut commands) = ("", false, Vec::new());

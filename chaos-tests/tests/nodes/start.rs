@@ -39,7 +39,7 @@ struct Deployment {
     fleet: TestFleet,
     /// The CA certificates with which a client verifies all apps of the test.
     roots: String,
-    /// Host and port of each HTTPS app.
+    /// Host name and port of each HTTPS app in the test deployment.
     sites: Vec<(&'static str, u16)>,
     /// The port that the fleet has assigned on the restarted node ([`NODE`]) to the test app that has a WebAssembly
     /// filter.

@@ -20,7 +20,8 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-/// Returns a file from `deploy/load-balancer` adapted to this fleet, and the spare address on which it listens.
+/// Returns a load balancer config file from `deploy/load-balancer`, adapted to the test cluster, and the address on
+/// which that load balancer will listen.
 fn config(name: &str, fleet: &TestFleet) -> (String, SocketAddr) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/load-balancer").join(name);
     let mut config = fs::read_to_string(file).unwrap();

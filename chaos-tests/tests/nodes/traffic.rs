@@ -19,7 +19,8 @@ use crate::PROGRAM;
 
 const MIB: u64 = 1 << 20;
 
-/// The additional memory that a node may use for a stream of any length: buffers and heap fragmentation.
+/// How much a node's memory may grow in the test while it proxies a transfer of any size, to allow for buffers and heap
+/// fragmentation.
 const MEMORY_GROWTH_MAX: u64 = 16 * MIB;
 
 #[tokio::test]
@@ -122,7 +123,8 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: u64, node: &Node) -
     memory.peak
 }
 
-/// Reads to the end of the stream, and verifies its content and that it is `bytes` long.
+/// Reads a test transfer until EOF, and verifies that it matches the generated test pattern and has the expected
+/// length.
 async fn receive_and_verify(stream: &mut (impl AsyncRead + Unpin), bytes: u64, node: &Node) -> u64 {
     let mut pattern = Pattern::default();
     let mut memory = PeakMemory::new(node);
@@ -142,7 +144,7 @@ async fn receive_and_verify(stream: &mut (impl AsyncRead + Unpin), bytes: u64, n
 struct PeakMemory<'a> {
     node: &'a Node,
     peak: u64,
-    /// The stream position at which to take the next sample of the node's memory.
+    /// The number of transferred bytes at which the test next samples the node's memory usage.
     next_sample_at: u64,
 }
 

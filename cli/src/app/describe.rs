@@ -101,7 +101,8 @@ fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone)
     parts.join("\n")
 }
 
-/// Formats the spec's targets and any manual overrides: `a:1, b:1; b:1 is drained`.
+/// Formats an app's upstream targets, followed by any manual drain or weight overrides, as in `a:1, b:1; b:1 is
+/// drained`.
 fn targets_summary(app: &App) -> String {
     let overrides = app.target_settings.iter().map(|setting| {
         let target = printable(&setting.target);

@@ -146,7 +146,8 @@ fn render_nodes(plan: &AppPlan) -> Vec<String> {
     groups.into_iter().map(line).collect()
 }
 
-/// Translates the codes for the kinds of change that an apply causes on a node, such as `C3+C4`, into words.
+/// Translates the codes for how applying an app spec affects a node into words: `C3+C4`, for example, means binding one
+/// port, and draining and closing another.
 fn describe_class(class: &str) -> String {
     let describe_one = |class: &str| match class {
         "C0" => "update in place, no connections close",

@@ -23,7 +23,7 @@ use crate::{
 /// The apps that `--prune` will delete, each at the version that was shown to the user.
 pub(super) struct PrunePlan {
     to_delete: Vec<App>,
-    /// Human-readable description of all planned changes.
+    /// Human-readable description of all changes that `flotilla app apply --prune` plans to make.
     plan: String,
 }
 
@@ -60,7 +60,8 @@ fn is_same_path(one: &Path, other: &Path) -> bool {
     one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
-/// Determines what would change and which apps would be deleted. Prints the plan if `dry_run` is set.
+/// Determines which apps `flotilla app apply --prune` would change and which it would delete. Prints this plan if
+/// `dry_run` is set.
 pub(super) async fn plan(
     client: &Client,
     globals: &GlobalArgs,

@@ -14,7 +14,7 @@ use crate::{
     json,
 };
 
-/// How long to wait for the leader to reach a new balancer, which may still be starting.
+/// How long the CLI waits for the leader to reach a newly added external load balancer, which may still be starting.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between status polls of a new balancer.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

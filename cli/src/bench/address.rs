@@ -14,7 +14,7 @@ pub(super) struct Address {
     /// Host name or IP address; an IPv6 address is stored without brackets.
     host: String,
     port: u16,
-    /// Path of the URL; `None` if only a host and a port were given.
+    /// Path of the URL given to the load test; `None` if only a host and a port were given.
     pub(super) path: Option<String>,
 }
 

@@ -72,7 +72,8 @@ pub(super) enum Connection {
 
 /// The line that a benchmark client sends over TCP to make the target respond with its name.
 const WHOAMI_LINE: &str = "whoami\n";
-/// Maximum length of a target name in bytes. Names are short, so anything longer is not a valid `whoami` response.
+/// Maximum length in bytes of the name that a target returns in reply to the benchmark client's `whoami` line. Names
+/// are short, so a longer reply is invalid.
 const NAME_BYTES_MAX: u64 = 256;
 
 impl Connection {

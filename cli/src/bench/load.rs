@@ -41,8 +41,8 @@ pub struct Load {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Load test mode for measurements: all addresses belong to one server, and the first that accepts the connection
-    /// is used. Requests that are in flight when the test ends are dropped.
+    /// Load test mode for measuring performance: all destination addresses belong to one server, and the first that
+    /// accepts the connection is used. Requests that are in flight when the test ends are dropped.
     Measure,
     /// Load test mode for verification: the destination addresses are used in turn, from several source addresses if
     /// they are on loopback. Requests that are in flight when the test ends are completed, so that each request which a

@@ -16,7 +16,7 @@ use super::{
 pub(super) struct LoadStats {
     pub(super) elapsed: Duration,
     pub(super) succeeded: u64,
-    /// Time to establish a connection.
+    /// Histogram of the time that the load test's clients took to establish a connection.
     pub(super) connect_latency: Histogram,
     /// Exchange latency, from the first byte sent to the last byte received. With a fixed rate, it is measured from the
     /// scheduled start.
@@ -31,7 +31,7 @@ pub(super) struct LoadStats {
 #[derive(Debug, Default)]
 pub(super) struct ErrorStats {
     pub(super) count: u64,
-    /// The message of the first error in this error class.
+    /// The message of the first error of this kind in a load test, kept as an example.
     pub(super) example: String,
 }
 

@@ -12,7 +12,8 @@ const CLOCK_SKEW_MAX_MS: u64 = 1_000;
 /// Number of days that a target may stay drained before `flotilla check` warns about it.
 const DRAINED_WARNING_DAYS: u64 = 1;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// Diagnostic code for a closed app port, which `flotilla check` lists under the data plane and not under a machine.
+/// Diagnostic code for a closed app port. The `flotilla check` report lists it in its data plane section rather than in
+/// the section of an individual machine.
 const PORT_CLOSED: &str = "W0711";
 /// Diagnostic codes about specs, ACME orders and teams, for which every node reports the same result.
 const FLEET_WIDE: [&str; 5] = ["W0715", "W0716", "W0717", "W0740", "W0741"];

@@ -45,7 +45,7 @@ pub(super) struct Dialer {
     contexts: Arc<Contexts>,
     /// TLS connector with the user's client certificates; `None` if there are none.
     tls: Option<TlsConnector>,
-    /// Whether connections must use TLS and never fall back to plaintext.
+    /// Whether the CLI's connections to nodes must use TLS and never fall back to plaintext.
     require_tls: bool,
     /// Whether plaintext is allowed even for an address of a known secured (mTLS) cluster, because the node may not
     /// have joined yet.
@@ -69,8 +69,8 @@ impl Dialer {
         Ok(Self { contexts: Arc::default(), tls, require_tls: true, allow_plaintext: false })
     }
 
-    /// Reloads the user's certificates into a new dialer. Returns `None` if none matches `address`, or if this dialer
-    /// uses a token.
+    /// Returns a new dialer with the CLI user's client certificates reloaded. Returns `None` if none of them is for the
+    /// cluster at `address`, or if the current dialer authenticates with a token.
     pub(super) fn with_certificate_for(&self, address: &str) -> Option<Self> {
         let reloaded = Contexts::load();
         (!self.require_tls && reloaded.contains_address(address)).then(|| Self::new(reloaded))

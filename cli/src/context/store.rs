@@ -39,7 +39,8 @@ pub(crate) struct Contexts {
 /// Name of the file that records which CLI context (saved cluster connection) is the default.
 const CURRENT_FILE: &str = "current";
 
-/// Returns the directory of the context files, or `None` if the user has no home directory, as is common for services.
+/// Returns the directory of the CLI's context files (saved cluster connections), or `None` if the user has no home
+/// directory, as is common for system services.
 pub(crate) fn directory() -> Option<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")))?;

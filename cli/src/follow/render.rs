@@ -201,8 +201,8 @@ fn failures_by_reason(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
     groups
 }
 
-/// Whether the reason for the rollout's state adds anything to the failure reasons already reported for its individual
-/// nodes.
+/// Whether the rollout's overall status reason is worth printing: it is not empty, and does not repeat a failure reason
+/// of one of its nodes.
 fn has_distinct_reason(rollout: &Rollout) -> bool {
     !rollout.reason.is_empty()
         && !failures_by_reason(rollout).iter().any(|(reason, _)| rollout.reason.contains(reason))

@@ -51,7 +51,7 @@ pub enum Map {
     /// The request headers, including `:method`, `:scheme`, `:authority` and `:path`.
     RequestHeaders,
     RequestTrailers,
-    /// The response headers, including `:status`.
+    /// The header map with the response headers, including `:status`, as a WebAssembly filter accesses it.
     ResponseHeaders,
     ResponseTrailers,
 }

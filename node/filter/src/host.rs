@@ -196,7 +196,8 @@ fn get_buffer_status<S: HttpContext>(
     to_status_code(get())
 }
 
-/// Returns the header map that a filter selects. A map that is not available is returned as empty.
+/// Returns the header map, such as request headers or response trailers, that a WebAssembly filter selects in a host
+/// call. A map that is not available is returned as empty.
 fn header_map<S: HttpContext>(state: &HostState<S>, map: i32) -> Result<Pairs, Status> {
     Ok(match MapType::from_abi(map)? {
         MapType::Http(map) => {
@@ -526,7 +527,8 @@ fn set_property<S: HttpContext>(
     to_status_code(set())
 }
 
-/// Marks the current context as done, after the filter deferred its deletion by returning false from `proxy_on_done`.
+/// Marks the current Proxy-Wasm context as done, after the WebAssembly filter deferred its deletion by returning false
+/// from `proxy_on_done`.
 fn proxy_done<S: HttpContext>(mut caller: Host<'_, S>) -> i32 {
     let state = caller.data_mut();
     match state.awaiting_done.iter().position(|id| *id == state.current) {

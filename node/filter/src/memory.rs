@@ -48,7 +48,7 @@ impl MemoryRange {
 #[derive(Clone, Copy)]
 pub(crate) struct OutPointers(pub(crate) i32, pub(crate) i32);
 
-/// Returns bytes from the filter's memory.
+/// Returns a range of bytes from the WebAssembly filter's linear memory.
 pub(crate) fn read<'a, S: HttpContext>(
     caller: &'a Caller<'_, HostState<S>>,
     range: MemoryRange,

@@ -38,7 +38,8 @@ pub trait HttpContext: Send + Sync + 'static {
     fn set_property(&self, path: &[&[u8]], value: &[u8]);
 }
 
-/// A modification of a header map.
+/// A change that a WebAssembly filter makes to a header map: replacing all headers, or adding, replacing or removing
+/// one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
     All(Pairs),
@@ -74,7 +75,8 @@ pub struct PluginOptions {
     pub vm_config: Vec<u8>,
 }
 
-/// A filter's decision about the headers, body chunk or trailers that were passed to it.
+/// A WebAssembly filter's decision about the headers, body chunk or trailers passed to it: continue, pause, respond or
+/// abort.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The filter lets the request or response continue, so its data is forwarded.
@@ -83,7 +85,7 @@ pub enum Verdict {
     Wait,
     /// The filter responds to the client itself with this response, instead of the target's response.
     Reply(LocalReply),
-    /// The filter aborts the request.
+    /// The WebAssembly filter aborts the request.
     Close,
 }
 

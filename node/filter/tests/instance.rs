@@ -12,7 +12,7 @@ use flotilla_filter::{
     PluginOptions, Program, Setup, Shared, Verdict,
 };
 
-/// An HTTP context that has only request headers.
+/// A mock HTTP context for WebAssembly filter tests, which provides only request headers.
 #[derive(Default)]
 struct Headers(Mutex<Pairs>);
 

@@ -18,7 +18,8 @@ pub const TRAILER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of trailers per body.
 const TRAILERS_MAX: usize = 100;
 
-/// How the end of a body is determined.
+/// How the end of an HTTP message body is determined: by its length, by chunked encoding, or by the end of the
+/// connection or stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
     Length(u64),
@@ -27,7 +28,7 @@ pub enum Framing {
     UntilClose,
 }
 
-/// Why reading a body failed.
+/// Why reading an HTTP message body failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyError {
     /// The sender closed or reset the connection in the middle of the body.
@@ -45,7 +46,7 @@ pub enum BodyError {
 pub struct Decoder {
     state: DecodeState,
     line_ends: LineEnds,
-    /// The range of decoded bytes in the read buffer. Bytes that are not yet decoded follow it.
+    /// The range of decoded HTTP body bytes in the read buffer. Bytes that are not yet decoded follow it.
     decoded: Range<usize>,
     trailers: Vec<u8>,
     /// Header names that are stripped from a request's trailers; `None` when decoding a response.
@@ -66,7 +67,7 @@ enum LineEnds {
     CrlfOrLf,
 }
 
-/// The part of a body that the decoder expects next.
+/// The part of an HTTP/1 body that the decoder expects next, such as a chunk size or chunk data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum DecodeState {
     #[default]
@@ -131,7 +132,8 @@ impl Decoder {
         }
     }
 
-    /// Whether the whole body has been read, though not necessarily consumed.
+    /// Whether the whole HTTP/1 body has been read and decoded, even if the caller has not consumed all of its bytes
+    /// yet.
     #[inline]
     pub fn is_done(&self) -> bool {
         self.state == DecodeState::Done
@@ -156,7 +158,7 @@ impl Decoder {
         }
     }
 
-    /// Accounts for `n` body bytes that were spliced, bypassing the decoder.
+    /// Accounts for `n` bytes of an HTTP/1 body that were forwarded with `splice(2)`, bypassing the body decoder.
     #[inline]
     pub fn record_spliced(&mut self, n: u64) {
         if let DecodeState::Length(remaining) = self.state {
@@ -176,7 +178,7 @@ impl Decoder {
         self.decoded.start += n;
     }
 
-    /// Whether the body ends with its connection or stream.
+    /// Whether the HTTP body is close-delimited: it ends when its connection or stream does.
     #[inline]
     pub fn is_close_delimited(&self) -> bool {
         self.state == DecodeState::UntilClose
@@ -195,7 +197,8 @@ impl Decoder {
         &self.trailers
     }
 
-    /// Decodes `buffer[*start..]` in place, so that the body data is contiguous afterwards, and advances `start`.
+    /// Decodes the HTTP/1 body framing of `buffer[*start..]` in place, so that the body data is contiguous afterwards,
+    /// and advances `start` past the consumed input.
     pub fn decode(&mut self, buffer: &mut [u8], start: &mut usize) -> Result<(), BodyError> {
         debug_assert!(self.decoded.is_empty(), "previously decoded bytes have not been consumed");
         let end = buffer.len();

@@ -47,7 +47,7 @@ pub enum MalformedHead {
     RequestLineTooLong,
     /// The start line and headers of the HTTP message together exceed their size limit.
     HeadTooLarge,
-    /// The number of headers exceeds its limit.
+    /// The HTTP message has more headers than the limit allows.
     TooManyHeaders,
 }
 
@@ -156,7 +156,7 @@ pub struct FramingInfo {
     pub has_framed_body: bool,
 }
 
-/// The options listed in the `Connection` headers.
+/// The options listed in an HTTP message's `Connection` headers, such as `close` and `keep-alive`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConnectionOptions {
     pub close: bool,
@@ -189,7 +189,7 @@ struct HeaderSlot {
 pub struct HeaderField<'a> {
     pub kind: KnownHeader,
     pub name: &'a [u8],
-    /// The value without surrounding whitespace.
+    /// The HTTP header's value, without surrounding whitespace.
     pub value: &'a [u8],
 }
 
@@ -363,7 +363,7 @@ impl Head {
         self.authority.map(|authority| self.slice(authority))
     }
 
-    /// Treats the whole target as a host and port, as in a CONNECT request (RFC 9112 §3.2.3).
+    /// Treats the whole HTTP request target as a host and port, as in a CONNECT request (RFC 9112 §3.2.3).
     #[inline]
     pub fn parse_authority_form(&mut self) {
         self.authority = Some(self.target);
@@ -475,8 +475,8 @@ impl Head {
         self.slots.push(slot);
     }
 
-    /// Appends a header `name` whose value is copied from the first existing header of the kind given as `of`. Returns
-    /// false if there is no such header.
+    /// Appends a header `name` with a copy of the value of the first existing header that matches the well-known header
+    /// `of`. Returns false if there is no such header.
     pub fn add_copy(&mut self, name: &str, of: KnownHeader) -> bool {
         let Some(slot) = self.slots.iter().find(|slot| slot.kind == of) else { return false };
         let value = slot.value.start as usize..slot.value.end as usize;
@@ -638,8 +638,8 @@ impl Span {
 }
 
 impl HeaderSlot {
-    /// Whether the header has this name, compared case-insensitively. The length rules out most headers without reading
-    /// `bytes`.
+    /// Whether the header has the given name, compared case-insensitively. Lengths are compared first, which rules out
+    /// most headers without reading the message buffer.
     #[inline]
     fn is_named(&self, bytes: &[u8], name: &[u8]) -> bool {
         self.name.len() == name.len() && slice(bytes, self.name).eq_ignore_ascii_case(name)
@@ -864,7 +864,7 @@ fn span_in(message: &[u8], part: &[u8]) -> Span {
     span(start, start + part.len())
 }
 
-/// The position in `message` of `part`, which must be a slice of it.
+/// Returns the byte offset of `part` within the HTTP message buffer `message`, of which it must be a subslice.
 fn offset(message: &[u8], part: &[u8]) -> usize {
     part.as_ptr().addr() - message.as_ptr().addr()
 }

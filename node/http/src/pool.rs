@@ -14,14 +14,14 @@ const RECYCLED_BYTES_MAX: usize = 16 * 1024;
 
 /// An object that can be reset and reused through an object pool.
 pub trait Recycle: Default {
-    /// Makes the object equal to its default, except for the capacity of empty vectors.
+    /// Resets a pooled object to its default value for reuse, but keeps the capacity of its emptied vectors.
     ///
     /// Never reset fields one by one. Assign `Self { vector: take_cleared(&mut self.vector), ..Self::default() }`, or
     /// destructure without `..` and recycle each part. A new field is then either reset or a compile error.
     fn recycle(&mut self);
 }
 
-/// Takes the allocation of a vector without its contents. An unusually large allocation is freed instead.
+/// Takes a vector and clears it, so that its allocation can be reused. An unusually large allocation is freed instead.
 #[inline]
 pub fn take_cleared<T>(vector: &mut Vec<T>) -> Vec<T> {
     let mut vector = std::mem::take(vector);
@@ -54,7 +54,8 @@ impl WriteBufferPool {
     }
 }
 
-/// A pool of objects whose allocations are worth keeping. Each one that it hands out behaves like `T::default()`.
+/// A pool that reuses objects to avoid reallocating their memory. An object taken from the pool behaves like
+/// `T::default()`.
 pub struct ObjectPool<T>(FreeList<Box<T>>);
 
 impl<T> Default for ObjectPool<T> {

@@ -33,8 +33,8 @@ pub struct GroupConfig {
     pub max_connections: usize,
 }
 
-/// An allow list of networks. A loopback or link-local address is allowed only by a network that lies within its range, so
-/// `0.0.0.0/0` does not include it.
+/// An allow list of IP networks. A loopback or link-local address is allowed only by an entry that lies entirely within
+/// the loopback or link-local range, so `0.0.0.0/0` does not include it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(pub Vec<IpNet>);
 

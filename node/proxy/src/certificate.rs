@@ -41,7 +41,7 @@ pub struct CertificateInfo {
     pub hosts: Vec<String>,
     /// Human-readable name of the issuing CA.
     pub issuer: String,
-    /// Serial number in hexadecimal digits.
+    /// The certificate's serial number, in hexadecimal.
     pub serial: String,
     /// Start of the validity period, in seconds since 1970.
     pub not_before: i64,

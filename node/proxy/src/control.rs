@@ -61,9 +61,10 @@ pub(crate) enum Effect {
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
     /// Workers must start the WebAssembly filters of an app on the listener.
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
-    /// Workers must release the listener, and then [`ControlState::remove_closed_port`] must be called.
+    /// The port is closing: the worker threads must release its listener, and then [`ControlState::remove_closed_port`]
+    /// must be called.
     Close { key: PortKey, listener_id: u64 },
-    /// The sessions that keep a UDP port from closing must end.
+    /// Workers must abort the remaining sessions of a UDP port, so that the port can close.
     AbortUdpSessions { listener_id: u64 },
     /// The remaining sessions of this config generation must be force-closed.
     ForceClose { generation: u64 },
@@ -76,14 +77,15 @@ pub(crate) struct ControlState {
     /// nodes half empty.
     ports: BTreeMap<PortKey, Box<Port>>,
     force_closes: Vec<ScheduledClose>,
-    /// Apps whose ports and config generations the next reconciliation must process.
+    /// The apps whose ports and config generations the proxy must re-examine in its next reconciliation pass.
     dirty: BTreeSet<Arc<str>>,
     /// Ports that were bound while preparing an app's config generation, successfully or not, and that the next
     /// reconciliation must check.
     bound: BTreeSet<PortKey>,
     /// Ports on which at least one app is about to stop listening.
     closing: BTreeSet<PortKey>,
-    /// Port numbers that must not start listening yet.
+    /// Ports that must not start listening yet, so that all apps that share a port can be ready before its first client
+    /// is accepted.
     deferred: BTreeSet<u16>,
     /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
@@ -135,7 +137,7 @@ impl Reloadables {
     }
 }
 
-/// How long the ports of an evicted app keep accepting connections before they close.
+/// How long the ports of an app that must stop serving immediately keep accepting connections before they close.
 const EVICTED_HORIZON: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -150,8 +152,8 @@ struct AppState {
     generations: BTreeMap<u64, Box<GenerationEntry>>,
     /// The traffic split between two serving config generations; `None` if at most one serves.
     shares: Option<TrafficShares>,
-    /// Whether the app was evicted, so that its ports close after a short grace period rather than the full close
-    /// delay. Preparing a config generation clears this flag.
+    /// Whether the app was evicted (must stop being served urgently), so that its ports close after a short grace
+    /// period rather than the usual delay. Preparing a config generation clears this flag.
     is_evicted: bool,
 }
 
@@ -202,15 +204,16 @@ impl AppState {
         ports.map(|(port, key)| ListenerFilters::compile(port, routes_by_sni, previous(key))).collect()
     }
 
-    /// Returns the host names that the app's config generations have reserved on a port. A reserved name keeps the port
-    /// open.
+    /// Returns the host names that the app's prepared or serving config generations use on a port. The port stays open
+    /// as long as there is such a name.
     fn held_hosts(&self, key: PortKey) -> HashSet<HostClaim> {
         let holding = self.generations.values().filter(|entry| entry.holds_ports());
         let claims = holding.filter_map(|entry| claims_on_port(&entry.generation, key));
         claims.flat_map(|claims| claims.names.iter().cloned()).collect()
     }
 
-    /// Whether the app will release a host name on a port once its prepared config generation serves.
+    /// Whether the app's next config generation, which is prepared but not serving yet, no longer uses this host name
+    /// on the port.
     fn is_releasing(&self, key: PortKey, claim: &HostClaim) -> bool {
         let newest = self.generations.values().rev().find(|entry| entry.holds_ports());
         newest.is_some_and(|newest| {
@@ -280,7 +283,8 @@ impl GenerationEntry {
         })
     }
 
-    /// Whether the config generation keeps its ports from closing.
+    /// Whether the config generation still needs its listening ports to stay open: it is serving, or is prepared and
+    /// not superseded.
     fn holds_ports(&self) -> bool {
         match self.phase {
             Phase::Prepared => !self.is_superseded,
@@ -727,14 +731,14 @@ impl ControlState {
         }
     }
 
-    /// Returns the sockets of a closing port. `None` if the port was handed to a new process in a hot restart: the
-    /// sockets must then be left alone, or that process would reject clients too.
+    /// Returns the listening sockets of a port that is being closed. Returns `None` if they were handed to a new
+    /// process in a hot restart: making the shared sockets reject clients would then affect that process too.
     pub(crate) fn own_sockets(&self, key: PortKey) -> Option<Arc<PortSockets>> {
         let port = self.ports.get(&key).filter(|_| !self.handed_over.contains(&key))?;
         Some(Arc::clone(&port.sockets))
     }
 
-    /// Removes a port after the workers have released it.
+    /// Removes a closed port from the proxy's state, once the worker threads have stopped using its sockets.
     pub(crate) fn remove_closed_port(&mut self, key: PortKey, now: Instant) {
         let Some(port) = self.ports.remove(&key) else { return };
         self.closing.remove(&key);

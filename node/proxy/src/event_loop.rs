@@ -33,10 +33,10 @@ const COMMANDS_MAX: usize = 1 << 18;
 
 /// A command from the control plane to a worker.
 pub(crate) enum WorkerCommand {
-    /// Accept connections on a port from now on.
+    /// Command for a worker thread to start accepting connections on a port.
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
-    /// Command for a worker to accept the connections left in a listener's backlog, release its socket, and then signal
-    /// the channel `done`.
+    /// Command for a worker thread to close a listener: accept the connections left in its backlog, drop its socket,
+    /// and then signal completion on `done`.
     Close { listener_id: u64, done: oneshot::Sender<()> },
     /// Command for a worker to start the WebAssembly filters of an app that serves a port.
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
@@ -44,7 +44,8 @@ pub(crate) enum WorkerCommand {
     AbortUdpSessions { listener_id: u64 },
     /// Abort all connections and requests that still use a config generation.
     AbortGeneration { generation: u64 },
-    /// Drain client connections gracefully, spread over this period; `None` = stop draining.
+    /// Command for a worker to drain its client connections gracefully, spread over this period; `None` = stop
+    /// draining.
     Drain { period: Option<Duration> },
     /// The node is shutting down: wake every waiting task, so that it rechecks its state.
     Stop,
@@ -52,7 +53,7 @@ pub(crate) enum WorkerCommand {
     AbortAll,
     /// Stop the worker thread.
     Exit,
-    /// Preconnect to the endpoints of a pool, for as long as the pool runs.
+    /// Command for a worker thread to open connections to a pool's endpoints in advance, for as long as the pool runs.
     Preconnect { pool: sync::Weak<RunningPool> },
     /// Reply with the ids of the listeners on which this worker accepts connections.
     ListListeners { reply: oneshot::Sender<Vec<u64>> },
@@ -64,7 +65,7 @@ pub(crate) enum WorkerCommand {
     InjectAcceptPanic { listener_id: u64 },
 }
 
-/// The control plane's handle to a worker.
+/// The control plane's handle to a proxy worker thread, used to send it commands and to join it.
 pub(crate) struct WorkerHandle {
     pub(crate) commands: mpsc::Sender<WorkerCommand>,
     pub(crate) thread: thread::JoinHandle<()>,

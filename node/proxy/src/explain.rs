@@ -43,7 +43,7 @@ pub struct Request {
     pub url: String,
     /// The headers of the request to explain, as name and value pairs.
     pub headers: Vec<(String, String)>,
-    /// The client's address; `None` skips the allow and deny lists.
+    /// The client IP address of the simulated request; `None` skips the IP allow and deny lists.
     pub client: Option<IpAddr>,
 }
 
@@ -51,18 +51,18 @@ pub struct Request {
 /// responds itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// The port that receives the request.
+    /// The proxy port that would receive the hypothetical request whose routing is being explained.
     pub port: u16,
     /// The request path that routes and policies are evaluated against.
     pub path: String,
-    /// The routes that were tried and did not match, in order.
+    /// The routes that were tried and did not match the request, in order.
     pub skipped: Vec<SkippedRoute>,
     /// The matching route; `None` if there is none, or the request ends before routing.
     pub route: Option<MatchedRoute>,
     pub outcome: Outcome,
 }
 
-/// A route that does not match the request.
+/// A route that was skipped while explaining a hypothetical request's routing, because it does not match that request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SkippedRoute {
     pub name: String,
@@ -80,7 +80,7 @@ pub struct MatchedRoute {
 /// The outcome of a simulated request: it is forwarded upstream, or the proxy responds itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The request is sent to a pool, or to one of several in a split.
+    /// The request is forwarded to an upstream pool, or to one of several pools in a weighted traffic split.
     Forwarded(Vec<PoolRequest>),
     /// The proxy responds to the request itself instead of forwarding it. `head` holds the response headers in HTTP/1.1
     /// format.

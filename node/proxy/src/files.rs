@@ -24,8 +24,8 @@ pub use crate::control::files::{
 };
 pub(crate) use secret_value::SecretValue;
 
-/// The in-memory directories of this process, by path. Like the file system, they are shared by all proxy instances in
-/// the process.
+/// This process's in-memory directories, which hold files such as private keys that must not be written to disk, by
+/// path. Like the file system, they are shared by all proxy instances in the process.
 static DIRECTORIES: RwLock<BTreeMap<PathBuf, Directory>> = RwLock::new(BTreeMap::new());
 /// Version counter for in-memory files. No version is used twice, so a file that is removed and written again counts as
 /// changed.
@@ -54,7 +54,8 @@ struct File {
     header_value: OnceLock<SecretValue>,
 }
 
-/// The result of looking up a path that is an in-memory directory or lies inside one.
+/// The result of looking up a path in the in-memory directories that provide certificates and other files to the proxy:
+/// a directory, a file, or nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     Directory { version: u64 },

@@ -45,7 +45,7 @@ pub type ClientPolicies = BTreeMap<(Arc<str>, SocketAddr), Arc<ClientPolicy>>;
 #[derive(Default)]
 pub(crate) enum SocketSource {
     #[default]
-    /// The port binds new sockets instead of inheriting them from the old process.
+    /// The port binds new listening sockets instead of inheriting them from the old process in a hot restart.
     Bind,
     /// The port waits for the old process to hand over its sockets in a hot restart.
     Await,

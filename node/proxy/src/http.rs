@@ -87,8 +87,8 @@ pub(crate) fn serve<C: Downstream>(
     run_connection(connection, None, guard)
 }
 
-/// Serves a connection on a port that several apps share. The host of the first request decides which app the
-/// connection belongs to; until then `worker_config` is that of any one of these apps.
+/// Serves an HTTP connection on a port that several apps share. The host of the first request decides which app the
+/// connection belongs to; until then, the settings of an arbitrary one of these apps (`worker_config`) apply.
 pub(crate) async fn serve_shared(
     worker: Rc<Worker>,
     listener: ListenerRef,

@@ -66,13 +66,14 @@ pub(crate) struct ListenerState {
     pub(crate) bindings: Arc<BindingsCell>,
     /// Routes QUIC datagrams between the workers, on a port with HTTP/3.
     pub(crate) datagram_router: OnceLock<Arc<DatagramRouter>>,
-    /// For a port with HTTP/3: the apps of the TCP port with the same number, which includes those without HTTP/3.
+    /// On an HTTP/3 (UDP) port, the apps that listen on the TCP port with the same number, including apps that do not
+    /// enable HTTP/3.
     pub(crate) tcp_bindings: ArcSwapOption<BindingsCell>,
 }
 
 impl ListenerState {
-    /// For a port with HTTP/3: returns the app that serves a request on the TCP port, if it has no HTTP/3. The request
-    /// must then not fall to an app with a wider claim, such as the whole host.
+    /// For an HTTP/3 request, returns the app that would serve it on the TCP port of the same number, if that app has
+    /// HTTP/3 disabled. Such a request must not be routed to an app with a broader match, such as the whole host.
     pub(crate) fn app_without_http3(&self, request: &Head) -> Result<Option<Arc<str>>, AmbiguousPath> {
         let Some(bindings) = self.tcp_bindings.load().as_ref().map(|cell| cell.load()) else {
             return Ok(None);
@@ -120,8 +121,9 @@ pub(crate) struct PortBinding {
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Open connections of the app on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
-    /// Client addresses and connections that carry too much traffic to be a single client, such as those of load
-    /// balancers. Unset until traffic is first split between two config generations.
+    /// Tracks the client addresses and connections that carry too much traffic to count as one client in a canary
+    /// traffic split, such as those of load balancers. Unset until traffic is first split between two config
+    /// generations.
     heavy_hitters: OnceLock<Box<HeavyHitters>>,
     /// Whether the app was removed from the port, so that no new client is routed to it.
     pub(crate) is_removed: AtomicBool,
@@ -158,7 +160,8 @@ impl<'a> ServerName<'a> {
         )
     }
 
-    /// Returns the local address that is used in place of a missing SNI.
+    /// For a TLS client that sent no SNI, returns the local IP address that it connected to, which is used as the
+    /// server name instead.
     pub(crate) fn address(self) -> Option<IpAddr> {
         match self {
             ServerName::Sent(_) => None,
@@ -210,7 +213,8 @@ pub(crate) struct LocalPort {
     /// For a port with only one app, this worker's cached state for that app, and the shared table of the port's apps
     /// that it was read from.
     exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
-    /// This worker's state for each app that it has served on the port, by binding id.
+    /// This worker thread's state for each app that it has served on the port, keyed by the id of the app's binding to
+    /// that port.
     known: RefCell<HashMap<u64, Rc<LocalBinding>>>,
     all_known: Rc<KnownBindings>,
     /// Number of connections that closed after a single request, since the accept loop last reset this counter.
@@ -361,8 +365,8 @@ impl LocalPort {
         }
     }
 
-    /// Releases the old generations of one app on this port. Returns false, and drops the worker's state for the app,
-    /// if it was removed from the port and nothing uses it any more.
+    /// Drops this worker's references to an app's old config generations on this port. If the app was removed from the
+    /// port and is no longer in use, also drops the worker's state for the app and returns false.
     pub(crate) fn release_stale_binding(&self, worker: &Rc<Worker>, binding: u64) -> bool {
         let mut known = self.known.borrow_mut();
         let Some(local) = known.get(&binding) else { return false };

@@ -70,7 +70,7 @@ const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppLoad {
     pub app: Arc<str>,
-    /// Number of connections that are open now.
+    /// Number of the app's client connections that are currently open.
     pub connections: u64,
     /// Number of HTTP requests, and of TCP sessions on which the client sent something, since the app was added. A
     /// health check that connects and closes counts as neither.
@@ -274,8 +274,8 @@ impl Proxy {
         let _is_set = self.0.shared.reset_secret.set(Secret::new(secret));
     }
 
-    /// Checks a configuration and compiles it for serving. This changes nothing, so it can run on any thread and be
-    /// abandoned.
+    /// Validates an app's configuration and compiles it for serving. This has no side effects, so it can run on any
+    /// thread and its result can be discarded.
     pub fn compile(&self, app: AppConfig) -> Result<Compiled, PrepareError> {
         let shared = &self.0.shared;
         control::check(app, &shared.strategies, &shared.layers, &shared.filters, shared.heartbeats.len())
@@ -405,9 +405,10 @@ impl Proxy {
         Ok(())
     }
 
-    /// Makes the ports of `app` close within a second once its generations are drained or removed, instead of after
-    /// [`ProxyConfig::close_horizon`]. This is for an app that must not be served any more, even at the cost of
-    /// connections that are being established. Preparing a generation of the app cancels the eviction.
+    /// Evicts `app`: its ports close within a second once its config generations are drained or removed, instead of
+    /// after the usual grace period, [`ProxyConfig::close_horizon`]. This is for an app that must not be served any
+    /// more, even at the cost of connections that are being established. Preparing a generation of the app cancels the
+    /// eviction.
     pub fn evict(&self, app: &str) {
         self.0.state().evict(app);
     }
@@ -685,8 +686,8 @@ impl Inner {
         }
     }
 
-    /// Makes a port drop new SYNs, once `TCP_DEFER_ACCEPT` holds back no more connections. The last step before the
-    /// port closes.
+    /// Makes a listening port drop new SYNs, after all connections delayed by `TCP_DEFER_ACCEPT` have reached the
+    /// accept queue. This is the last step before the port closes.
     async fn reject_new_handshakes(&self, key: PortKey) {
         let Some(sockets) = self.state().own_sockets(key) else { return };
         if let Some(settled_at) = sockets.disable_defer_accept() {

@@ -83,7 +83,8 @@ pub(crate) struct Preamble {
     pub(crate) client: DownstreamInfo,
     /// The server name (SNI) in the client's TLS ClientHello.
     pub(crate) server_name: Option<String>,
-    /// Bytes that were already read from the client.
+    /// Bytes that were read from the client before its TCP session was connected to an upstream, and that must still be
+    /// forwarded.
     pub(crate) buffered: Bytes,
 }
 
@@ -543,15 +544,17 @@ impl CloseTracker {
 /// One direction of a TCP session: client to upstream, or upstream to client.
 struct Direction<'a> {
     prefix: Bytes,
-    /// The copy buffer, held only while it contains bytes or while there may be more to read.
+    /// The buffer through which one direction of a TCP session is copied, held only while it contains bytes or while
+    /// there may be more to read.
     buffer: Option<Buffer>,
     filled: Range<usize>,
     /// The splice pipe of one direction of a TCP session, held only while in use. Nothing is read while the copy
     /// buffer, the pipe or the initial bytes to send (`prefix`) hold data, so at most one of them is non-empty.
     pipe: Option<Pipe>,
     is_bulk: bool,
-    /// Whether the kernel still holds back small writes while data is unacknowledged (Nagle's algorithm, RFC 1122
-    /// §4.2.3.4). This does not affect the first write, and many sessions have no other.
+    /// Whether Nagle's algorithm (RFC 1122 §4.2.3.4) is still enabled on the destination socket, so that small writes
+    /// are held back while data is unacknowledged. It can stay on at first: it does not delay the first write, and many
+    /// TCP sessions write only once.
     is_nagle_enabled: bool,
     /// Whether the last write found the send buffer full. Write readiness is polled only in that case.
     is_blocked: bool,
@@ -565,7 +568,8 @@ struct Direction<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DirectionState {
     Open,
-    /// The source has reached EOF, but some of its data has not been written to the destination yet.
+    /// In this direction of the TCP session, the source has reached EOF, but some of its data has not been written to
+    /// the destination yet.
     Draining,
     Done,
 }

@@ -69,9 +69,9 @@ mod tests {
     use super::*;
     use crate::upstream::EndpointStatus;
 
-    /// Asserts whether a generation with the given targets can serve. `targets` has one word per target: the pool's
-    /// letter, then `?` for a name that is not resolved yet, `!` for one whose lookup fails, and for each endpoint `+`
-    /// if available, `-` if not, `.` if not checked yet.
+    /// Asserts whether a config generation with the given upstream targets can serve. `targets` has one word per
+    /// target: a letter that names its pool, then `?` if its host name is not resolved yet or `!` if the lookup fails,
+    /// then one character per endpoint: `+` if available, `-` if not, `.` if not health-checked yet.
     #[track_caller]
     fn check(targets: &str, expected: bool) {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], 1));

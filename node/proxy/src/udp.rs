@@ -218,7 +218,7 @@ impl Relay {
         false
     }
 
-    /// Sends a datagram of a client to the target of its session, or begins a session.
+    /// Forwards a client's datagram to the upstream target of its UDP session, or starts a session if there is none.
     fn forward(&mut self, flow: FlowKey, bytes: &[u8], segment: usize) {
         if self.per_client_count > 0
             && let Some(&id) = self.by_flow.get(&flow)
@@ -294,7 +294,8 @@ impl Relay {
         }
     }
 
-    /// Drops a datagram for which no target is left, and records it in the metrics and the access log.
+    /// Drops a UDP datagram for which no upstream target is left to try, and records it in the metrics and the access
+    /// log.
     fn reject(
         &mut self,
         binding: &LocalBinding,

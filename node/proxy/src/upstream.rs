@@ -174,7 +174,8 @@ impl EndpointSet {
 }
 
 impl Endpoint {
-    /// Creates an endpoint without health state or stats. `target` is the target as the user wrote it.
+    /// Creates an upstream endpoint without health state or stats. `target` is the configured target that the endpoint
+    /// belongs to, as the user wrote it.
     pub fn new(address: impl Into<Address>, target: impl Into<Arc<str>>, weight: u32) -> Self {
         Self {
             address: address.into(),
@@ -227,7 +228,7 @@ pub struct EndpointStatus {
     pub ejected: bool,
 }
 
-/// The app and pool that endpoints belong to, and the zone and worker count of the proxy.
+/// The context of an upstream pool: its name, its app, and the proxy's zone and number of worker threads.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolContext<'a> {
     pub app: &'a str,
@@ -345,7 +346,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the app's own listen addresses, if they were passed when the pool was started.
+    /// Returns the listen addresses of the app that owns this upstream pool, for detecting forwarding loops; empty if
+    /// none were given when the pool was started.
     pub(crate) fn listen_addresses(&self) -> &[SocketAddr] {
         &self.exclusions.listen_addresses
     }

@@ -287,7 +287,8 @@ impl Worker {
         self.apps.sweep(self).await;
     }
 
-    /// Removes the config generation if it is no longer used. Returns whether it is still in use.
+    /// Removes a config generation from the worker's local state if nothing uses it any more. Returns whether it is
+    /// still in use.
     fn sweep_generation(&self, uid: u64) -> bool {
         let mut generations = self.generations.borrow_mut();
         let is_used = generations.get(&uid).is_some_and(|local| local.strong_count() > 0);

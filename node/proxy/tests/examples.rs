@@ -118,7 +118,7 @@ impl Client {
     }
 }
 
-/// Sends one request over a new connection.
+/// Sends one HTTP request over a new connection, and returns the response status and body.
 async fn send_once(address: SocketAddr, method: Method, host: &str, path: &str) -> (StatusCode, String) {
     Client::connect(address).await.unwrap().send(method, host, path).await.unwrap()
 }

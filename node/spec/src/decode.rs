@@ -62,7 +62,7 @@ const NON_NULLABLE_FIELDS: [&str; 21] = [
 /// was written, as for the header value in `x-build: 007`.
 pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
 
-/// A deserialization error with its span in the document.
+/// An error from deserializing an app spec, with its span in the source document.
 #[derive(Debug)]
 pub(crate) struct DecodeError {
     pub(crate) kind: DecodeErrorKind,
@@ -128,7 +128,7 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T,
 struct NodeDeserializer<'de> {
     node: &'de Node,
     table: &'de str,
-    /// Whether a number must be passed to the visitor as a string, as it was written.
+    /// Whether a number in the document must be passed to the serde visitor as a string, exactly as it was written.
     expects_string: bool,
     /// Whether deserializing the document has already failed once, so that this pass only collects further errors.
     has_errors: bool,
@@ -349,9 +349,9 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
 /// Whether the keys of a table in a spec file are struct field names or user-defined.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeySource {
-    /// The table's keys are the field names of a struct.
+    /// The keys of the spec table being deserialized are the field names of a struct.
     Fields,
-    /// The keys are user-defined, such as the names of labels, pools or headers.
+    /// The keys of the spec table being deserialized are user-defined, such as the names of labels, pools or headers.
     UserDefined,
 }
 
@@ -386,8 +386,8 @@ impl<'de> TableAccess<'de> {
         })
     }
 
-    /// Records that later deserialization passes, which collect further errors, can skip the table entries before
-    /// `index`.
+    /// Saves the current position in a spec file's table, so that later deserialization passes, which collect further
+    /// errors, can skip the entries before it.
     fn save_progress(&self) {
         if self.parent.has_errors && self.entries.len() > MAX_STRUCT_FIELDS {
             self.parent.node.decoded_prefix.set(self.index);

@@ -24,7 +24,7 @@ pub struct Diagnostic {
     pub column: usize,
 }
 
-/// A diagnostic whose line and column are not known yet.
+/// A diagnostic about a spec file, located by a byte range that has not been converted to a line and column yet.
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(crate) span: Range<usize>,

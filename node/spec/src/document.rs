@@ -62,12 +62,14 @@ const LINEAR_SEARCH_MAX: usize = 32;
 pub(crate) struct Node {
     pub(crate) value: Value,
     pub(crate) span: Range<usize>,
-    /// Whether deserialization skips the value, usually because it has already caused an error.
+    /// Whether this value of a spec file is skipped during deserialization, usually because it has already caused an
+    /// error.
     pub(crate) is_skipped: Cell<bool>,
     /// Number of leading list items or table entries that were already deserialized, and that later passes to collect
     /// further errors can skip.
     pub(crate) decoded_prefix: Cell<usize>,
-    /// Index of the entries of a large table, by key. Few nodes have one, so it is boxed to the size of a pointer.
+    /// Lookup index by key for a large table in a parsed spec file. Few nodes of the syntax tree have one, so it is
+    /// boxed to the size of a pointer.
     #[expect(
         clippy::box_collection,
         reason = "a map is six times as large, and there are thousands of nodes"
@@ -107,7 +109,7 @@ pub(crate) struct SyntaxError {
 }
 
 impl SyntaxError {
-    /// Creates an error from the parser's message, with a hint about the likely cause.
+    /// Creates a syntax error for a spec file from the parser's message, with a hint about the likely cause.
     fn with_hint(message: &str, span: Range<usize>, text: &str, format: Format) -> Self {
         let help = suggestions::for_syntax_error(text, span.start, message, format);
         Self { message: message.to_owned(), help, span }

@@ -23,7 +23,8 @@ pub enum Level {
     Pool,
 }
 
-/// How the value of a route or a pool relates to the app's value of the same field.
+/// How a setting of a route or an upstream pool combines with the same setting of its app: by adding to it, replacing
+/// it, or overriding individual fields.
 #[derive(Clone, Copy)]
 enum Inheritance {
     /// The route's or pool's value of a setting applies in addition to the app's value.

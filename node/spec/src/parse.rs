@@ -315,10 +315,11 @@ struct AppConflict {
 /// Records which apps use one port and own its host names, to detect conflicts between app specs that are applied
 /// together.
 struct PortClaims<'a> {
-    /// Index of the first app that listens on the port.
+    /// Index of the first app that listens on the port, in the list of app specs that are applied together.
     first: usize,
     settings: &'a Listen,
-    /// Index of the app that owns each host name on the port.
+    /// Maps each host name on a shared port to the app that uses it, as an index into the list of app specs being
+    /// checked for conflicts.
     owners: HashMap<String, usize>,
 }
 

@@ -73,7 +73,8 @@ pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
     (one.tls.is_some() != other.tls.is_some()).then_some("one terminates TLS and the other does not")
 }
 
-/// Returns the reason why nodes older than 0.3, which have one TLS configuration per port, cannot serve both listeners.
+/// Returns the reason why two listeners cannot share a port on nodes older than version 0.3, which have one TLS
+/// configuration per port.
 pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     let settings = |tls: &Tls| Tls {
         certificate: Vec::new(),

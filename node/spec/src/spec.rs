@@ -197,8 +197,8 @@ impl Default for Compression {
 }
 
 impl ContentCoding {
-    /// All codings, in the default order of preference: in the same time, zstd compresses text better than gzip, and
-    /// gzip better than Brotli.
+    /// All HTTP content codings, in the default order of preference: for the same CPU time, zstd compresses text better
+    /// than gzip, and gzip better than Brotli.
     pub const ALL: [Self; 3] = [Self::Zstd, Self::Gzip, Self::Brotli];
 
     /// Returns the coding's name in `Content-Encoding`.

@@ -16,7 +16,8 @@ pub(crate) const SIMILARITY_THRESHOLD: f64 = 0.8;
 /// assumed to be machine-generated.
 const MAX_LINE_BYTES: usize = 1_000;
 
-/// Field names from other proxies, as (table, foreign names, hint).
+/// Field names from other proxies that users may write in a spec by mistake. Each entry holds the spec table, those
+/// names, and a hint that names the correct field.
 const FOREIGN_FIELDS: [(&str, &[&str], &str); 6] = [
     ("app", &["port", "ports", "bind", "listener", "listeners"], "listeners are configured in `listen`"),
     (
@@ -34,8 +35,8 @@ const FOREIGN_FIELDS: [(&str, &[&str], &str); 6] = [
     ("listen", &["http", "https", "tcp", "tls"], "write `\"http:8080\"`, without a space after the colon"),
 ];
 
-/// Hints for config keywords of other proxies, as (those keywords, a keyword that the spec field must accept for the
-/// hint to apply, hint).
+/// Error hints for users who write another proxy's config keyword in an app spec. Each entry holds the other proxies'
+/// keywords, a keyword that the spec field must accept for the hint to apply, and the hint text.
 const FOREIGN_KEYWORDS: [(&[&str], &str, &str); 14] = [
     (
         &["source", "ip_hash", "ip-hash", "source_ip", "src", "client_ip"],

@@ -46,7 +46,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Returns the number if the text consists only of digits.
+/// Parses a duration or size that was written as digits only, without a unit; `None` for any other text.
 fn without_unit(text: &str) -> Option<u64> {
     let text = text.trim();
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());

@@ -59,7 +59,8 @@ fn routes_without_head(spec: &AppSpec) -> impl Iterator<Item = String> {
     })
 }
 
-/// Warns about settings of an app with a path prefix that depend on the other apps of its host.
+/// For an app that serves only a path prefix of a shared host, warns about settings whose effect depends on the other
+/// apps on that host.
 fn path_prefix_warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
     let has_client_ca =
         spec.listen.iter().filter_map(|listen| listen.tls.as_ref()).any(|tls| tls.client_ca.is_some());

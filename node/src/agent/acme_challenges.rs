@@ -32,7 +32,7 @@ type CertificateAndKey = (CertificateDer<'static>, PrivateKeyDer<'static>);
 pub(super) struct ChallengeResponder {
     /// The ACME orders whose challenge responses this node serves.
     orders: OrdMap<String, Arc<Order>>,
-    /// Certificates for `tls-alpn-01`, by key authorization.
+    /// Certificates for ACME `tls-alpn-01` challenges, keyed by the challenge's key authorization.
     certificates: BTreeMap<String, CertificateAndKey>,
     http: ChallengePorts,
     tls: ChallengePorts,
@@ -116,8 +116,8 @@ impl ChallengeResponder {
     }
 }
 
-/// Opens exactly the given ACME challenge ports, under the reserved app name `name`. A port that an app takes over
-/// stays open without interruption.
+/// Opens the given ports for ACME challenges and closes any other challenge ports. They belong to an internal app with
+/// the reserved name `name`. A port that a user's app takes over stays open without interruption.
 async fn open_ports(
     name: &str,
     kind: ChallengeKind,

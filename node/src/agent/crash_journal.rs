@@ -47,7 +47,8 @@ struct Activation {
     state: ActivationState,
     /// Number of times that the node crashed while the config generation was activating.
     crashes: u32,
-    /// Whether the host rebooted during the config generation's last activation, which was not counted as a crash.
+    /// Whether the host rebooted while this node was last activating the config generation. Crash-loop protection did
+    /// not count that reboot as a crash.
     host_rebooted: bool,
 }
 
@@ -79,15 +80,16 @@ struct JournalWriter {
 /// One line of the crash journal, which records an event in the activation of a config generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JournalRecord {
-    /// The crash journal record `activating`: the node is about to prepare the config generation.
+    /// The record `activating` in the node's crash-loop protection journal: the node is about to prepare the config
+    /// generation.
     Activating,
     /// The crash journal record `survived`: the config generation served for `rollout.min_healthy` without crashing the
     /// node.
     Survived,
     /// The crash journal record `stopped`: the node shut down cleanly while the config generation was activating.
     Stopped,
-    /// The crash journal record `crashed n`: how many times the config generation had crashed the node when the journal
-    /// was last compacted.
+    /// The record `crashed n` in the on-disk journal used for crash-loop protection: how many times the config
+    /// generation had crashed the node when the journal was last compacted.
     Crashed(u32),
     /// The crash journal record `spared`: the host rebooted while the config generation was activating, which does not
     /// count as a crash.
@@ -129,8 +131,8 @@ impl CrashJournal {
         Self { writer, activations, crashed }
     }
 
-    /// Records in the crash journal that generations are activating, except those that have already run on this node
-    /// without a crash. Once this returns, a process crash is detected at the next start.
+    /// Records in the on-disk crash journal that these config generations are being activated, so that a crash from now
+    /// on is detected at the next start. Skips generations that have already run on this node without a crash.
     pub(crate) fn record_activating<'a>(
         &mut self,
         keys: impl IntoIterator<Item = &'a GenerationKey>,

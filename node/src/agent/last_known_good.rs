@@ -119,8 +119,8 @@ pub(crate) async fn persist(
     }
 }
 
-/// Whether the last known good state differs from the copy on disk in more than its log index and timestamp. Most Raft
-/// log entries do not affect this node.
+/// Whether the last known good cluster state needs to be saved again: it differs from the copy on disk in more than its
+/// Raft log index and timestamp. Most log entries do not affect this node.
 fn has_changed(written: &LastKnownGood, current: &LastKnownGood) -> bool {
     let Fleet { index, time, .. } = *written.fleet;
     let normalized = Fleet { index, time, ..Fleet::clone(&current.fleet) };

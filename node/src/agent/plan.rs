@@ -57,8 +57,8 @@ impl Action {
     }
 }
 
-/// Returns the key of a running config generation; `None` if its app name is not valid in a cluster, so the agent does
-/// not manage it.
+/// Returns the app name and id that identify a running config generation; `None` if the app name is not valid in a
+/// cluster, in which case the node agent does not manage the generation.
 pub(crate) fn key(status: &GenerationStatus) -> Option<GenerationKey> {
     Some((AppName::parse(&status.app).ok()?, GenerationId(status.generation)))
 }
@@ -133,8 +133,9 @@ pub(crate) fn plan(
 /// Returns the config generation that should serve the app on this node, if any of its ports is not being served.
 /// `running` contains the app's running generations.
 ///
-/// An app that is only being prepared is not expected to serve yet, unless it was already reported as not served
-/// (`was_unserved`): the leader may reset its assignment to the prepare phase, which does not open any port.
+/// An app in the prepare phase of a rollout, which opens no ports, is normally not expected to serve. The exception is
+/// an app that was already reported as not served (`was_unserved`), because the leader may have moved it back to that
+/// phase.
 pub(crate) fn unserved<'a>(
     assigned: &Assignments,
     app: &AppName,

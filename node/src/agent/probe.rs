@@ -109,7 +109,7 @@ impl Probes {
         }
     }
 
-    /// Returns a receiver that is notified when a probe's report changes.
+    /// Returns a watch receiver that is notified when the result of any readiness or liveness probe changes.
     pub(super) fn changed(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }

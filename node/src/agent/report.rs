@@ -132,8 +132,8 @@ struct RolloutComparisons {
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
     /// When this process first observed each config generation that serves or should serve.
     first_seen: BTreeMap<GenerationKey, Instant>,
-    /// Each new config generation's traffic share on this node, and the app's load before the generation received that
-    /// share.
+    /// For each config generation being rolled out, its share of this node's traffic, and the app's baseline load from
+    /// before it received that share.
     baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
 }
 

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_spec::AppName;
 
-/// The ports that several apps share, each mapped to the app whose name sorts last. Such a port stays closed at
-/// start-up until that app has been reconciled.
+/// The ports that several apps share, each mapped to the app whose name sorts last. At start-up, such a port stays
+/// closed until that app has been loaded, so that it does not open with some of its apps missing.
 #[derive(Default)]
 pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
 
@@ -27,8 +27,8 @@ impl SharedPorts {
         Self(shared.filter_map(|(port, mut apps)| Some((port, apps.pop_last()?.clone()))).collect())
     }
 
-    /// Allows a port shared by several apps to open once all of those apps have been reconciled, whether they are
-    /// serving or were rejected. `pending` holds the apps not yet reconciled.
+    /// At startup, allows a port shared by several apps to open once the node has processed the configuration of all of
+    /// them, whether it was accepted or rejected. `pending` holds the apps not yet processed.
     pub(super) fn release(&mut self, pending: &BTreeSet<AppName>) {
         self.0.retain(|_, last| pending.contains(last));
     }

@@ -16,13 +16,14 @@ use super::{GenerationKey, plan::CompiledDigests};
 #[derive(Default)]
 pub(super) struct GenerationRecords(BTreeMap<GenerationKey, GenerationRecord>);
 
-/// The agent's state for one config generation.
+/// The state that the node agent, which applies assigned configurations to the proxy, keeps for one config generation.
 #[derive(Default)]
 pub(super) struct GenerationRecord {
     pub(super) runtime: RuntimeInfo,
     /// Why the config generation was rejected; `None` if nothing has failed.
     pub(super) rejection: Option<GenerationRejection>,
-    /// Why this version of the app cannot be prepared until a certificate arrives; `None` if it needs none.
+    /// Why this version of the app cannot be prepared for serving until a TLS certificate becomes available; `None` if
+    /// it is not waiting for one.
     pub(super) waiting: Option<String>,
 }
 
@@ -42,10 +43,11 @@ pub(super) struct RuntimeInfo {
 /// Why a config generation cannot run on this node.
 pub(super) struct GenerationRejection {
     pub(super) reason: String,
-    /// Whether periodic retries skip the config generation, because it crashed the node or compiling it panicked or
-    /// timed out.
+    /// Whether the rejected config generation is excluded from periodic retries, because it crashed the node or its
+    /// compilation panicked or timed out.
     pub(super) is_permanent: bool,
-    /// Log index of the rejected assignment. If the assignment changes, the config generation is retried immediately.
+    /// Raft log index at which the cluster assigned this node the config generation that the node rejected. If the
+    /// assignment changes, the generation is retried immediately.
     pub(super) index: u64,
     /// Ports that the rejected config generation could not bind because other processes are using them.
     pub(super) taken_ports: Vec<u16>,
@@ -74,7 +76,7 @@ impl GenerationRecords {
         self.0.get(key)
     }
 
-    /// Returns the record of a config generation, creating it if necessary.
+    /// Returns the state that this node's agent keeps for a config generation, creating it if necessary.
     pub(super) fn get_or_default(&mut self, key: GenerationKey) -> &mut GenerationRecord {
         self.0.entry(key).or_default()
     }

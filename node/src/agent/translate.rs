@@ -335,8 +335,8 @@ fn pool(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSetti
     }
 }
 
-/// Appends a suffix to the name of the cookie where it would otherwise overwrite another: the pool's name if another
-/// pool has the same cookie, and the app's name if the app shares a host by path prefix.
+/// Returns a pool's sticky session cookie, with a suffix on its name where it would otherwise overwrite another: the
+/// pool's name if another pool uses the same cookie name, and the app's name if the app shares a host by path prefix.
 fn sticky_cookie(
     app: &spec::AppSpec,
     pool: &spec::PoolSettings<'_>,

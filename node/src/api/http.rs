@@ -194,7 +194,7 @@ fn is_set(message: &DynamicMessage, field: &str) -> bool {
     message.get_field_by_name(field).is_some_and(|value| value.as_bool() == Some(true))
 }
 
-/// Builds the gRPC request message from the body, the path and the query string.
+/// Builds the gRPC request message for an HTTP/JSON API request from its body, path and query string.
 async fn build_message(matched: &RouteMatch, parts: &Parts, body: Body) -> Result<DynamicMessage, Problem> {
     let descriptor = json::method_descriptor(matched.method).input();
     let mut message = match matched.route.http_method.has_body() {

@@ -17,7 +17,8 @@ use crate::certificates::challenge;
 pub(crate) enum AppHealth {
     /// The app is serving and accepts new sessions.
     Ready,
-    /// The app waits for its first certificate, and needs traffic so that ACME challenges arrive.
+    /// The app is waiting for its first TLS certificate, and load balancers must send it traffic so that ACME
+    /// challenges reach it.
     Challenge,
     /// The app is still serving, but should receive no new sessions.
     Drain,

@@ -27,11 +27,12 @@ pub(crate) struct Services {
     /// Raft log index of the cluster state from which the load balancer services were computed; 0 before the first
     /// computation.
     pub(crate) index: u64,
-    /// The load balancer services, sorted by name.
+    /// The services that external load balancers should have, one per app listener, sorted by name.
     pub(crate) services: Vec<Service>,
-    /// Reasons why some nodes cannot be added to a balancer.
+    /// Reasons why some cluster nodes cannot be added as backends of an external load balancer.
     pub(crate) problems: Vec<String>,
-    /// When the leader detected the last change to the services; used to measure the propagation delay to balancers.
+    /// When the leader last detected a change in where external load balancers should send traffic; used to measure how
+    /// long the change takes to reach them.
     pub(crate) changed_at: Option<tokio::time::Instant>,
 }
 
@@ -66,7 +67,7 @@ pub(crate) struct Endpoint {
 /// Whether a balancer should send clients to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndpointState {
-    /// The endpoint accepts new sessions.
+    /// The load balancer may send new sessions to the endpoint.
     Ready,
     /// The endpoint keeps its sessions but should receive no new ones.
     Drain,
@@ -217,7 +218,7 @@ fn current_members<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node
 /// An app on one node, with the properties that all of its load balancer services share on that node.
 struct AppOnNode<'a> {
     node: &'a Node<'a>,
-    /// The generation of an app whose ports receive the load balancer's traffic on a node.
+    /// The app's config generation on this node to whose ports the load balancer sends traffic.
     generation: GenerationId,
     assignment: &'a Assignment,
     state: EndpointState,

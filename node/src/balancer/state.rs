@@ -29,7 +29,7 @@ pub(crate) struct Balancers {
     /// The observed routing state of the load balancers, published for the rollout coordinator; empty unless this node
     /// is the leader.
     pub(crate) observed: watch::Sender<Arc<Vec<ObservedBalancer>>>,
-    /// The status of each balancer, as shown to users.
+    /// The status of each external load balancer, as shown to users.
     pub(crate) statuses: BalancerStatuses,
     /// The desired state of the external load balancers. It is computed only on the leader, and only on demand.
     pub(crate) services: watch::Sender<Arc<Services>>,
@@ -39,7 +39,7 @@ pub(crate) struct Balancers {
     pub(super) xds_subscribers: XdsSubscribers,
     /// The health of each app on this node, for balancers' health checks.
     pub(crate) app_health: watch::Sender<Arc<AppHealthMap>>,
-    /// The balancers that poll this node's agent-check port.
+    /// The external load balancers that poll this node's HAProxy agent-check port.
     pub(crate) agent_check_clients: AgentCheckClients,
     /// True once this node is stopping and the leader has confirmed that no balancer sends it new sessions.
     pub(crate) drained: watch::Sender<bool>,

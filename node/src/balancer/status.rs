@@ -29,7 +29,7 @@ pub(crate) struct Status {
     pub(crate) routed: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
 }
 
-/// Whether a balancer is in the desired state.
+/// Whether the observed state of an external load balancer matches the state that the cluster wants it to have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Health {
     /// The balancer has not been observed yet.
@@ -37,7 +37,7 @@ pub(crate) enum Health {
     Unknown,
     /// The balancer's observed state matches the desired state.
     InSync,
-    /// The balancer's observed state differs from the desired state.
+    /// The external load balancer's observed state differs from the desired state.
     Drifting,
     /// The last attempt to sync the external load balancer failed, so its state is unknown.
     Failing,
@@ -144,7 +144,8 @@ impl BalancerStatuses {
         self.changed.send_replace(());
     }
 
-    /// Removes the status of balancers for which `keep` is false; all are removed when this node loses leadership.
+    /// Removes the status of each external load balancer whose name the predicate `keep` rejects. All are removed when
+    /// this node loses leadership.
     pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
         let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
         let before = states.len();

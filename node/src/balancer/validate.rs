@@ -34,8 +34,8 @@ pub(crate) fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
     }
 }
 
-/// Returns the name of the node setting, such as `[admin] listen`, that already uses `port` on the address where the
-/// node would listen for this kind of load balancer.
+/// Returns the name of the node setting, such as `[admin] listen`, whose address conflicts with the `port` that the
+/// node would open for this kind of external load balancer.
 fn conflicting_setting(member: &Member, kind: &BalancerKind, port: u16) -> Option<&'static str> {
     let cluster = host_of(&member.cluster_address);
     let bind_host = match kind {

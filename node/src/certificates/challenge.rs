@@ -91,8 +91,8 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
     by_address.into_values().map(settings).collect()
 }
 
-/// Returns the listener for a challenge port that no app listens on. A load balancer that sends PROXY protocol headers
-/// to an app's HTTPS port may send them to this port too, so they are accepted from it but not required.
+/// Returns the listener for an ACME challenge port that no app listens on. A load balancer that sends PROXY protocol
+/// headers to an app's HTTPS port may send them to this port too, so they are accepted from it but not required.
 fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     let behind_balancers =
         listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);
@@ -182,7 +182,8 @@ pub(super) fn port_of(settings: &Acme, kind: ChallengeKind) -> Option<u16> {
     }
 }
 
-/// Whether the app lacks a certificate that the CA can validate by connecting to a node. Wildcards require `dns-01`.
+/// Whether the app still needs an ACME certificate whose challenge the CA validates by connecting to a node. Wildcard
+/// hosts do not count, because they require `dns-01`.
 fn awaits_challenge(fleet: &Fleet, spec: &AppSpec) -> bool {
     let mut hosts = desired::without_certificate(fleet, spec);
     hosts.any(|(host, origin)| origin == Origin::Ordered && !host.starts_with("*."))

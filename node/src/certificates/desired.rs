@@ -59,7 +59,8 @@ pub(super) fn candidates<'a>(
     })
 }
 
-/// Returns a stored certificate for the host that fits the requested origin (ACME, internal CA or import).
+/// Returns a stored certificate for the host that is suitable for the requested certificate source (ACME, internal CA
+/// or import).
 pub(super) fn certificate<'a>(fleet: &'a Fleet, host: &str, origin: Origin) -> Option<&'a Arc<Certificate>> {
     candidates(fleet, host, origin)
         .find(|(_, _, fit)| *fit == Fit::Requested)
@@ -101,9 +102,9 @@ pub(crate) fn blocking_host(
     if has_served && can_resume(fleet, spec) { None } else { first_missing(fleet, spec) }
 }
 
-/// Whether each TLS listener of an app has a certificate, regardless of its issuer. That is enough to restart an app
-/// version that has already served, because Flotilla 0.2 served with any certificate. Hosts that lack one from the
-/// requested issuer wait, while the other hosts and ports serve.
+/// Whether each TLS listener of an app has a certificate from any issuer. That is enough to restart an app version that
+/// has already served, because Flotilla 0.2 served with any certificate. Hosts without a certificate from the issuer
+/// that the app requests wait for one, while the other hosts and ports serve.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))

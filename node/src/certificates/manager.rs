@@ -102,10 +102,10 @@ struct Manager {
     running: BTreeMap<TaskKey, Instant>,
     /// How many more certificate tasks may start in the current planning pass.
     free_slots: usize,
-    /// The apps from which the cached set of desired certificates was computed.
+    /// The cluster's apps as of the last time that the set of certificates they need was computed and cached.
     apps: OrdMap<AppName, Arc<App>>,
     desired: DesiredCertificates,
-    /// The certificates from which the cached validity periods were computed.
+    /// The cluster's stored certificates as of the last time that their validity periods were computed and cached.
     certificates: OrdMap<String, Arc<Certificate>>,
     validities: BTreeMap<String, CertificateValidity>,
     /// When to next poll the renewal information of each ACME certificate.

@@ -154,7 +154,8 @@ impl PlanInputs<'_> {
         if origin == Origin::Internal && is_taken() { suffixed } else { host.to_owned() }
     }
 
-    /// Whether a certificate from ACME would replace an internal one that an app still needs.
+    /// Whether storing an ACME certificate for the host would overwrite a certificate from the internal CA that an app
+    /// still needs.
     fn is_name_in_use(&self, host: &str) -> bool {
         self.fleet.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Internal)
             && self.is_desired(host, Origin::Internal)
@@ -272,8 +273,8 @@ pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     Retry { after: after.max(failure.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)), ends_order }
 }
 
-/// Whether a failure should abandon a stuck ACME order that `cert renew` has just resumed, so that a new order is
-/// created. `before` is the host's order state at the start of the attempt.
+/// Whether to abandon a stuck ACME order and create a new one, because it failed again right after `cert renew` resumed
+/// it. `before` is the state of the host's order at the start of the attempt.
 pub(super) fn ends_resumed_order(failure: &Failure, before: &Order) -> bool {
     // A renewal request clears `problem`.
     let is_resumed = before.is_asked_for && before.open.is_some() && before.problem.is_empty();

@@ -28,11 +28,13 @@ pub(super) struct Catalog<'a> {
 pub(super) struct HostSelection<'a> {
     pub(super) app: &'a str,
     pub(super) host: String,
-    /// The issuer that the app requests; [`Origin::Imported`] if the cluster does not issue the certificate.
+    /// The certificate issuer that the app requests for this host; [`Origin::Imported`] if the cluster does not issue
+    /// the certificate.
     origin: Origin,
     /// The cluster's certificates that cover the host, best match first.
     pub(super) ranked: Ranked,
-    /// Whether the listener has certificates from files or secrets too, which only the nodes read.
+    /// Whether the listener also has certificates from files or secrets, besides those in the cluster's certificate
+    /// store. Only the nodes that serve the app read them.
     has_files: bool,
 }
 
@@ -56,7 +58,8 @@ impl<'a> Catalog<'a> {
         all
     }
 
-    /// Returns the apps that use each certificate, by certificate name. `hosts` is the result of [`Self::hosts`].
+    /// Returns the apps that use each certificate, by certificate name. `hosts` holds the certificates selected for
+    /// each app's host names, as returned by [`Self::hosts`].
     pub(super) fn apps_by_certificate(
         &self,
         hosts: &[HostSelection<'a>],
@@ -177,7 +180,8 @@ impl HostSelection<'_> {
         (self.app, &self.host, desired::request_of(self.origin))
     }
 
-    /// Returns the selected certificate, if clients can be expected to accept it.
+    /// Returns the certificate selected for the host if clients can be expected to accept it: it is of the requested
+    /// kind, currently valid and usable for server authentication.
     pub(super) fn usable(&self) -> Option<&Entry> {
         let (rank, entry) = self.ranked.first()?;
         (rank.fit == Fit::Requested && rank.validity == Validity::Valid && !entry.facts.is_not_for_servers)

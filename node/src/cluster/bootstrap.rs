@@ -41,7 +41,7 @@ const TICKET_TTL: Duration = Duration::from_secs(12);
 const DECISION_TTL: Duration = Duration::from_secs(10);
 /// How long after `cluster init` on another node the same command on this node still counts as concurrent.
 const CONCURRENT_INIT_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of other candidates whose random tie-breakers are stored during the election of the node that creates
+/// Maximum number of other candidates that a node records in the bootstrap election, which picks the node that creates
 /// the cluster. Further candidates get a reply, but are not recorded.
 const RECEIVED_MAX: usize = 256;
 /// Delay between two rounds of bootstrap election queries while this node waits for another node to create the cluster.
@@ -50,10 +50,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// fails, and the node joins in the background when it can.
 const INIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node's random tie-breaker in the election that decides which node creates the cluster.
+/// A node's random number and address. When several nodes try to create a cluster at once, the one with the lowest
+/// number creates it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootstrapTicket {
-    /// A random tie-breaker for the bootstrap election. The node with the lowest number creates the cluster.
+    /// A random number that decides which node creates the cluster when several nodes try to bootstrap it at once: the
+    /// lowest number wins.
     pub(crate) number: u64,
     /// The advertised address of the node's cluster port.
     pub(crate) address: String,
@@ -62,13 +64,14 @@ pub(crate) struct BootstrapTicket {
 /// A node's reply to a bootstrap election query from another node that wants to create a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapReply {
-    /// Whether the replying node's cluster has the name given in the bootstrap query; `None` if that node belongs to no
-    /// cluster.
+    /// Whether the replying node's cluster has the same name as the one that the querying node wants to create; `None`
+    /// if the replying node belongs to no cluster.
     pub(crate) name_matches: Option<bool>,
     /// Whether the replying node has already decided to create a cluster, regardless of other candidates in the
     /// bootstrap election.
     pub(crate) decided: bool,
-    /// The tie-breakers of all bootstrap election candidates that the replying node knows of, including its own.
+    /// The random numbers drawn by all nodes that want to create the cluster, as far as the replying node knows them,
+    /// including its own. The node with the lowest number creates the cluster.
     pub(crate) tickets: Vec<BootstrapTicket>,
 }
 
@@ -84,13 +87,15 @@ enum NextStep {
         address: String,
         name_matches: bool,
     },
-    /// The nodes at these addresses also want to create a cluster, and have not been queried yet.
+    /// The nodes at these addresses are also candidates to create the cluster, and must be queried next in the
+    /// bootstrap election.
     Query(BTreeSet<String>),
     Wait,
 }
 
 /// Decides whether this node creates a cluster, joins one, queries more nodes or waits, after a round of bootstrap
-/// election queries. `received` has the tie-breakers that other candidates sent to it recently.
+/// election queries. Each candidate draws a random number and the lowest wins; `received` has the numbers that other
+/// candidates sent recently.
 fn decide(me: &BootstrapTicket, replies: &Replies, received: &[BootstrapTicket]) -> NextStep {
     let responded = || replies.iter().filter_map(|(address, reply)| Some((address, reply.as_ref()?)));
     let existing = responded().find_map(|(address, reply)| Some((address.clone(), reply.name_matches?)));
@@ -121,10 +126,10 @@ pub(crate) struct BootstrapElection(Mutex<BootstrapState>);
 #[derive(Debug, Default)]
 struct BootstrapState {
     own_ticket: Option<BootstrapTicket>,
-    /// When this node decided to create the cluster.
+    /// When this node won the bootstrap election and decided to create the cluster; `None` if it has not.
     decided: Option<Instant>,
-    /// The bootstrap election tie-breakers received from other nodes, by address, each with the time when it was last
-    /// received.
+    /// The random numbers received from other nodes in the bootstrap election, in which the node with the lowest number
+    /// creates the cluster. Keyed by node address, each with the time when it was last received.
     received: BTreeMap<String, (BootstrapTicket, Instant)>,
 }
 
@@ -136,8 +141,8 @@ impl BootstrapState {
 }
 
 impl BootstrapElection {
-    /// Stores the bootstrap election tie-breaker of another node that wants to create a cluster, and returns the reply
-    /// to that node.
+    /// Handles a bootstrap election query from another node that wants to create a cluster: stores that node's random
+    /// number, and returns the reply. The node with the lowest number creates the cluster.
     pub(crate) fn handle_ticket(&self, from: BootstrapTicket) -> BootstrapReply {
         let mut state = self.state();
         if state.own_ticket.as_ref().is_some_and(|mine| mine.number == from.number) {
@@ -167,8 +172,9 @@ impl BootstrapElection {
         TicketGuard(self)
     }
 
-    /// Decides the next step of the bootstrap election from the replies to the queries sent at `started` and from the
-    /// tie-breakers received meanwhile. Records a decision to create the cluster.
+    /// Decides the next step in the election of the node that creates the cluster, which the candidate with the lowest
+    /// random number wins. Uses the replies to the queries sent at `started` and the numbers recently received from
+    /// other candidates. Records the decision if this node is to create the cluster.
     fn decide(&self, me: &BootstrapTicket, started: Instant, replies: &Replies) -> NextStep {
         let mut state = self.state();
         match decide(me, replies, &state.received_within(TICKET_TTL)) {
@@ -209,7 +215,8 @@ enum Decision {
     },
 }
 
-/// Queries all known nodes concurrently, in rounds, until it is certain which node creates the cluster.
+/// Runs the bootstrap election: queries all known nodes concurrently, in rounds, until it is certain which node creates
+/// the cluster.
 async fn run_rounds<F: Future<Output = Option<BootstrapReply>>>(
     election: &BootstrapElection,
     me: &BootstrapTicket,

@@ -20,7 +20,7 @@ pub(crate) struct MembershipHandle {
     /// This node's Raft replica; `None` until the node belongs to a cluster.
     pub(crate) replica: watch::Receiver<Option<Arc<Replica>>>,
     pub(crate) requests: mpsc::Sender<MembershipRequest>,
-    /// The election that decides which node creates the cluster, while there is none.
+    /// The bootstrap election, which decides which node creates the cluster when none exists yet.
     pub(crate) bootstrap: Arc<BootstrapElection>,
     /// Whether the node was already a cluster member when this process started. If so, its status is "starting" until
     /// its Raft replica is open.
@@ -39,7 +39,8 @@ pub(crate) enum MembershipRequest {
         addresses: Vec<String>,
         reply: oneshot::Sender<Result<Identity, ApiError>>,
     },
-    /// Force a new cluster from this node's state, with this node as its only member.
+    /// Disaster recovery: force a new cluster from this node's copy of the cluster state, with this node as its only
+    /// member.
     Recover {
         reply: oneshot::Sender<Result<Identity, ApiError>>,
     },

@@ -74,8 +74,8 @@ pub(crate) async fn run(replica: Arc<Replica>, seeds: Vec<String>) -> anyhow::Re
     }
 }
 
-/// Returns the member record with this node's own fields updated. Availability and drain state belong to the cluster
-/// and are kept.
+/// Returns this node's cluster member record, updated with its local values such as address, version and labels.
+/// Availability and drain state are managed by the cluster and stay unchanged.
 fn updated_record(recorded: &Member, local: &Member) -> Member {
     Member { availability: recorded.availability, drain: recorded.drain, ..local.clone() }
 }
@@ -121,8 +121,8 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
 }
 
 impl AnnounceOutcome {
-    /// Merges the responses of two members to this node's member record update. Only the leader detects duplicate node
-    /// ids, so `Duplicate` takes precedence.
+    /// Merges two responses to this node's request to update its membership record. A response that reports a duplicate
+    /// node id takes precedence, because only the leader detects duplicates.
     fn merge(self, other: Self) -> Self {
         match (self, other) {
             (Self::Duplicate, _) | (_, Self::Duplicate) => Self::Duplicate,

@@ -38,8 +38,8 @@ pub(crate) struct ObservedState {
     pub(crate) balancers: Arc<Vec<ObservedBalancer>>,
 }
 
-/// Traffic during the observation period of a rollout step: of the new generation on one node, and of the old
-/// generation on all nodes in the same period.
+/// The traffic statistics that a rollout step compares: those of the new config generation on one node, and those of
+/// the old generation on all nodes, over the same observation period.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct BakeWindow {
     /// How long this leader has observed the traffic of the current rollout step.
@@ -59,7 +59,8 @@ pub(crate) struct BakeWindow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Baseline {
     pub(crate) requests: u64,
-    /// The app's lowest request rate shortly before the rollout step, per minute; 0 if traffic is bursty.
+    /// The app's lowest request rate shortly before the current rollout step began, in requests per minute; 0 if
+    /// traffic is bursty.
     pub(crate) min_rate: u64,
     /// Number of connections per minute that were refused before a request or session began.
     pub(crate) rejected: u64,
@@ -90,9 +91,11 @@ pub(crate) struct ObservedBalancer {
 /// Whether the balancers confirm that they send no new sessions of an app to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BalancerDrainStatus {
-    /// No balancer is configured for the app, so the drain relies on timers and on the node becoming idle.
+    /// No external load balancer is configured for the app, so draining a node relies on timers and on the node
+    /// becoming idle.
     NoneConfigured,
-    /// The state of at least one balancer is unknown, and no other balancer routes to the node.
+    /// It is unknown whether the node still gets traffic: the state of at least one external load balancer is unknown,
+    /// and none of the others routes to the node.
     Unknown,
     StillRouting,
     Confirmed,

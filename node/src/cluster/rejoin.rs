@@ -42,7 +42,7 @@ pub(crate) struct Rejoin {
     /// Id of the cluster that the node is rejoining.
     pub(crate) cluster: String,
     pub(crate) cluster_name: String,
-    /// Id of the cluster that the node leaves, if it differs from the one to join.
+    /// Id of the cluster that a rejoining node leaves; `None` if the node rejoins the same cluster.
     #[serde(default)]
     former: Option<String>,
     /// The node's old id, which is replaced when it rejoins the cluster.
@@ -109,7 +109,8 @@ impl Rejoin {
         join::remove_request_id(data_dir).map(|()| None)
     }
 
-    /// Builds the rejoin details that the leader needs to admit the node.
+    /// Builds the message that the leader needs to readmit this node under a new id: its former id, and the Raft store
+    /// that it set aside if its log had diverged.
     pub(crate) fn to_pb(&self, data_dir: &Path) -> anyhow::Result<v1::Rejoining> {
         let stores =
             Store::list_set_aside(data_dir).context("failed to list the stores that were set aside")?;

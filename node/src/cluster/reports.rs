@@ -44,7 +44,8 @@ pub(crate) struct Report {
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
     pub(crate) confirmed_drains: BTreeSet<AppName>,
-    /// The extensions that specs can use on this node, but not necessarily on others; see [`crate::agent::extensions`].
+    /// The names of the custom extensions, such as middleware layers and discovery sources, that app specs can use on
+    /// this node, but not necessarily on others; see [`crate::agent::extensions`].
     pub(crate) extensions: Arc<BTreeSet<String>>,
     pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
     pub(crate) baselines: BTreeMap<(AppName, GenerationId), Baseline>,
@@ -56,7 +57,8 @@ pub(crate) struct Report {
 pub(crate) enum GenerationReports {
     /// The state of the node's config generations has not changed since its previous report to the leader.
     Unchanged,
-    /// The changes to the node's config generations since its earlier report with the sequence number `sequence`.
+    /// A delta in a node's status report to the leader: the changes to its config generations since its earlier report
+    /// numbered `sequence`.
     Delta {
         sequence: u64,
         changed: Generations,
@@ -164,7 +166,8 @@ impl Reports {
         std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner).pending)
     }
 
-    /// The last report of a node, with its age but without its config generations.
+    /// Returns the last status report that the leader received from a node, with its age but without the state of the
+    /// node's config generations.
     pub(crate) fn last_report(&self, node: NodeId) -> Option<(Duration, Report)> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let received = latest.get(&node)?;
@@ -196,8 +199,8 @@ impl Reports {
         serving.map(|((app, _), _)| app.clone()).collect()
     }
 
-    /// Returns the apps that are draining on a node and for which the node has sent `drain` in response to every load
-    /// balancer's agent check.
+    /// Returns the apps that are draining on a node and whose drain the node has announced to every external load
+    /// balancer, by responding `drain` to its agent check.
     pub(crate) fn confirmed_drains(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.liveness.timeout);

@@ -102,7 +102,8 @@ fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
     None
 }
 
-/// Replaces the lines covered by `span` with spaces, preserving line numbers. Returns false if they were already blank.
+/// Replaces the config file lines in the byte range `span` with spaces, preserving line numbers. Returns false if they
+/// were already blank.
 fn blank_out_lines(text: &mut String, span: &Range<usize>) -> bool {
     let begin = text.get(..span.start).and_then(|before| before.rfind('\n')).map_or(0, |at| at + 1);
     let end = text.get(span.end..).and_then(|after| after.find('\n')).map_or(text.len(), |at| span.end + at);

@@ -235,8 +235,8 @@ impl<'a> AppView<'a> {
         self.observed.live(node)?.generations.get(&(self.name.clone(), generation)).map(AsRef::as_ref)
     }
 
-    /// Whether the app must be planned again in the next round, because its next step depends on time, on how far a
-    /// node has applied the Raft log, or on other apps.
+    /// Whether the rollout planner must process the app again in its next round, because the app's next step depends on
+    /// time, on how far a node has applied the Raft log, or on other apps.
     fn is_active(&self) -> bool {
         let is_rolling_out =
             self.fleet.newest_rollout(self.name).is_some_and(|(_, rollout)| match rollout.state {

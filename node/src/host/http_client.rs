@@ -30,7 +30,7 @@ pub struct Remote {
 /// The root CAs that are trusted for a server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Roots {
-    /// The system's trust store.
+    /// Verify the server's certificate against the system's trust store.
     System,
     /// Trust the CA certificates in this PEM file when verifying the server.
     File(PathBuf),

@@ -64,7 +64,8 @@ impl Node {
         });
     }
 
-    /// Resumes Raft membership if the store has opened and contains everything that the node has acknowledged.
+    /// Resumes this node's Raft membership after a restart, if its Raft store has opened and contains everything that
+    /// the node has acknowledged.
     pub(super) async fn resume_membership(
         &mut self,
         result: Result<StoreOpenResult, JoinError>,

@@ -46,7 +46,8 @@ pub(super) mod new_process;
 mod protocol;
 pub(crate) mod supervisor;
 
-/// The flag that makes a binary take over a running node. A binary that does not support it prints an error and exits.
+/// The command-line flag that makes a new binary take over from a running node process in a hot restart. A binary that
+/// does not support it prints an error and exits.
 pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
 /// How long the new process of a binary upgrade may take to confirm that it can take over.
@@ -59,7 +60,7 @@ const PREPARE_GRACE: Duration = Duration::from_secs(5);
 /// How long the new process of a binary upgrade may take to open the Raft store and start serving. The node is not a
 /// Raft member meanwhile.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long connections to peers and API clients may take to close.
+/// How long the old process of a binary upgrade waits for its connections to peers and API clients to close.
 const STOP_TASKS_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a process that has closed its end of the IPC channel may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -294,7 +295,8 @@ impl Node {
     }
 
     /// Drains the old process's sessions after a binary upgrade, while the new process accepts all new ones. Stop
-    /// signals apply to both processes. Returns the signal streams if the old process must stay as the supervisor.
+    /// signals are forwarded to the new process too. Returns the stop signal listeners if the old process must keep
+    /// running as the supervisor of its successors.
     pub(super) async fn drain_after_upgrade(
         self,
         mut signals: StopSignals,
@@ -435,8 +437,8 @@ impl NewProcess {
         }
     }
 
-    /// Kills the new process and waits for it to exit, so that it has released the node's store and sockets. Returns
-    /// `reason`.
+    /// Aborts a binary upgrade: kills the new process and waits for it to exit, so that it has released the node's Raft
+    /// store and sockets. Returns the given failure reason.
     fn abort(mut self, reason: &str) -> String {
         // The process may have exited already.
         let _ignored = self.process.kill();

@@ -37,8 +37,8 @@ const VOTER_INTERVAL_HEARTBEATS: u32 = 4;
 /// Interval between consistency checks on a learner, in heartbeats. It is longer because there may be many learners,
 /// and each calls every voter.
 const LEARNER_INTERVAL_HEARTBEATS: u32 = 20;
-/// If another process still reports under this node's identity this many heartbeats after startup, it is a duplicate
-/// and not the previous process.
+/// Number of heartbeat intervals after startup beyond which another process that still reports to the leader under this
+/// node's identity counts as a duplicate, rather than as this node's previous process.
 const DUPLICATE_HEARTBEATS: u32 = 20;
 /// The pause before the next digest of the cluster state is computed, as a multiple of the time that the last digest
 /// took.
@@ -61,7 +61,7 @@ struct State {
     differences: BTreeMap<NodeId, Difference>,
     digest: Option<v1::StateDigest>,
     next_digest: Option<Instant>,
-    /// Whether this replica has had a known leader during any of its consistency checks.
+    /// Whether this node has had a known Raft leader during any of its consistency checks with its peers.
     had_leader: bool,
     /// The decision of the last consistency check; `None` before the first check.
     decision: Option<Decision>,
@@ -72,7 +72,8 @@ impl Consistency {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the store has lost entries that this node acknowledged, so that it must stay out of Raft.
+    /// Whether the Raft store has lost log entries that this node acknowledged, so that the node must not take part in
+    /// Raft.
     pub(crate) fn is_stale(&self) -> bool {
         self.state().participation == Participation::Stale
     }
@@ -88,8 +89,8 @@ impl Consistency {
         is_recent_enough && state.differences.get(&candidate) != Some(&Difference::History)
     }
 
-    /// Rejects user changes while this cluster is read-only, because another cluster split from the same origin accepts
-    /// writes.
+    /// Rejects user changes while this cluster is read-only. That is the case when a split has left two copies of the
+    /// cluster, and the other one accepts writes.
     pub(crate) fn check_writable(&self, change: &Change) -> Result<(), ApiError> {
         let is_internal = change.joining_member().is_some()
             || matches!(

@@ -57,7 +57,7 @@ fn megabytes(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
 }
 
-/// Polls the disk status and logs each change of it once.
+/// Polls the status of the disk that holds the node's Raft store, and logs each change once.
 pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -52,11 +52,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) struct LeadershipState {
     timings: Timings,
     started: Instant,
-    /// When this node last received a message from a leader; `None` = not since it started.
+    /// When this node last received a message from a Raft leader; `None` if it has received none since it started.
     last_leader_contact: Mutex<Option<Instant>>,
-    /// The candidate that this node voted for last, which may be itself, and when.
+    /// The candidate that this node last voted for in a Raft election, which may be itself, and the time of that vote.
     last_vote: Mutex<Option<(NodeId, Instant)>>,
-    /// Held during a leadership transfer. Proposals wait for it, because the target must have the whole log.
+    /// Lock held during a Raft leadership transfer. Proposals wait for it, because the next leader must have the whole
+    /// log.
     transfer_lock: tokio::sync::Mutex<()>,
 }
 
@@ -82,7 +83,8 @@ impl LeadershipState {
         *self.last_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, Instant::now()));
     }
 
-    /// Whether this node has just voted for a node other than `candidate`. That node may be about to win.
+    /// Whether this node recently voted in a Raft election for a node other than `candidate`. That other node may be
+    /// about to win.
     fn recently_voted_for_other(&self, candidate: NodeId) -> bool {
         let last_vote = self.last_vote.lock().unwrap_or_else(PoisonError::into_inner);
         last_vote
@@ -153,7 +155,8 @@ impl Replica {
         (is_follower && has_contact) || self.leads_with_quorum()
     }
 
-    /// Whether this node would vote for `candidate`, whose log ends at `last`.
+    /// Whether this node would vote for `candidate` in a Raft election, given that the candidate's last log id is
+    /// `last`.
     fn would_vote(&self, candidate: NodeId, last: Option<LogId>) -> bool {
         !self.has_active_leader()
             && !self.leadership.recently_voted_for_other(candidate)

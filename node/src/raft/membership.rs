@@ -36,7 +36,8 @@ pub(crate) enum MembershipChange {
     /// Marks a drained non-voter as having left the cluster. The log entry that records this is still replicated to
     /// that node.
     MarkLeft(NodeId),
-    /// Stops replicating to a node that has left and no longer reports.
+    /// Removes a Raft learner that has left the cluster and no longer sends status reports, which stops log replication
+    /// to it.
     RemoveLearner(NodeId),
 }
 
@@ -57,7 +58,7 @@ impl MembershipChange {
     }
 }
 
-/// The facts about one member that the choice of voters depends on.
+/// The properties of one cluster member, such as its zone and liveness, that are used to choose the Raft voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VoterCandidate {
     pub(crate) zone: String,
@@ -74,7 +75,7 @@ pub(crate) struct VoterCandidate {
     pub(crate) preference: VoterPreference,
 }
 
-/// Raft's own view of the membership.
+/// The cluster membership as Raft sees it: the leader, the voters and the learners.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RaftMembership {
     pub(crate) leader: NodeId,
@@ -166,8 +167,8 @@ fn desired_voters(
     if live > chosen.len() / 2 { chosen } else { existing }
 }
 
-/// Returns how many voters there should be, given `voters` that stay and `promotable` learners. An even number
-/// tolerates no more failures than the odd number below it.
+/// Returns the target number of Raft voters, given the number of `voters` that remain and of `promotable` learners. It
+/// prefers an odd number, since an even one tolerates no more failures than the odd number below it.
 fn target_voter_count(voters: usize, promotable: usize) -> usize {
     let odd = |count: usize| if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
     odd((voters + promotable).min(VOTERS_MAX)).max(voters.min(VOTERS_MAX))

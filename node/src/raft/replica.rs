@@ -68,11 +68,12 @@ pub(crate) struct Replica {
     pub(crate) leader_status: Mutex<LeaderStatus>,
     /// Whether this node was the leader when its store was last written.
     pub(crate) was_leader: bool,
-    /// Tracks the end of the Raft log; `None` without a store.
+    /// Tracks the end of the Raft log; `None` if the node's Raft store is not open.
     pub(crate) log_end: Option<LogEnd>,
     pub(crate) leadership: LeadershipState,
     pub(crate) store: StoreStatus,
-    /// Why the store is not open. If set, this node keeps serving and reporting, but does not take part in Raft.
+    /// Why the node's Raft store could not be opened. If set, the node keeps serving traffic and sending status
+    /// reports, but does not take part in Raft.
     pub(crate) store_error: Option<String>,
     /// The member record that this node wants the cluster to store for it.
     pub(crate) member: Member,
@@ -118,7 +119,8 @@ impl Replica {
         Ok((replica, proposer))
     }
 
-    /// Starts a replica for a node whose store cannot be opened. Everything except Raft runs on the last known good state.
+    /// Starts a cluster member whose Raft store cannot be opened. It takes no part in Raft, but everything else runs on
+    /// the last known good cluster state.
     pub(crate) async fn without_store(
         served: LastKnownGood,
         reason: String,
@@ -203,7 +205,7 @@ impl Replica {
         self.fleet.borrow().clone()
     }
 
-    /// The current time on the cluster's clock, with which every duration is measured.
+    /// The current time on the cluster's monotonic clock, which is used instead of the wall clock to measure durations.
     pub(crate) fn now(&self) -> Timestamp {
         self.clock.advance_to(self.fleet.borrow().time);
         self.clock.now()
@@ -225,7 +227,7 @@ impl Replica {
         )
     }
 
-    /// The offset from the cluster clock to this machine's wall clock.
+    /// Returns the offset from the cluster's monotonic clock to this machine's wall clock.
     pub(crate) fn day_offset(&self) -> WallClockOffset {
         self.clock.advance_to(self.fleet.borrow().time);
         self.clock.day_offset()

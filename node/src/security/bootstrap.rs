@@ -23,8 +23,8 @@ const BOOTSTRAP_FILE: &str = "founding.json";
 /// Name of the first user of a cluster.
 const FIRST_USER: &str = "admin";
 
-/// The user who bootstraps a secured cluster, and how long the nodes in the first node's `[join]` addresses may join
-/// without a token.
+/// Parameters for bootstrapping a cluster with mTLS: its first admin user, and how long the nodes listed under `[join]`
+/// in the first node's config may join without a token.
 pub(crate) struct BootstrapAdmin {
     /// The user's public key (SubjectPublicKeyInfo); `None` if the user is on this machine and needs no certificate.
     pub(crate) key: Option<Vec<u8>>,
@@ -107,7 +107,8 @@ pub(crate) fn bootstrap_cluster(
     Ok(result)
 }
 
-/// Reads the keys, users and invitations for the cluster's first command. Returns `None` for an insecure cluster.
+/// Reads the initial keys, users and invitations that go into the first Raft command of a new cluster. Returns `None`
+/// for a cluster without mTLS.
 pub(crate) fn read_bootstrap_trust(config: &Config) -> anyhow::Result<Option<Trust>> {
     let text = identity::read(&config.data_dir, BOOTSTRAP_FILE)?;
     text.map(|text| serde_json::from_slice(&text).context("failed to parse the bootstrap state")).transpose()

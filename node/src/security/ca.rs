@@ -97,7 +97,8 @@ pub(crate) fn cross_sign(
     Ok(Blob(params.signed_by(&key, &signer.issuer).context("failed to cross-sign the CA")?.der().to_vec()))
 }
 
-/// The parameters and the private key of a CA. The name is read from its certificate: the cluster id may have changed.
+/// Loads the certificate parameters and the private key of a cluster CA. The CA's name is read from its certificate
+/// rather than derived from the cluster id, which may have changed.
 fn load(ca: &ClusterCa, data_key: &DataKey) -> anyhow::Result<(CertificateParams, KeyPair)> {
     let key = data_key.open(&ca.key).context("failed to decrypt the CA key")?;
     let key = KeyPair::try_from(key.as_slice()).context("failed to parse the CA key")?;

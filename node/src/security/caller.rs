@@ -86,7 +86,7 @@ pub(crate) enum Caller {
     User {
         name: String,
         role: Role,
-        /// The team to which the user is confined.
+        /// The team to which the authenticated user's permissions are limited, if any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         team: Option<String>,
     },
@@ -99,7 +99,7 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    /// The caller's effective role, if it has one.
+    /// The role that determines which API calls the caller may make, if it has one.
     pub(crate) fn role(&self) -> Option<Role> {
         match self {
             Self::Anyone | Self::Machine(_) | Self::Node(_) => Some(Role::Admin),
@@ -118,7 +118,8 @@ pub(crate) enum AuthError {
     Certificate,
     /// The caller presented no certificate, and is the local user with this uid: neither root nor the node's user.
     Ownership(u32),
-    /// The caller's key is not registered: it belongs to another cluster, or was removed.
+    /// Authentication failed because the caller's public key is not registered in this cluster: it belongs to another
+    /// cluster, or was removed.
     KnownKey,
     /// The caller's certificate has expired.
     Time,
@@ -143,7 +144,8 @@ pub(crate) fn is_privileged(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-/// Authenticates the peer of a connection. `fleet` is `None` until this node has a cluster state. Performs no I/O.
+/// Authenticates the peer of a connection to the cluster port. `fleet` is the replicated cluster state, or `None` until
+/// this node has one. Performs no I/O.
 pub(crate) fn authenticate(
     connection: &ConnectionInfo,
     is_secured: bool,

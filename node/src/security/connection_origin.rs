@@ -29,7 +29,7 @@ pub(crate) enum Origin {
     /// The connection comes from a local node that runs under this uid and calls on its own behalf, not for a proxied
     /// client.
     Peer(u32),
-    /// The connection was opened by the data plane of a proxy on this machine.
+    /// The connection comes from a proxy on this machine that is forwarding a client's traffic.
     Proxied,
     /// The connection comes from a local node that has not marked the socket as proxied or peer traffic, such as a node
     /// of version 0.2.

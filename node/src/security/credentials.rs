@@ -80,8 +80,8 @@ impl Credentials {
         }
     }
 
-    /// Makes this node authenticate peers against the cluster state `fleet`, and renews the node's certificate, if due,
-    /// before it connects to them.
+    /// Makes this node authenticate its peers against the given cluster state as it changes, and renews the node's
+    /// certificate, if due, before it connects to them.
     pub(crate) fn track_fleet(&self, fleet: &watch::Receiver<Arc<Fleet>>, config: &Config) {
         self.members.track(fleet.clone());
         let current = fleet.borrow().clone();
@@ -293,8 +293,8 @@ fn ca_certificates(trust: &Trust) -> (Vec<Blob>, Blob) {
     (cas, trust.authorities.last().map(|newest| newest.cross.clone()).unwrap_or_default())
 }
 
-/// The certificate chains with which clients can verify this cluster's nodes if they still trust an earlier cluster,
-/// from whose backup this one was restored.
+/// Returns the certificate chains that let clients verify this cluster's nodes after a restore from backup, while those
+/// clients still trust only the original cluster's CA.
 fn predecessor_chains(trust: &Trust) -> Vec<Blob> {
     trust.predecessors.iter().flat_map(|old| &old.chain).cloned().collect()
 }

@@ -47,8 +47,8 @@ pub(crate) struct Certificates {
     /// The newest CA's certificate, cross-signed by the previous CA (X.509, DER). Empty if there was no previous CA.
     #[serde(default)]
     pub(crate) cross: Blob,
-    /// Certificate chains (X.509, DER) for clients that still trust an earlier cluster, from whose backup this one was
-    /// restored. The node presents them, but never trusts them.
+    /// Certificate chains (X.509, DER) for clients that still trust the CA of an earlier cluster, from whose backup
+    /// this cluster was restored. The node presents these chains to such clients, but never uses them to verify others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) predecessors: Vec<Blob>,
 }

@@ -16,15 +16,16 @@ use nix::{
 /// Length of a netlink header, and of a request for one socket including that header (sock_diag(7)).
 const HEADER_LEN: usize = 16;
 const REQUEST_LEN: usize = HEADER_LEN + 56;
-/// The netlink message type of socket requests and responses.
+/// The netlink message type of sock_diag requests and responses, which look up a socket in the kernel.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const ESTABLISHED: u8 = 1;
 /// Length in bytes of a netlink sock_diag response, excluding its attributes.
 const RESPONSE_LEN: usize = HEADER_LEN + 72;
-/// The netlink attribute that holds the socket options.
+/// The type of the netlink sock_diag attribute that holds a socket's options.
 const INET_DIAG_SOCKOPT: u16 = 22;
 
-/// The client socket of a local connection.
+/// The kernel's information about the client socket of a TCP connection from this machine, such as its owner's user id
+/// and its inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClientSocket {
     pub(super) uid: u32,
@@ -115,7 +116,8 @@ fn parse_response(response: &[u8]) -> io::Result<Option<ClientSocket>> {
     Ok(owner.zip(inode).filter(|_| is_open).map(|(uid, inode)| ClientSocket { uid, inode, mark }))
 }
 
-/// The payload of a netlink attribute: each has a length, a type, and padding to four bytes (rtnetlink(3)). Performs no I/O.
+/// Returns the payload of the netlink attribute of type `wanted`. Each attribute has a length, a type, and padding to
+/// four bytes (rtnetlink(3)). Performs no I/O.
 fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let &[a, b, c, d] = attributes.first_chunk()?;

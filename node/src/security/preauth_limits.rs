@@ -14,9 +14,11 @@ use tokio::time::Instant;
 const HANDSHAKES_PER_SOURCE_MAX: usize = 32;
 /// Maximum number of unauthenticated connections per address after the handshake. Further ones are closed.
 const UNAUTHENTICATED_PER_SOURCE_MAX: usize = 32;
-/// Maximum number of unauthenticated connections from all addresses. Members and users do not count against it.
+/// Maximum number of unauthenticated connections to the cluster port, summed over all source addresses. Authenticated
+/// nodes and users do not count against it.
 const UNAUTHENTICATED_MAX: usize = 1_024;
-/// How long an unauthenticated connection may stay open: long enough to join or get a certificate.
+/// How long an unauthenticated connection may stay open: long enough for its client to join the cluster or get a
+/// certificate.
 pub(crate) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of addresses that are rate limited separately within one second. The others share one counter.
 const SOURCES_MAX: usize = 4_096;
@@ -33,7 +35,8 @@ static HANDSHAKES: Mutex<ConnectionCounts> =
 static UNAUTHENTICATED: Mutex<ConnectionCounts> =
     Mutex::new(ConnectionCounts { total: 0, by_source: BTreeMap::new() });
 
-/// Counts one connection against the limits of its address until it is dropped.
+/// A permit that counts one unauthenticated connection against the connection limits of its source address, until the
+/// permit is dropped.
 #[derive(Debug)]
 pub(crate) struct Permit {
     source: IpAddr,
@@ -41,7 +44,8 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// Acquires a permit for a new connection. Returns `None` if its address has too many pending handshakes.
+    /// Acquires a permit for the handshake of a new, unauthenticated connection. Returns `None` if the client's IP
+    /// address has too many pending handshakes.
     pub(crate) fn acquire_handshake(from: IpAddr) -> Option<Self> {
         Self::acquire(source(from), &HANDSHAKES, (HANDSHAKES_PER_SOURCE_MAX, usize::MAX))
     }

@@ -27,8 +27,8 @@ struct Stat {
 /// The running processes of one operating system user.
 struct Processes {
     stats: BTreeMap<u32, Stat>,
-    /// The start time of the control plane thread of each process inspected so far, by pid; `None` for a process
-    /// without one.
+    /// For each process inspected so far, by pid, the start time of its Flotilla control plane thread; `None` if the
+    /// process has no such thread.
     control_planes: BTreeMap<u32, Option<u64>>,
 }
 

@@ -72,7 +72,7 @@ fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
     })
 }
 
-/// The data encryption keys that are available when a backup is restored.
+/// The data encryption keys that are available when a backup is restored: this cluster's and the backup's.
 #[derive(Default)]
 pub(crate) struct Keyring {
     /// The data encryption key of this cluster; `None` if the cluster has no mTLS.
@@ -122,8 +122,8 @@ impl Keyring {
         one != other && self.open(one).zip(self.open(other)).is_some_and(|(one, other)| one != other)
     }
 
-    /// The certificates with which a client that trusts a cluster CA of `backup` can verify the nodes of this cluster.
-    /// The first one is this cluster's CA, cross-signed by the newest CA of the backup.
+    /// Returns the certificate chain with which a client that trusts a CA of the backed-up cluster can verify the nodes
+    /// of this cluster. The first certificate is this cluster's CA, cross-signed by the newest CA in the backup.
     pub(crate) fn cross_sign(&self, current: &Trust, backup: &Trust) -> anyhow::Result<Vec<Blob>> {
         let keys = self.cluster.as_ref().zip(self.backup.as_ref());
         let (cluster_key, backup_key) = keys.context("the recovery key is missing")?;

@@ -13,7 +13,7 @@ pub(crate) enum Permission {
     Role(Role),
     /// Only members of the cluster may make the call.
     Member,
-    /// Cluster members may make the API call, and so may former members, which must be able to learn that they were
+    /// Cluster members may make the API call, and so may former members, which need it to detect that they were
     /// removed.
     MemberOrFormer,
 }
@@ -120,8 +120,8 @@ pub(crate) fn permission_for(method: Method) -> Permission {
     }
 }
 
-/// The methods that members of a team may call, by required role. Each of these limits its reply or its change to the
-/// caller's team. All other methods affect the whole cluster, and are denied.
+/// The RPC methods that members of a team may call, by required role. Each of these reads or changes only the resources
+/// of the caller's team. All other methods affect the whole cluster, and are denied to team members.
 const TEAM_METHODS: [(Role, &[Method]); 2] = [
     (
         Role::Viewer,

@@ -30,7 +30,7 @@ impl DataKey {
         Self { newest: rand::random(), former: Vec::new() }
     }
 
-    /// How many data keys the cluster had before this one.
+    /// The version of this data encryption key: how many data keys the cluster had before it.
     pub(crate) fn number(&self) -> usize {
         self.former.len()
     }
@@ -49,8 +49,8 @@ impl DataKey {
         recipient.seal(&mut OsRng, &self.newest).map(Blob).map_err(|_| DecryptError)
     }
 
-    /// Decrypts a data key that was wrapped for `secret`. `former` holds the cluster's earlier keys, oldest first, each
-    /// encrypted with the next one.
+    /// Decrypts the cluster's data encryption key with `secret`, the private key for which it was wrapped. `former`
+    /// holds the cluster's earlier keys, oldest first, each encrypted with the next one.
     pub(crate) fn unwrap(wrapped: &Blob, former: &[Blob], secret: &SecretKey) -> Result<Self, DecryptError> {
         Self::with_former(key_from_bytes(secret.unseal(&wrapped.0).map_err(|_| DecryptError)?)?, former)
     }
@@ -65,7 +65,8 @@ impl DataKey {
         self.former.last().unwrap_or(&self.newest)
     }
 
-    /// Builds a data key from the current key and the sealed earlier ones, as in [`Self::unwrap`].
+    /// Builds the cluster's set of data encryption keys from the current key and the earlier ones, each of which is
+    /// encrypted with its successor, as in [`Self::unwrap`].
     pub(super) fn with_former(newest: [u8; 32], sealed_keys: &[Blob]) -> Result<Self, DecryptError> {
         let mut former: Vec<[u8; 32]> = Vec::new();
         for sealed in sealed_keys.iter().rev() {

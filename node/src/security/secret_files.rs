@@ -38,7 +38,7 @@ pub(crate) struct DecryptedSecrets {
 type Certificates = OrdMap<String, Arc<Certificate>>;
 
 struct DecryptedState {
-    /// The encrypted secrets and certificates that were last passed to decryption, whether or not it succeeded.
+    /// The encrypted secrets and certificates that this node last tried to decrypt, whether or not it succeeded.
     source: Option<(Arc<Trust>, Certificates)>,
     secrets: Directory,
     /// The certificates that are currently loaded in the data plane's certificate store.
@@ -71,7 +71,7 @@ impl DecryptedSecrets {
         }
     }
 
-    /// The cluster's certificates with their keys.
+    /// Returns the TLS certificates stored in the cluster, with their decrypted private keys.
     pub(crate) fn certificates(&self) -> &Store {
         &self.store
     }
@@ -116,8 +116,8 @@ impl DecryptedSecrets {
         });
     }
 
-    /// Adds a file that this node has generated to the in-memory directory, and returns its path. `name` must not be a
-    /// valid secret name.
+    /// Adds a file that this node has generated to the in-memory directory of decrypted secrets, and returns its path.
+    /// `name` must not be a valid secret name, so that it cannot collide with a secret.
     pub(crate) fn add_file(&self, name: &str, content: Vec<u8>) -> PathBuf {
         self.lock().secrets.files.write(name, content)
     }
@@ -165,7 +165,8 @@ fn update_store(
     }
 }
 
-/// Checks that the data plane can load a certificate in the form in which nodes will provide it.
+/// Checks that the data plane can load a certificate chain and its private key from one combined file, which is how
+/// nodes provide them.
 pub(crate) fn check_certificate(chain: &str, key: &[u8]) -> Result<(), String> {
     let staging = StagingDir::new();
     let file = staging.write("certificate", [chain.as_bytes(), key].concat());
@@ -246,8 +247,7 @@ impl StagingDir {
         self.0.write(name, content)
     }
 
-    /// Rewrites the paths of secrets in the staging directory, where they appear in a message, to the form used in app
-    /// specs: `secret:NAME`.
+    /// Replaces the internal file paths of secrets in a message with the form used in app specs: `secret:NAME`.
     pub(crate) fn describe(&self, message: &str) -> String {
         message.replace(&format!("{}/", self.path().display()), PREFIX)
     }

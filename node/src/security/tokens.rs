@@ -74,7 +74,8 @@ pub(crate) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Ite
     trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
 }
 
-/// Whether any valid invitation token may pin a cluster CA other than the newest.
+/// Whether any valid invitation token, with which a node or user joins the cluster, may pin the fingerprint of an older
+/// cluster CA instead of the newest.
 pub(crate) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {
@@ -94,8 +95,9 @@ pub(crate) fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
     })
 }
 
-/// Finds the name of the valid invitation that a token's secret belongs to. Only invalid secrets are rate limited: many
-/// clients may share the address of a proxy, and 128 random bits cannot be guessed.
+/// Returns the name of the valid invitation to join the cluster that a token's secret belongs to. Only attempts with an
+/// invalid secret are rate limited, because many clients may share the address of a proxy, and a secret of 128 random
+/// bits cannot be guessed.
 pub(crate) fn verify_token(
     trust: &Trust,
     (secret, from): (&[u8], IpAddr),

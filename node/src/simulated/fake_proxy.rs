@@ -26,7 +26,7 @@ pub(crate) struct FakeProxy {
     pub(crate) stats: BTreeMap<GenerationKey, GenerationStats>,
     /// Whether the targets pass their health checks.
     pub(crate) targets_healthy: bool,
-    /// Whether binding ports fails, as if another process held them.
+    /// Whether the simulated proxy fails to bind ports, as if another process held them.
     pub(crate) bind_fails: bool,
 }
 
@@ -117,7 +117,8 @@ impl FakeProxy {
         }
     }
 
-    /// Moves the serving generations of an app back to `Prepared`.
+    /// Stops the simulated proxy from serving an app, by moving its serving config generations back to the `Prepared`
+    /// phase.
     fn stop_serving(&mut self, app: &AppName) {
         for (other, state) in &mut self.running {
             if other.0 == *app && state.0 == Phase::Serving {

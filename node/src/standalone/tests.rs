@@ -13,7 +13,7 @@ fn apps(text: &str) -> Vec<AppSpec> {
     flotilla_spec::parse(text, Format::Toml).unwrap_or_else(|errors| panic!("{errors:?}"))
 }
 
-/// A port that was free a moment ago.
+/// Returns a loopback TCP port that was free at the time of the call, for use in a test.
 fn free_port() -> u16 {
     StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }

@@ -229,7 +229,8 @@ pub(crate) fn record_leader_change() {
     counter!("flotilla_raft_leader_changes_total").increment(1);
 }
 
-/// Counts a probe result. Probe names come from the spec, so their number is bounded.
+/// Records the result of an app's health probe in the metrics. Probe names come from the app spec, so label cardinality
+/// is bounded.
 pub(crate) fn record_probe(app: &str, probe: &str, passed: bool) {
     let labels = [("app", app.to_owned()), ("probe", probe.to_owned())];
     let result = if passed { "pass" } else { "fail" };

@@ -144,8 +144,8 @@ impl OtlpExporter {
 struct FailureLogged(bool);
 
 impl FailureLogged {
-    /// Counts the result of an export, and logs when exports start or stop failing. Returns how many spans or data
-    /// points were rejected; `None` if the whole request failed.
+    /// Counts the result of an OTLP export in the metrics, and logs when exports start or stop failing. Returns how
+    /// many spans or data points the collector rejected; `None` if the whole request failed.
     fn record(&mut self, what: &'static str, sent: Result<PartialSuccess, String>) -> Option<u64> {
         let result = if sent.is_ok() { "ok" } else { "failed" };
         counter!("flotilla_otlp_messages_total", "kind" => what, "result" => result).increment(1);

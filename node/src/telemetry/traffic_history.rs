@@ -126,8 +126,8 @@ pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
     apps.into_iter().map(|(app, traffic)| AppTraffic { app: app.to_string(), ..traffic }).collect()
 }
 
-/// Adds the traffic that a node has reported to the per-interval totals in `steps`. Malformed entries are skipped.
-/// Performs no I/O.
+/// Adds the per-app traffic counts that a node has reported to `steps`, the totals for each sampling interval.
+/// Malformed entries are skipped. Performs no I/O.
 pub(crate) fn merge(steps: &mut Steps, traffic: &[AppTraffic]) {
     for traffic in traffic {
         let Ok(app) = AppName::parse(&traffic.app) else { continue };

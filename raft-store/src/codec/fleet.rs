@@ -62,7 +62,7 @@ pub(super) mod wire {
         pub(crate) certificates: Vec<Certificate>,
         #[prost(message, repeated, tag = "180")]
         pub(crate) modules: Vec<Module>,
-        /// The ACME issuer as JSON.
+        /// The cluster's ACME issuer (the CA that certificates are ordered from), serialized as JSON.
         #[prost(bytes = "vec", optional, tag = "131")]
         pub(crate) issuer: Option<Vec<u8>>,
         #[prost(message, repeated, tag = "132")]
@@ -92,7 +92,8 @@ pub(super) mod wire {
     pub(crate) struct Certificate {
         #[prost(string, tag = "1")]
         pub(crate) name: String,
-        /// The certificate with its encrypted key, or the state of an ACME order, as JSON.
+        /// The JSON content of a certificate record in a Raft snapshot: either a certificate with its encrypted key, or
+        /// the state of an ACME order.
         #[prost(bytes = "vec", tag = "2")]
         pub(crate) content: Vec<u8>,
     }
@@ -184,7 +185,7 @@ pub(super) mod wire {
 
     #[derive(Clone, Copy, PartialEq, Message)]
     pub(crate) struct Scale {
-        /// Replica count; 0 means all nodes.
+        /// The app's replica count; 0 means that it runs on all nodes.
         #[prost(uint32, tag = "1")]
         pub(crate) replicas: u32,
         #[prost(bool, tag = "2")]

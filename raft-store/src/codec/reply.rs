@@ -84,7 +84,8 @@ pub(super) mod wire {
         NoRoomForModule(Fields),
     }
 
-    /// Generic payload of a rejection: an app name, a string, two numbers and, rarely, more strings.
+    /// The protobuf payload shared by the errors with which a Raft command is rejected: an app name, a string, two
+    /// numbers and, rarely, more strings.
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct Fields {
         #[prost(string, tag = "1")]

@@ -51,7 +51,8 @@ pub(super) enum SlotError {
 }
 
 impl<R: Message + Default> AbFile<R> {
-    /// Creates the two redundant files that store `record`, and syncs them. The caller syncs the directory.
+    /// Creates the two redundant files that store a Raft metadata record, and syncs them to disk. The caller must sync
+    /// the directory.
     pub(super) fn create(dir: &Path, name: &str, format: u8, record: &R) -> Result<Self, SlotError> {
         let create_file =
             |path: PathBuf| OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
@@ -65,7 +66,8 @@ impl<R: Message + Default> AbFile<R> {
         Ok(slots)
     }
 
-    /// Reads the newest valid record from its two redundant files. Writes nothing, so it needs no lock.
+    /// Reads a record that is stored redundantly in two files, and returns the newest valid copy. Writes nothing, so it
+    /// needs no lock.
     pub(super) fn read(dir: &Path, name: &str, format: u8) -> Result<R, SlotError> {
         let (_, _, record) = read_newest(&paths(dir, name), format)?;
         Ok(record)
@@ -87,8 +89,8 @@ impl<R: Message + Default> AbFile<R> {
         Ok((slots, record))
     }
 
-    /// Writes a record to both of its redundant files, one after the other; it is durable in both when the function
-    /// returns.
+    /// Writes a Raft metadata record to both of its redundant files, one after the other; it is durable in both when
+    /// the function returns.
     pub(super) fn save_both(&mut self, record: &R) -> Result<(), SlotError> {
         self.sequence += 1;
         for slot in [self.write_slot, 1 - self.write_slot] {

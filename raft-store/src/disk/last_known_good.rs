@@ -47,7 +47,8 @@ pub struct LastKnownGood {
 pub struct LastKnownGoodFile {
     paths: [PathBuf; 2],
     sequence: u64,
-    /// Index in `paths` of the last known good state file that is written next.
+    /// Which of the two alternating files for the node's last known good state is written next, as an index into their
+    /// `paths`.
     next_slot: usize,
     modules: ModuleFiles,
 }

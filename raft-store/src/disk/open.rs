@@ -115,7 +115,8 @@ impl Store {
         }
     }
 
-    /// Fails if another process has the store in `dir` open. Call it first, so that a node is not started twice.
+    /// Fails if another process has the Raft store in `dir` open. Call it first at startup, so that a node is not
+    /// started twice.
     pub fn ensure_unlocked(dir: &Path) -> Result<(), OpenError> {
         lock::ensure_unlocked(dir)
     }
@@ -270,7 +271,8 @@ fn uncommit_own_vote(vote: Vote, node: NodeId) -> Vote {
     }
 }
 
-/// Checks that the log, the high-water mark and the snapshot are consistent, so that no acknowledged entry is missing.
+/// Checks that the Raft log and the snapshot are consistent with the separately stored last acknowledged log index, so
+/// that no acknowledged entry is missing.
 ///
 /// `snapshot_index` is the last log index in the newest valid snapshot.
 fn validate_log(

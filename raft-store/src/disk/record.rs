@@ -37,7 +37,7 @@ pub(super) struct NodeRecord {
 /// data.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct MarkRecord {
-    /// Last acknowledged log index, from an appended entry or an installed snapshot.
+    /// The last Raft log index that this node has acknowledged, after appending an entry or installing a snapshot.
     #[prost(uint64, optional, tag = "1")]
     pub(super) last: Option<u64>,
     #[prost(bytes = "vec", optional, tag = "2")]

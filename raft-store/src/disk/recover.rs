@@ -32,16 +32,17 @@ use crate::{
 
 const STAGING_DIR: &str = "recovered.new";
 const COMMITTED_DIR: &str = "recovered";
-/// The files and directories of a Raft store, in the order in which a recovery moves them. The node's identity files
-/// come last: without them the data directory counts as empty.
+/// The files and directories of a Raft store, in the order in which disaster recovery moves them. The node's identity
+/// files come last: without them the data directory counts as empty.
 const STORE_FILES: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
 /// Number of log indexes that a recovery skips. Indexes are used as ids, and the lost members may have assigned higher
 /// ones than this node has seen.
 pub const RECOVERY_INDEX_GAP: u64 = 1_000_000;
 
 impl Store {
-    /// Makes the node in `dir` the first member of a new cluster, which starts from the state in its store. The store
-    /// must be closed, and is closed again on return. `address` is where other nodes reach this one.
+    /// Performs disaster recovery: makes the node with the Raft store in `dir` the first member of a new cluster, which
+    /// starts from the state in that store. The store must be closed, and is closed again on return. `address` is where
+    /// other nodes reach this one.
     pub async fn recover(
         dir: &Path,
         options: StoreOptions,
@@ -175,8 +176,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks that an interrupted recovery completes. `old` lists the old store's files that are still in place, and
-    /// `moved` is the number of new files that have already been moved.
+    /// Checks that a disaster recovery completes after it was interrupted while replacing the Raft store's files. `old`
+    /// lists the old files that are still in place, and `moved` is the number of new files already moved into place.
     fn check(old: &[&str], moved: usize) {
         let dir = tempfile::tempdir().unwrap();
         let (dir, committed) = (dir.path(), dir.path().join(COMMITTED_DIR));

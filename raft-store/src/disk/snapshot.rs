@@ -138,8 +138,8 @@ impl Snapshots {
         self.prune_all_but(1)
     }
 
-    /// Index below which Raft log entries may be deleted: the end of the older of the two retained snapshots if the log
-    /// covers the range from there to the newer one, otherwise the end of the newer one.
+    /// Index below which Raft log entries may be deleted. Two snapshots are retained: this is the end of the older one
+    /// if the log still has all entries between the two, and otherwise the end of the newer one.
     pub(crate) fn purge_limit(&self, deleted: Option<&LogId>, last: Option<&LogId>) -> u64 {
         let next_indexes: Vec<u64> =
             self.retained().iter().map(|retained| next_index(&retained.meta)).collect();

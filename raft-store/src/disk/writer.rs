@@ -50,7 +50,7 @@ const MARK_IDLE: Duration = Duration::from_millis(5);
 #[error("the store failed and rejects all further operations: {0}")]
 pub(crate) struct PoisonedError(pub(crate) Arc<str>);
 
-/// Handle that submits operations to the writer thread. The thread exits when the last handle is dropped.
+/// Handle that submits operations to the Raft log's writer thread. The thread exits when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Writer {
     ops: SyncSender<QueueItem>,
@@ -68,12 +68,13 @@ pub(crate) struct WriterState {
     pub(crate) status: StoreStatus,
 }
 
-/// The log state as Raft sees it. Every field is durable except `purged` and `committed`, which need not be.
+/// The state of the on-disk log as reported to Raft. Every field is durable, except that the purged and committed log
+/// ids need not be.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogView {
-    /// Entries up to this id are hidden from readers, and are deleted once `purge_limit` allows it. openraft purges the
-    /// entries that an incoming snapshot covers while that snapshot is still being written, and a crash at that moment
-    /// must not leave the entries deleted and the snapshot incomplete.
+    /// Raft log entries up to this id are hidden from readers, but are deleted only once a snapshot on disk covers them
+    /// (`purge_limit`). openraft purges the entries that an incoming snapshot covers while that snapshot is still being
+    /// written, and a crash at that moment must not leave the entries deleted and the snapshot incomplete.
     pub(crate) purged: Option<LogId>,
     /// Raft log entries up to this log id have been deleted from disk.
     pub(crate) deleted: Option<LogId>,
@@ -102,7 +103,7 @@ pub(crate) enum WriteOp {
         since: u64,
     },
     Vote(Vote),
-    /// A snapshot up to this index was installed and is about to be acknowledged.
+    /// A Raft snapshot up to this log index was installed on this node, and is about to be acknowledged to the leader.
     SnapshotInstalled {
         index: u64,
     },
@@ -115,7 +116,8 @@ enum QueueItem {
         done: oneshot::Sender<Result<(), PoisonedError>>,
         _permit: OwnedSemaphorePermit,
     },
-    /// Wakes the log writer thread because the purged log id, the commit index or the purge limit has changed.
+    /// Wakes the Raft log's writer thread because the purged log id, the commit index, or the index below which entries
+    /// may be deleted has changed.
     Wake,
 }
 
@@ -203,7 +205,8 @@ impl Writer {
         }
     }
 
-    /// Hides the entries up to `upto` immediately, and deletes them once a durable snapshot covers them.
+    /// Hides the Raft log entries up to `upto` from readers immediately, and deletes them once a durable snapshot
+    /// covers them.
     pub(crate) fn purge(&self, upto: LogId) {
         self.state.view().purged = Some(upto);
         self.wake();
@@ -361,8 +364,8 @@ impl WriterThread {
         Ok(())
     }
 
-    /// Saves the vote. The high-water mark is synced first, so that a node never votes without a durable record of what
-    /// it has acknowledged.
+    /// Saves the Raft vote. The last acknowledged log index is synced to disk first, so that a node never votes without
+    /// a durable record of what it has acknowledged.
     fn save_vote(&mut self, vote: &Vote) -> Result<(), WriteError> {
         if self.mark_dirty_since.is_some() {
             self.sync_mark()?;

@@ -92,7 +92,8 @@ pub enum OrderChange {
         not_before: Timestamp,
         ends: bool,
     },
-    /// Records a failed ACME order attempt like `Fail`, and also sets [`Order::first_failed_at`].
+    /// Records a failed ACME order attempt like the `Fail` variant, and also sets [`Order::first_failed_at`], the time
+    /// of the first failure.
     RecordFailure {
         host: String,
         problem: String,

@@ -73,8 +73,8 @@ pub struct Generation {
 /// Lifecycle state of a config generation. It only advances, in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GenerationState {
-    /// The config generation's rollout has not completed. A superseded generation may still serve on the nodes that had
-    /// shifted traffic to it.
+    /// The config generation's rollout has not completed. If a newer generation has superseded it, it may still serve
+    /// on the nodes that had already shifted traffic to it.
     Staged,
     /// The app serves this config generation.
     Serving,

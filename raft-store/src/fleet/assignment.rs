@@ -137,8 +137,9 @@ impl Fleet {
             .map(|(node, _)| *node)
     }
 
-    /// Sets a generation to `Drain` or `Remove` on a node, as the coordinator decided. Either the generation is
-    /// obsolete, or the app is moving off the node, which then leaves any rollout that it is part of.
+    /// Sets the desired state of a config generation on a node to `Drain` or `Remove`, as the rollout coordinator
+    /// decided. Either the generation is obsolete, or the app is moving off the node, in which case the node leaves any
+    /// rollout of that app.
     pub(super) fn assign(
         &mut self,
         at: LogPosition,
@@ -362,8 +363,8 @@ impl Fleet {
         }
     }
 
-    /// Sets a config generation to `Serve` on a node, with a traffic share of `percent`; never lowers the share of a
-    /// generation that already serves.
+    /// Sets a config generation's desired state on a node to serving (`Serve`), with `percent` of the app's traffic.
+    /// Never lowers the share of a generation that already serves.
     pub(super) fn raise_traffic_share(
         &mut self,
         at: LogPosition,

@@ -20,7 +20,7 @@ pub struct Audit {
     /// The user or machine that requested the change, and its source address.
     pub who: String,
     pub what: String,
-    /// Why the change was rejected; empty if it was applied.
+    /// Why the cluster change in this audit log entry was rejected; empty if it was applied.
     pub refusal: String,
 }
 

@@ -25,7 +25,7 @@ pub struct Balancer {
     pub kind: BalancerKind,
 }
 
-/// How a balancer learns which nodes serve an app.
+/// The kind of an external load balancer, which determines how it finds the nodes that serve an app.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BalancerKind {
     /// HAProxy, updated through its runtime API.
@@ -99,7 +99,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Whether every node listens on this port for a balancer, which makes it unavailable to apps.
+    /// Whether every node listens on this port for connections from an external load balancer, so that apps cannot use
+    /// the port.
     pub(super) fn is_balancer_port(&self, port: u16) -> bool {
         self.balancers.values().any(|balancer| balancer.kind.port() == Some(port))
     }
@@ -191,7 +192,8 @@ impl BalancerKind {
         }
     }
 
-    /// The port that every node opens for the load balancer; `None` if this kind of balancer needs none.
+    /// Returns the port that every node opens for the external load balancer's health checks or xDS requests; `None` if
+    /// this kind of balancer needs none.
     pub fn port(&self) -> Option<u16> {
         match self {
             Self::AgentCheck { port } | Self::TcpCheck { port, .. } | Self::Envoy { port, .. } => Some(*port),

@@ -17,7 +17,7 @@ pub const CERTIFICATES_MAX: usize = 10_000;
 /// of them in memory.
 const BULK_CERTIFICATES_MAX: usize = 100_000;
 
-/// A certificate with its key.
+/// A TLS certificate chain and its encrypted private key, as stored in the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Certificate {
@@ -84,8 +84,9 @@ impl Fleet {
         self.certificates.get(host).or_else(|| self.certificates.get(&wildcard()?))
     }
 
-    /// Builds the change that stores one certificate. Uses `Put`, which members of older versions support, unless that
-    /// would exceed the number of certificates that `Put` allows; then uses `PutAll`.
+    /// Builds the cluster state change that stores one certificate. Uses the single-certificate change `Put`, which
+    /// nodes of older versions support, unless its limit on stored certificates would be exceeded; then uses the bulk
+    /// change `PutAll`.
     pub fn put_certificate(&self, name: String, certificate: Certificate) -> CertificateChange {
         match self.certificates.len() < CERTIFICATES_MAX || self.certificates.contains_key(&name) {
             true => CertificateChange::Put { name, certificate },

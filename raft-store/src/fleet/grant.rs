@@ -71,7 +71,8 @@ impl GrantKind {
 }
 
 impl Grant {
-    /// Parses a grant from the name of its flag, such as `target-net`, and its value.
+    /// Parses a grant (a team's permission to use a resource) from the name of its CLI flag, such as `target-net`, and
+    /// the flag's value.
     ///
     /// # Errors
     ///
@@ -110,7 +111,7 @@ impl Grant {
         }
     }
 
-    /// The name of the CLI flag that creates this grant.
+    /// The name of the CLI flag that grants a team this kind of resource, such as `host` or `port`.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Host(_) => "host",
@@ -121,7 +122,8 @@ impl Grant {
         }
     }
 
-    /// The value of this grant as text, in the form that [`Grant::parse`] takes.
+    /// Returns the value of a team's grant (permission to use a resource, such as a host name or port range) as text,
+    /// in the form that [`Grant::parse`] takes.
     pub fn value(&self) -> String {
         match self {
             Self::Host(pattern) | Self::Named(_, pattern) => pattern.clone(),
@@ -133,7 +135,8 @@ impl Grant {
     }
 }
 
-/// Writes the grant as a flag that can be pasted into a shell. The value may come from a spec, so it is quoted.
+/// Formats a team's permission to use a resource as a CLI flag that can be pasted into a shell. The value may come from
+/// an app spec, so it is quoted if necessary.
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, value) = (self.kind(), self.value());

@@ -52,8 +52,8 @@ impl Fleet {
         self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id())
     }
 
-    /// Whether this cluster's history definitely does not contain the event. False if the event is older than all
-    /// retained events.
+    /// Whether this cluster's event log definitely never contained the given event. False if the event is older than
+    /// all retained events, because it may have been dropped.
     pub fn lacks_event(&self, id: EventId) -> bool {
         let skipped = self.recovery.last.map(|last| last.index + 1..=last.index + RECOVERY_INDEX_GAP);
         if skipped.is_some_and(|skipped| skipped.contains(&id.index)) {

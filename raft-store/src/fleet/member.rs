@@ -20,7 +20,7 @@ pub struct Member {
     pub name: String,
     pub region: String,
     pub zone: String,
-    /// `host:port` of the gRPC port, as peers reach it.
+    /// `host:port` at which other nodes reach this member's gRPC cluster port.
     pub cluster_address: String,
     /// `host:port` of the admin HTTP port.
     pub admin_address: String,
@@ -40,7 +40,8 @@ pub struct Member {
     pub binary_version: String,
 }
 
-/// Whether a node accepts new apps, only keeps its current ones, or releases them.
+/// A node's availability for app placement: active (accepts new apps), cordoned (only keeps its current ones), draining
+/// (its apps move to other nodes) or no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
@@ -57,7 +58,8 @@ pub enum Availability {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VoterPreference {
-    /// No preference: the leader chooses voters so that they are spread across zones.
+    /// The operator has no preference on whether this node is a Raft voter: the leader chooses voters so that they are
+    /// spread across zones.
     #[default]
     Open,
     /// The node should be a voter, replacing an automatically chosen one if necessary.

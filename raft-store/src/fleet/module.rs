@@ -28,7 +28,7 @@ pub struct Module {
     pub parts: Vector<Arc<ModulePart>>,
     /// Whether all chunks of the WebAssembly module have been uploaded and match its digest.
     pub is_whole: bool,
-    /// Log index at which the first chunk of the WebAssembly module was added.
+    /// Raft log index at which the first chunk of the WebAssembly module was uploaded.
     pub begun: u64,
     /// When a chunk of the WebAssembly module was last uploaded or the module was last requested, on the cluster's
     /// monotonic clock.

@@ -61,9 +61,9 @@ impl Fleet {
         view
     }
 
-    /// Fills in the certificates and WebAssembly modules that this node's subset of the cluster state lacks from
-    /// `other`, an earlier state of the same cluster. `None` if there is nothing to add. Version 0.2 omitted the
-    /// certificates from [`Fleet::node_view`], and a module is missing if its file was corrupt.
+    /// Returns this node's subset of the cluster state with its missing certificates and WebAssembly modules copied
+    /// from `other`, an earlier state of the same cluster; `None` if there is nothing to add. Certificates can be
+    /// missing because version 0.2 omitted them from [`Fleet::node_view`], and a module because its file was corrupt.
     pub fn completed_from(&self, other: &Self) -> Option<Self> {
         if self.cluster.id != other.cluster.id {
             return None;

@@ -52,9 +52,9 @@ pub struct PortOwners {
     pub apps: BTreeSet<AppName>,
     /// The app that owns each host name on the port; see [`flotilla_spec::claims`].
     pub hosts: BTreeMap<String, AppName>,
-    /// Host names that are moving between apps, each with all apps that have a generation claiming it. The newest
-    /// generation determines the owner, both here and on the node. An older generation serves the name until the newest
-    /// one does, and again if the newest one is removed.
+    /// Host names on the port that are moving from one app to another, each with all apps that list it in a config
+    /// generation. The newest generation determines the owning app, both in the cluster state and on the node. An older
+    /// generation serves the name until the newest one does, and again if the newest one is removed.
     pub moving: BTreeMap<String, BTreeSet<AppName>>,
 }
 
@@ -69,8 +69,8 @@ impl PortOwners {
         self.apps.iter().find(|holder| *holder != app)
     }
 
-    /// Assigns a host name to the app with the newest generation in `claims`, which must list all generations that are
-    /// configured to serve that name.
+    /// Assigns a host name to the app with the newest config generation in `claims`, which must list every generation
+    /// that is configured to serve that name.
     fn assign_host(&mut self, host: &str, mut claims: Vec<(GenerationId, AppName)>) {
         claims.sort_unstable();
         match claims.last() {
@@ -94,14 +94,14 @@ pub(super) struct PortClaims {
     taken: BTreeMap<PortKey, (PortOwners, Listen)>,
     /// For each port with HTTP/3 enabled, one app that enables it.
     http3: BTreeMap<(NodeId, u16), AppName>,
-    /// The new spec of each app that the command changes, and the nodes that it will be placed on.
+    /// The new spec of each app that the Raft command changes, and the nodes on which that app will be placed.
     changed: BTreeMap<AppName, (Arc<AppSpec>, BTreeSet<NodeId>)>,
-    /// Host names that move between two apps that the same command changes, keyed by (next owner, previous owner).
+    /// Host names that one Raft command moves from one app to another, keyed by (receiving app, previous app).
     host_moves: BTreeMap<(AppName, AppName), HostMove>,
     /// The lowest port that may be free on each node, tracked separately for UDP, HTTP/3 and other listeners. Without
     /// it, a command with a thousand apps would scan the first thousand ports a thousand times.
     lowest_free: BTreeMap<(NodeId, [bool; 2]), u16>,
-    /// Apps that the command restores from a backup.
+    /// The apps that the Raft command being applied restores from a backup.
     pub(super) restored: BTreeSet<AppName>,
 }
 
@@ -136,8 +136,8 @@ impl PortClaims {
         }
     }
 
-    /// Finds a host move that is part of a cycle of moves between apps. The previous owner of a host name waits for the
-    /// next owner, so the apps in such a cycle would deadlock.
+    /// Finds a transfer of a host name between apps that is part of a cycle of such transfers. A name's previous owner
+    /// waits for the next owner to take over, so the apps in a cycle would deadlock.
     fn find_move_cycle(&self) -> Option<(&(AppName, AppName), &HostMove)> {
         let next_owners = |previous_owner: &AppName| {
             let previous_owner = previous_owner.clone();
@@ -166,8 +166,8 @@ impl Fleet {
         self.claim_ports(&mut claims, node, spec)
     }
 
-    /// Claims the fixed ports of a spec. A command does this for all of its apps first, so that no dynamically
-    /// allocated port conflicts with a fixed one.
+    /// Claims, on one node, the ports for which an app spec gives an explicit number. A Raft command does this for all
+    /// of its apps before it allocates ports dynamically, so that no allocated port conflicts with an explicit one.
     pub(super) fn claim_fixed_ports(
         &self,
         claims: &mut PortClaims,
@@ -232,9 +232,9 @@ impl Fleet {
         Err(Rejection::CannotShare { port: *port, node: self.node_name(*node), app, owner, why: reason })
     }
 
-    /// Checks whether an app may share a port with its current owners, and returns the host names that it takes over
-    /// from apps that release them. The error holds the conflicting app and the reason, which is `None` if both apps
-    /// claim the catch-all host.
+    /// Checks whether an app may share a port with the apps that already use it, and returns the host names that it
+    /// takes over from apps that are giving them up. The error holds the conflicting app and the reason, which is
+    /// `None` if both apps claim the catch-all host.
     fn check_shared(
         &self,
         claims: &PortClaims,
@@ -325,8 +325,8 @@ impl Fleet {
         held.chain(for_datagrams).chain(for_http3)
     }
 
-    /// Whether an app is giving up a host name, which it then keeps only until its latest generation takes over its
-    /// traffic.
+    /// Whether an app will stop serving a host name on a port. If so, it owns the name only until its latest config
+    /// generation takes over its traffic.
     fn releases_host(&self, claims: &PortClaims, key: PortKey, app: &AppName, host: &str) -> bool {
         if let Some((spec, placed)) = claims.changed.get(app) {
             let entries = spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == key.1);
@@ -356,8 +356,9 @@ impl Fleet {
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
-    /// The apps that will take over host names which `app` still serves but its latest generation no longer lists, each
-    /// with one such name. `app` can safely wait for these apps, because none of them waits for it.
+    /// Returns the apps that will take over host names which `app` still serves but its latest config generation no
+    /// longer lists, each with one such name. The rollout of `app` can wait for these apps without a deadlock, because
+    /// none of them waits for it.
     pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
         let mut next_owners = self.all_next_host_owners(app);
@@ -544,7 +545,7 @@ impl Fleet {
         })
     }
 
-    /// The ports in use by apps on a node, from `from` up to and including number `to`, in ascending order.
+    /// Returns the port numbers that apps use on a node, in the inclusive range `from` to `to`, in ascending order.
     fn held_ports_between(&self, node: NodeId, from: PortId, to: u16) -> impl Iterator<Item = u16> {
         let last = PortId { number: to, ..from };
         let held = (from <= last).then(|| self.ports.range((node, from)..=(node, last)));
@@ -571,7 +572,8 @@ impl Fleet {
         }
     }
 
-    /// Releases each of `ports` that no other generation of the app uses on the node.
+    /// Releases an app's ownership of the given listening ports on a node, except those that another of its config
+    /// generations still uses there.
     pub(super) fn release_ports(&mut self, node: NodeId, spec: &AppSpec, ports: &[u16]) {
         let app = &spec.name;
         for (listen, port) in spec.listen.iter().zip(ports) {
@@ -596,7 +598,8 @@ impl Fleet {
         }
     }
 
-    /// Recomputes which app owns each of `hosts` on a port. `app` is considered even if it has no recorded claim yet.
+    /// Recomputes which app owns each of the host names `hosts` on a shared port. `app` is a candidate even if it is
+    /// not yet recorded as using those names.
     fn reassign_hosts(&mut self, key: PortKey, app: &AppName, hosts: &BTreeSet<String>) {
         if hosts.is_empty() {
             return;

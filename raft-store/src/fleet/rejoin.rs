@@ -79,7 +79,7 @@ pub struct ReplaceMember {
     pub member: Member,
     /// The keys of the node; `None` in a cluster without mTLS.
     pub key: Option<NodeKey>,
-    /// Name of the invitation with which the node rejoined the cluster; `None` if it needs none.
+    /// Name of the invitation that authorized the node to rejoin the cluster; `None` if the node needs no invitation.
     pub invitation: Option<String>,
     /// Name of the directory to which the node moved its old Raft store, if that store had diverged from the cluster.
     /// If set, an alarm is raised.
@@ -100,7 +100,8 @@ impl Recovery {
 }
 
 impl Fleet {
-    /// The member with this name that a recovery removed and that has not rejoined yet.
+    /// Returns the id of the cluster member with this name, if a disaster recovery removed it and it has not rejoined
+    /// yet.
     pub fn expected_member(&self, name: &str) -> Option<NodeId> {
         let is_named = |node: &&NodeId| self.members.get(*node).is_some_and(|member| member.name == name);
         self.recovery.expected.keys().rev().find(is_named).copied()
@@ -141,8 +142,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Marks the member `former` as having left the cluster, and returns the settings that an operator made for it. Its
-    /// config generation assignments are not removed.
+    /// Marks a rejoining node's old member id, `former`, as having left the cluster, and returns the settings that an
+    /// operator made for that member. The config generations assigned to it are not removed.
     fn retire_member(&mut self, at: LogPosition, former: NodeId) -> Result<MemberSettings, crate::Rejection> {
         if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
             let drain = (expected.availability == Availability::Draining).then_some(Drain {
@@ -183,7 +184,8 @@ impl Fleet {
         }
     }
 
-    /// Assigns a node the apps that it had before a recovery, at their currently serving config generations.
+    /// Assigns a rejoining node the apps that it ran before the cluster's disaster recovery, at their currently serving
+    /// config generations.
     fn reassign_apps(&mut self, at: LogPosition, node: NodeId, apps: &BTreeSet<AppName>) {
         for name in apps {
             let serving = self.apps.get(name).filter(|app| !app.deleted).and_then(|app| app.serving);
@@ -229,7 +231,7 @@ impl Fleet {
     }
 }
 
-/// The settings that an operator has made for a member.
+/// The operator's settings for a cluster member: its availability, its drain, and whether it should be a Raft voter.
 type MemberSettings = (Availability, Option<Drain>, VoterPreference);
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use super::Fleet;
 use crate::{Rejection, SchemaVersion};
 
 const RULES: &str = include_str!("released_wording.txt");
-/// Maximum nesting depth when a message is translated to the wording of an older version. It bounds the work for
-/// user-supplied text.
+/// Maximum nesting depth when the text of an event or audit entry is rewritten to match what older Flotilla versions in
+/// the cluster store. It bounds the work for user-supplied text.
 const DEPTH_MAX: u8 = 6;
 
 impl Fleet {
@@ -22,8 +22,8 @@ impl Fleet {
         }
     }
 
-    /// Translates the reason of a rejection to the wording of the oldest version in the cluster. All replicas must
-    /// store the same text, because the cluster state holds the replies to recent requests.
+    /// Rewords the error message of a rejected change as the oldest Flotilla version in the cluster would write it.
+    /// Replies to recent requests are part of the replicated state, so all replicas must store the same text.
     pub(super) fn rejection_for_members(&self, mut rejection: Rejection) -> Rejection {
         if let Rejection::CannotShare { why, .. }
         | Rejection::NoPlacement { why, .. }

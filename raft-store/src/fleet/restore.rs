@@ -37,7 +37,8 @@ pub struct DeferredBalancer {
     pub balancer: Balancer,
 }
 
-/// Ports that the allocator prefers for restored apps and avoids for all others. A reservation is removed with its app.
+/// Ports that apps had in a backup. The port allocator prefers them for those apps after a restore, and avoids them for
+/// all others. An app's reservation is removed with the app.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortReservations {
     by_app: OrdMap<AppName, Arc<PortsByNode>>,
@@ -67,8 +68,9 @@ impl PortReservations {
         }
     }
 
-    /// The port that a restore reserved on a node for the app's listener at index `entry`. A node that did not run the
-    /// app gets the port that another node had, unless that port is reserved on this node for another app.
+    /// Returns the port that was reserved on a node for the app's listener at index `entry` when the app was restored
+    /// from a backup. A node that did not run the app gets the port that another node had, unless that port is reserved
+    /// on this node for another app.
     pub(super) fn preferred(&self, app: &AppName, node: &str, entry: usize) -> Option<u16> {
         let by_node = self.get(app)?;
         if let Some(ports) = by_node.get(node) {

@@ -29,13 +29,16 @@ pub struct Rollout {
     pub promotion: Promotion,
 }
 
-/// How far a user has promoted a rollout. Never decreases.
+/// How far a user has manually promoted a rollout: not at all, past its wait for approval, or fully, which skips canary
+/// analysis. The level never decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Promotion {
-    /// Not promoted: the rollout continues automatically or waits for a promotion, as the spec says.
+    /// No user has promoted the rollout, so the app's spec determines whether it continues automatically or waits for a
+    /// manual promotion.
     #[default]
     AsSpecified,
-    /// The rollout continues past the point where `auto_promote = false` makes it wait.
+    /// The rollout has been promoted, so it continues past the point where `auto_promote = false` makes it wait for
+    /// manual approval.
     Promoted,
     /// The rollout skips the monitoring periods and canary analysis. It still waits until nodes are ready, and updates
     /// them in batches.
@@ -516,8 +519,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Removes a node from an unfinished rollout, so that the rollout does not wait for a node that is releasing the
-    /// generation.
+    /// Removes a node from an unfinished rollout, so that the rollout does not wait for a node from which its config
+    /// generation is being removed.
     pub(super) fn leave_rollout(&mut self, node: NodeId, app: &AppName, generation: GenerationId) {
         if let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation))
             && !rollout.state.is_finished()

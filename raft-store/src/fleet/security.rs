@@ -66,7 +66,8 @@ pub struct Trust {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Predecessor {
-    /// Id of the earlier cluster whose users were restored, or whose CA was retired.
+    /// Id of this cluster's predecessor: an earlier cluster whose users were restored from a backup, or whose CA was
+    /// retired.
     pub cluster: String,
     /// The Raft log index at which the restored backup was taken.
     pub index: u64,
@@ -94,7 +95,7 @@ pub struct ClusterCa {
 #[serde(deny_unknown_fields)]
 pub struct NodeKey {
     pub digest: KeyDigest,
-    /// The node's X25519 public key, for which the data key is wrapped.
+    /// The node's X25519 public key, with which the cluster's data encryption key is wrapped for this node.
     pub exchange: Blob,
     /// Data key of the cluster, wrapped for the node; empty once the node has left.
     pub data_key: Blob,
@@ -107,9 +108,9 @@ pub struct NodeKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewDataKey {
-    /// The new data key, wrapped for each member.
+    /// The cluster's new data encryption key, encrypted separately for each member node.
     pub wrapped: BTreeMap<NodeId, Blob>,
-    /// The previous data key, encrypted with the new one.
+    /// The cluster's previous data encryption key, encrypted with the key that replaces it.
     pub before: Blob,
 }
 
@@ -138,7 +139,7 @@ pub struct User {
 pub enum Role {
     /// A viewer has read-only access.
     Viewer,
-    /// A deployer may change apps.
+    /// The deployer role: a user who may change apps.
     Deployer,
     /// An operator may change nodes, balancers, certificates and secrets.
     Operator,
@@ -152,9 +153,9 @@ pub enum Role {
 pub struct Invitation {
     pub guest: Invitee,
     pub until: Timestamp,
-    /// How many more times the invitation may be used.
+    /// How many more times the invitation for a node or user to join the cluster may be used.
     pub uses: u32,
-    /// Who created the invitation, for display only.
+    /// Who created the invitation for a node or user to join the cluster; for display only.
     pub by: String,
 }
 
@@ -164,9 +165,10 @@ pub struct Invitation {
 pub enum Invitee {
     /// The invited node must connect from one of these hosts, given as host names or IP addresses.
     Hosts(Vec<String>),
-    /// The invited node must present this key: it is a former member that rejoins under a new id.
+    /// The node that is invited to join the cluster must present the key with this digest: it is a former member that
+    /// rejoins under a new id.
     Key(KeyDigest),
-    /// The node presents a join token whose secret has this SHA-256.
+    /// The invited node authenticates with a join token, whose secret must have this SHA-256 hash.
     Secret(KeyDigest),
     /// A user who may exchange a token for a certificate. `secret` is the SHA-256 hash of the token's secret.
     User { name: String, secret: KeyDigest },
@@ -205,7 +207,7 @@ pub enum TrustChange {
     /// Adds a CA that signs all new certificates. Earlier CAs are trusted until they are dropped.
     AddAuthority {
         authority: ClusterCa,
-        /// The data key that encrypts new data from now on; `None` keeps the current one.
+        /// The new key for encrypting the cluster's secrets from now on; `None` keeps the current key.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         data_key: Option<NewDataKey>,
     },

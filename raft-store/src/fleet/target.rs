@@ -22,7 +22,7 @@ pub struct TargetSetting {
     pub weight: Option<u32>,
 }
 
-/// A change to the manual overrides of a target.
+/// A change to an operator's overrides for an upstream target: drains it, undrains it, or sets its weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetOverride {
     /// Stops sending new sessions and requests to the target.
@@ -76,7 +76,8 @@ pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
 }
 
 impl Fleet {
-    /// Returns a copy of the app with its serving spec in place of the latest one; `None` if nothing serves yet.
+    /// Returns a copy of the app with the spec that currently serves traffic in place of its latest spec; `None` if no
+    /// version of the app serves traffic yet.
     pub fn with_serving_spec(&self, app: &App) -> Option<App> {
         let serving = self.generation(&app.spec.name, app.serving?).ok()?;
         Some(App { spec: Arc::clone(&serving.spec), ..app.clone() })

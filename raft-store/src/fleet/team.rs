@@ -426,7 +426,7 @@ fn team_rejection(reason: impl Into<String>) -> Rejection {
 }
 
 impl Quota {
-    /// The name of the CLI flag that sets this quota.
+    /// The name of the CLI flag that sets this team quota, such as `max-apps`.
     pub fn flag(self) -> &'static str {
         match self {
             Self::Apps => "max-apps",

@@ -10,7 +10,7 @@ pub(crate) fn name(number: usize) -> AppName {
     AppName::parse(&format!("app-{number}")).unwrap()
 }
 
-/// A minimal app spec with these ports.
+/// Builds a minimal app spec for tests that listens on the given ports.
 pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
     AppSpec {
         name: app.clone(),
@@ -331,7 +331,8 @@ pub(crate) fn arbitrary_command() -> impl Strategy<Value = Command> {
     })
 }
 
-/// A random change that is adapted to the state of the cluster before it is applied.
+/// A randomly generated cluster state change for property tests. Before it is applied, it is usually adjusted to refer
+/// to objects that exist.
 #[derive(Clone, Debug)]
 pub(crate) struct Intent {
     pub(crate) pick: (usize, usize, usize),
@@ -343,8 +344,8 @@ pub(crate) fn arbitrary_intent() -> impl Strategy<Value = Intent> {
 }
 
 impl Intent {
-    /// Adapts a randomly generated change to the cluster state. Three times out of four the result refers to existing
-    /// objects, so that random sequences of changes reach deep states.
+    /// Adapts a randomly generated change for a property test to the current cluster state. Three times out of four the
+    /// result refers to existing objects, so that random sequences of changes build up complex states.
     pub(crate) fn adapt(&self, fleet: &Fleet) -> Change {
         let (first, second, third) = self.pick;
         if fleet.members.is_empty() {

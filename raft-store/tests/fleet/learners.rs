@@ -125,7 +125,7 @@ fn member(number: usize) -> Member {
     Member { zone: format!("zone-{}", number % 3), ..flotilla_raft_store::testing::member(&name, "0.1.0") }
 }
 
-/// Runs `work` for every learner on all CPUs, and returns the total elapsed time.
+/// Runs a closure for every Raft learner in the test, in parallel on all CPUs, and returns the total elapsed time.
 fn run_in_parallel<T: Send>(learners: &mut [T], work: impl Fn(&mut T) + Sync) -> Duration {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let started = Instant::now();

@@ -41,7 +41,7 @@ fn changed_apps(before: &Fleet, after: &Fleet) -> BTreeSet<AppName> {
     names.into_iter().cloned().collect()
 }
 
-/// The keys of one map whose value is missing or different in the map `other`.
+/// Returns the keys of the first map that are absent from the second map or have a different value there.
 fn missing<'a, K: Ord, V: PartialEq>(
     one: &'a OrdMap<K, V>,
     other: Option<&'a OrdMap<K, V>>,
@@ -159,8 +159,8 @@ proptest! {
     }
 }
 
-/// Checks that the generator of random changes reaches every state, because the property tests prove nothing about
-/// states that it never reaches.
+/// Checks that the generator of random cluster changes reaches every expected state, such as each rollout phase,
+/// because the property tests prove nothing about states that it never reaches.
 #[test]
 fn random_walks_reach_every_state() {
     let expected = [

@@ -50,7 +50,7 @@ pub(crate) async fn open(dir: &Path) -> Result<OpenedStore, OpenError> {
     Store::open(dir, StoreOptions::default()).await
 }
 
-/// Closes the store and waits until its directory can be opened again.
+/// Closes the Raft store and waits until its directory can be opened again.
 pub(crate) async fn close(opened: OpenedStore) {
     let status = opened.status.clone();
     drop(opened);

@@ -21,7 +21,7 @@ use tokio::{
 /// The timeout for a DevTools response. It is long because the browser starts on a machine that also runs a fleet.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The delay between two polls of the page.
+/// The delay between two polls of the web page in a headless browser test.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Browser {
@@ -31,7 +31,7 @@ pub(crate) struct Browser {
     last_call_id: u64,
     /// The ID of the DevTools session that is attached to the page.
     session: Option<String>,
-    /// Errors that the page reported: exceptions and Content Security Policy violations.
+    /// Errors that the page in the headless test browser reported: exceptions and Content Security Policy violations.
     pub(crate) errors: Vec<String>,
     _directory: tempfile::TempDir,
 }
@@ -184,7 +184,7 @@ impl Browser {
         }
     }
 
-    /// Types text into the focused element.
+    /// Types text into the focused element of the page in the test browser.
     pub(crate) async fn type_text(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text })).await;
     }

@@ -73,7 +73,8 @@ pub(crate) async fn check_scenario(
     }
 }
 
-/// Returns the output of a `flotilla proxy` that fails to start with these filters, or `None` if they cannot be built.
+/// Returns the output of a `flotilla proxy` process that fails to start with the given WebAssembly filters, or `None`
+/// if the filter modules cannot be built.
 pub(crate) async fn startup_error(filters: &[(&str, &str)]) -> Option<String> {
     let env = TestEnv::new();
     let proxy = Proxy::start(ProxyKind::Flotilla, &env, filters::modules()?, filters);
@@ -141,7 +142,7 @@ impl Harness {
         self.request_log.take();
     }
 
-    /// Repeats a request until the response has this body.
+    /// Repeats a test request through the proxy until the response has the expected body.
     pub(crate) async fn wait_for_body(&mut self, within: Duration, request: TestRequest, body: &str) {
         eventually(body, within, async || match send(self.env.proxy_address(), &request).await {
             Ok(response) if response.body == body => Ok(()),

@@ -38,7 +38,7 @@ impl RequestLog {
     }
 }
 
-/// Formats headers as sorted lines, without the proxy-specific ones.
+/// Formats HTTP headers as sorted lines, omitting those that Envoy and Flotilla each add on their own, such as `via`.
 pub(crate) fn format_headers(headers: &HeaderMap) -> String {
     let lines = headers
         .iter()

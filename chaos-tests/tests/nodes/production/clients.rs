@@ -19,7 +19,7 @@ pub(super) use self::{
     web::login,
 };
 
-/// The time between two requests, messages or body chunks of a session.
+/// The pause between two requests, messages or body chunks of a test client's session.
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(super) enum Transport {
 pub(super) struct Client {
     pub(super) name: &'static str,
     pub(super) app: &'static str,
-    /// The port of the app; 0 if the fleet chooses it.
+    /// The app port that this test client connects to; 0 if the cluster allocates it.
     pub(super) port: u16,
     /// The number of client sessions of this kind that run concurrently as background test traffic.
     pub(super) concurrency: usize,

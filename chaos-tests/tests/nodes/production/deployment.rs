@@ -56,14 +56,16 @@ pub(super) struct ExpectedState {
     pub(super) has_quorum: bool,
 }
 
-/// The Raft role of the node that a test step acts on when the steps run in fixed order.
+/// The Raft role (leader or follower) by which a test step selects its node, when the steps run in a fixed rather than
+/// random order.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Leader,
     Follower,
 }
 
-/// The apps whose certificates the fleet orders or issues, each with the name of its certificate.
+/// The test apps whose TLS certificates the cluster obtains or issues itself, as pairs of app name and certificate
+/// name.
 pub(super) const ISSUED_CERTIFICATES: [(&str, &str); 3] =
     [("www", "www.example.com"), ("admin", "admin.internal"), ("orders", "orders.internal")];
 
@@ -123,8 +125,8 @@ impl Deployment {
         Self { traffic, nodes, balancer, targets, pki, credentials, expected, placement, logs, random, site }
     }
 
-    /// Returns the index of one of the three permanent nodes: by `role` if the test steps run in fixed order, or at
-    /// random in the long randomized run.
+    /// Returns the index of one of the test deployment's three permanent nodes: one with the given Raft role if the
+    /// test steps run in fixed order, or a random one in the long randomized run.
     pub(super) async fn choose(&self, role: Role) -> usize {
         if let Some(random) = &self.random {
             return random.pick(&[0, 1, 2]);
@@ -196,7 +198,8 @@ pub(super) async fn try_flotilla(arguments: &str) -> Output {
     .await
 }
 
-/// Polls a condition. Most attempts spawn processes, so polling faster would slow down the fleet.
+/// Polls a test condition until it holds. Most attempts spawn processes, so polling faster would slow down the cluster
+/// under test.
 pub(super) async fn wait_until<T, E: Display>(
     what: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,

@@ -15,7 +15,8 @@ use tempfile::TempDir;
 use super::shell::sh;
 use crate::PROGRAM;
 
-/// The operator's copy of `deploy/production`, and the operator's home directory.
+/// The directory that holds the simulated operator's copy of `deploy/production` in the test. It is also that
+/// operator's home directory.
 pub(super) const WORK: &str = "/run/site/production";
 pub(super) const NODE_ADDRESSES: &str = "10.0.0.11,10.0.0.12,10.0.0.13";
 

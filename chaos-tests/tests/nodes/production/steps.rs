@@ -14,7 +14,7 @@ use super::deployment::Deployment;
 pub(super) struct Step {
     pub(super) name: &'static str,
     pub(super) run: for<'a> fn(&'a mut Deployment) -> LocalBoxFuture<'a, ()>,
-    /// Substrings of the ERROR log lines that this step may cause.
+    /// Substrings of the ERROR log lines that are expected during this test step.
     pub(super) expected_errors: &'static [&'static str],
 }
 

@@ -81,7 +81,7 @@ impl Traffic {
         }
     }
 
-    /// Waits until the sessions that were in flight at `moment` have ended.
+    /// Waits until the test clients' sessions that were in flight at the time `moment` have ended.
     pub(super) async fn wait_for_sessions(&self, moment: Instant) {
         eventually("every client finishes a session", Duration::from_secs(60), async || {
             let waiting = self.results.lock().unwrap().finished.iter().filter(|at| **at <= moment).count();

@@ -102,7 +102,7 @@ impl Writer {
         Self { stop, task }
     }
 
-    /// Stops the writer, and checks that the fleet has every acknowledged change.
+    /// Stops the test task that keeps changing apps, and checks that the cluster has every acknowledged change.
     async fn check(mut self, fleet: &TestFleet) {
         self.stop.store(true, Ordering::Relaxed);
         let (last, count) = self.task.join_next().await.unwrap().unwrap();
@@ -123,7 +123,8 @@ async fn run_with_retry(cli: &Cli, arguments: &str) {
     .await;
 }
 
-/// Queries and changes the fleet through each node, using the CLI of the version that the node does not run.
+/// Queries and changes a mixed-version test cluster through each node, using the released CLI for upgraded nodes and
+/// the current CLI for the others.
 async fn check_cli_of_other_version(fleet: &TestFleet, old: &Path, target: &str, upgraded: usize) {
     for node in 0..3 {
         let (version, program) =

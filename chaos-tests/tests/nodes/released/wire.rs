@@ -89,8 +89,8 @@ impl OldMember {
         stream.send_trailers(HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from(0))]))
     }
 
-    /// Returns the fake 0.1 member's reply to an RPC, or `None` if version 0.1 does not have the RPC or the fake does
-    /// not implement it.
+    /// Returns the reply to an RPC from a fake cluster member that imitates Flotilla 0.1, or `None` if that version
+    /// does not have the RPC or the fake does not implement it.
     fn reply_to(&self, path: &str, message: &[u8]) -> Option<Vec<u8>> {
         match path.strip_prefix("/flotilla.v1.Peer/")? {
             "Vote" => {

@@ -35,7 +35,7 @@ fn tcp_app(name: &str, port: u16, target: SocketAddr) -> String {
     )
 }
 
-/// Returns a CLI with its own home directory.
+/// Returns a test runner for CLI commands that has its own home directory and connects to the node at `address`.
 fn cli(fleet: &TestFleet, home: &str, address: SocketAddr) -> Cli {
     let home = fleet.directory().join(home);
     fs::create_dir_all(&home).unwrap();

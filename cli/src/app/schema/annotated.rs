@@ -69,7 +69,8 @@ pub(crate) fn parse(text: &str) -> Vec<Table<'_>> {
 }
 
 impl<'a> Table<'a> {
-    /// Returns the path of another table with the same fields, parsed from a comment such as `as upstream.tls`.
+    /// Returns the dotted path of another TOML table that has the same fields as this one, parsed from a TOML comment
+    /// such as `as upstream.tls`.
     pub(crate) fn same_as(&self) -> Option<String> {
         let path = self.comment.strip_prefix("as ")?.split(':').next()?;
         Some(format!("app.{}", path.trim_start_matches("app.")))
@@ -82,7 +83,8 @@ impl<'a> Table<'a> {
         matches!(parent, "app.pool" | "regions").then_some(parent)
     }
 
-    /// Whether the table's keys are user-defined, so that its fields are only examples.
+    /// Whether the keys of this TOML table in the app spec reference are user-defined, as for labels, so that the
+    /// listed fields are only examples.
     pub(crate) fn is_map(&self) -> bool {
         matches!(self.path, "app.labels" | "app.placement.require")
     }

@@ -106,8 +106,8 @@ fn property(field: &Field<'_>) -> Value {
     schema
 }
 
-/// Infers a JSON Schema from a field's example values. The field's listed alternative values are treated as exhaustive,
-/// unless one of them is a number or a pattern such as `"header:NAME"`.
+/// Infers the JSON Schema of an app spec field from its example values. If the field's documentation lists alternative
+/// values, they form an `enum`, unless one of them is a number or a pattern such as `"header:NAME"`.
 fn value_schema(examples: &[Value], alternatives: &[Value]) -> Value {
     let all: Vec<&Value> = examples.iter().chain(alternatives).collect();
     let is_word = |value: &&Value| value.as_str().is_some_and(|word| !word.contains([':', '%']));

@@ -26,7 +26,7 @@ use crate::{
 /// Maximum number of concurrent requests on one connection, if the endpoint allows that many. Further requests use
 /// another connection.
 pub const STREAMS_MAX: u32 = 1000;
-/// The initial receive window of a response, in bytes.
+/// The initial flow-control receive window of an upstream HTTP/2 stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum size of a response head (status line and headers), in bytes.
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
@@ -60,7 +60,7 @@ pub struct ClientStreams {
     /// Whether the upstream HTTP/2 server has refused a stream although its advertised limit on concurrent streams was
     /// not reached. The connection task clears this flag.
     pub hit_stream_limit: bool,
-    /// Whether the connection accepts no further requests.
+    /// Whether the upstream HTTP/2 connection is closing, and so accepts no further requests.
     pub is_closing: bool,
 }
 
@@ -76,7 +76,8 @@ struct RequestState {
     response: ResponseState,
 }
 
-/// The state of the final response head of a request.
+/// Whether the final (non-1xx) response head of an upstream HTTP/2 request is pending, received, already consumed, or
+/// has failed.
 #[derive(Default)]
 enum ResponseState {
     #[default]
@@ -143,7 +144,7 @@ impl ClientStreams {
         Ok(slot)
     }
 
-    /// Waits for the head of the response, or of an interim response.
+    /// Polls for the status and headers of the final or an interim response on an upstream HTTP/2 stream.
     pub fn poll_head(
         &mut self,
         slot: usize,
@@ -189,7 +190,7 @@ impl ClientStreams {
         Poll::Pending
     }
 
-    /// Releases the stream of a request, and cancels it if it is incomplete.
+    /// Frees the upstream HTTP/2 stream of a request, and cancels it with RST_STREAM if it is incomplete.
     #[inline]
     pub fn release_stream(&mut self, slot: usize) {
         self.requests[slot] = RequestState::default();

@@ -47,7 +47,7 @@ pub(crate) enum FrameEvent<'a> {
     /// The payload of a DATA frame, without padding.
     Data(&'a [u8]),
     Headers(HeaderBlock<'a>),
-    /// The peer has reset the stream of the frame.
+    /// The peer has reset an HTTP/2 stream with RST_STREAM.
     Reset(Reason),
     /// The peer has acknowledged a PING.
     PingAck,

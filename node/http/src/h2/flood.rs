@@ -27,7 +27,7 @@ pub enum FloodError {
     Settings,
     /// The size of a frame is invalid for its type (RFC 9113 §6.3-§6.9).
     FrameSize,
-    /// The first frame is not SETTINGS (RFC 9113 §3.4).
+    /// The first frame on the HTTP/2 connection is not SETTINGS (RFC 9113 §3.4).
     NoSettings,
 }
 
@@ -37,7 +37,8 @@ struct FrameScanner {
     header: [u8; HEADER_BYTES],
     /// Number of bytes of the next frame header received so far.
     filled: usize,
-    /// Bytes to skip before the next frame header: first the client preface, later a payload.
+    /// Number of bytes to skip before the next HTTP/2 frame header: initially the client preface, later the current
+    /// frame's payload.
     skip: usize,
 }
 

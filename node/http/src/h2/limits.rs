@@ -6,8 +6,9 @@
 pub struct Http2Limits {
     /// Maximum number of concurrent streams.
     pub streams: u32,
-    /// Initial flow-control window of one request's body, in bytes: how much the client may send before it is read.
-    /// Windows grow with the bandwidth-delay product, by up to an eighth of the memory budget in all.
+    /// Initial flow-control window of one request's body, in bytes: how much the client may send before the proxy reads
+    /// it. Windows grow with the bandwidth-delay product, all together by at most an eighth of the process's memory
+    /// budget.
     pub stream_window_bytes: u32,
     /// Initial HTTP/2 connection flow-control window, in bytes, shared by all request bodies. Buffered data does not
     /// count against it: the limit on concurrent streams and the per-stream window bound that data.

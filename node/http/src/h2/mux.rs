@@ -87,8 +87,8 @@ pub struct Mux {
     /// The number of the current write cycle, a scheduling round in which each stream may send a limited amount of
     /// DATA. It advances with each socket write that leaves the write buffer less than half full.
     write_cycle: u32,
-    /// Streams that wait for write buffer space or the connection window, in two queues: those that sent nothing in the
-    /// current scheduling round, and all others.
+    /// HTTP/2 streams that are blocked on write buffer space or the connection's flow-control window, in two queues:
+    /// those that sent nothing in the current scheduling round, and all others.
     blocked_starved: Vec<usize>,
     blocked: Vec<usize>,
     /// The connection-level receive window, in bytes.
@@ -96,14 +96,14 @@ pub struct Mux {
     /// The memory reserved for the growth of this HTTP/2 connection's stream receive windows beyond their initial size,
     /// in bytes.
     growth: Reservation,
-    /// When our SETTINGS frame was sent, and the round-trip time measured from its ACK.
+    /// When this side sent its HTTP/2 SETTINGS frame. The round-trip time is measured from then until the frame's ACK.
     opened_at: Instant,
     rtt: Duration,
     limits: Http2Limits,
     stream_errors: u32,
     /// The waker of the connection task.
     waker: Option<Waker>,
-    /// Whether the connection task will flush the buffer without being woken.
+    /// Whether the HTTP/2 connection's task is already going to flush the write buffer, so that it need not be woken.
     is_awake: bool,
 }
 
@@ -123,7 +123,7 @@ struct Stream {
     pending_sent: usize,
     /// Received body bytes that have not been read yet.
     recv_buf: VecDeque<u8>,
-    /// The receive window, in bytes.
+    /// The flow-control receive window of this HTTP/2 stream, in bytes.
     recv_window: i64,
     /// Number of bytes read from the stream since its last WINDOW_UPDATE, and the time of that update.
     pending_window_update: i64,
@@ -215,8 +215,8 @@ impl Mux {
         mux
     }
 
-    /// Lets the receive windows grow within the memory budget `reservation`. Without this call they keep their initial
-    /// size.
+    /// Lets the HTTP/2 flow-control receive windows grow within the memory budget `reservation`. Without this call they
+    /// keep their initial size.
     #[inline]
     pub fn allow_growth(&mut self, reservation: Reservation) {
         self.growth = reservation;
@@ -240,7 +240,7 @@ impl Mux {
         self.is_awake = is_blocked;
     }
 
-    /// Wakes the connection task, unless it is going to run anyway.
+    /// Wakes the task that drives the HTTP/2 connection, unless it is going to run anyway.
     #[inline]
     pub fn wake(&mut self) {
         if !std::mem::replace(&mut self.is_awake, true)
@@ -268,7 +268,8 @@ impl Mux {
         self.written + self.unsent().len() as u64
     }
 
-    /// Records that `n` bytes were written, and resumes blocked streams once the buffer has drained enough.
+    /// Records that `n` bytes of the HTTP/2 connection's write buffer were written, and resumes blocked streams once
+    /// the buffer has drained enough.
     pub fn mark_written(&mut self, n: usize) {
         self.write_pos += n;
         self.written += n as u64;
@@ -292,8 +293,8 @@ impl Mux {
         self.unsent().len() > BACKLOG_BYTES_MAX
     }
 
-    /// Returns how many more of the peer's PINGs are exempt from the PING rate limit because of the frames queued for
-    /// it since the last call.
+    /// Returns how many additional PINGs the HTTP/2 peer may send without counting against the PING rate limit. This
+    /// allowance grows with the frames queued for the peer since the last call.
     #[inline]
     pub fn take_ping_credit(&mut self) -> u32 {
         std::mem::take(&mut self.ping_credit)
@@ -436,7 +437,7 @@ impl Mux {
         slot
     }
 
-    /// Closes a stream that the peer has reset.
+    /// Closes an HTTP/2 stream for which the peer has sent RST_STREAM.
     pub(crate) fn recv_reset(&mut self, id: u32) {
         if let Some(slot) = self.find(id) {
             self.abort_stream(slot);

@@ -60,8 +60,8 @@ impl RequestReceiver {
         RequestReceiver { decoder: FrameDecoder::new(limits), cookies: Vec::new(), empty_frames: 0 }
     }
 
-    /// Handles a frame. For frame types of fixed size, the [`FloodGuard`](super::flood::FloodGuard) has already checked
-    /// the size.
+    /// Handles an HTTP/2 frame from a client. For frame types of fixed size, the
+    /// [`FloodGuard`](super::flood::FloodGuard) has already checked the size.
     pub fn recv_frame<B: Recycle + AsMut<Head>>(
         &mut self,
         frame: &Frame<'_>,

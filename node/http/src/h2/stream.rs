@@ -57,13 +57,13 @@ impl ServerStream {
         self.stream_id
     }
 
-    /// Whether the head of the final response was sent.
+    /// Whether the status and headers of the final response were sent on this HTTP/2 stream.
     #[inline]
     pub fn has_responded(&self) -> bool {
         self.has_responded
     }
 
-    /// Whether the client may still send some of its request.
+    /// Whether the client may still send more of its request on this HTTP/2 stream.
     #[inline]
     pub fn is_receiving(&self) -> bool {
         self.mux.borrow().is_receiving(self.slot)
@@ -82,7 +82,7 @@ impl ServerStream {
         self.mux.borrow_mut().poll_discard(self.slot, cx)
     }
 
-    /// Aborts the response, unless it is complete.
+    /// Aborts the response by resetting its HTTP/2 stream, unless the response is already complete.
     #[inline]
     pub fn reset(&mut self) {
         if self.send_state != SendState::Done {
@@ -157,7 +157,7 @@ impl ServerStream {
     }
 }
 
-/// Releases the stream, and resets it if the response is incomplete.
+/// Frees the client's HTTP/2 stream on drop, and sends RST_STREAM if the response is incomplete.
 impl Drop for ServerStream {
     fn drop(&mut self) {
         self.mux.borrow_mut().release_stream(self.slot);

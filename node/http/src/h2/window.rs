@@ -18,7 +18,8 @@ pub(crate) const UPDATES_PER_WINDOW: i64 = 4;
 /// the sender makes progress with a slow reader.
 pub(crate) const UPDATE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// A measurement of the bytes read from a stream since its last window update.
+/// A read rate sample for sizing an HTTP/2 stream's receive window: the bytes read since the stream's last window
+/// update.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub bytes: u64,

@@ -26,7 +26,8 @@ const HEADER_OVERHEAD_BYTES: usize = 32;
 /// Why a header block was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QpackError {
-    /// The encoding is invalid or refers to the dynamic table, which is disabled. This is a connection error.
+    /// The QPACK encoding is invalid or refers to the dynamic table, which is disabled. This is an HTTP/3 connection
+    /// error.
     Compression,
     /// The headers do not form a valid HTTP message (RFC 9114 §4.1.2), or exceed a limit.
     Head(MalformedHead),

@@ -36,7 +36,7 @@ pub struct HeadBuilder<'a> {
 struct PseudoHeaders {
     method: bool,
     scheme: bool,
-    /// Whether the scheme is `https`.
+    /// Whether the request's `:scheme` pseudo-header is `https`.
     https: bool,
     authority: bool,
     path: bool,
@@ -48,7 +48,8 @@ struct PseudoHeaders {
 }
 
 impl<'a> HeadBuilder<'a> {
-    /// Resets `head` and starts a new request. `max` is the header list size limit, in bytes.
+    /// Clears `head` and starts building a new request in it from decoded HTTP/2 or HTTP/3 headers. `max` is the header
+    /// list size limit, in bytes.
     pub fn new(head: &'a mut Head, cookies: &'a mut Vec<u8>, max: usize) -> HeadBuilder<'a> {
         head.reset(&[], false);
         cookies.clear();
@@ -251,7 +252,8 @@ impl Head {
         }
     }
 
-    /// Adds the `Content-Length` of a response. Repetitions of the same value are dropped (RFC 9110 §8.6).
+    /// Adds a decoded `Content-Length` header to the response head being built. Repetitions of the same value are
+    /// dropped (RFC 9110 §8.6).
     fn append_response_content_length(&mut self, value: &[u8]) -> Result<(), MalformedHead> {
         for value in value.split(|byte| *byte == b',').map(trim_value) {
             let length = parse_content_length(value).ok_or(MalformedHead::Syntax)?;
@@ -264,7 +266,8 @@ impl Head {
         Ok(())
     }
 
-    /// Adds a `Content-Length` of a request, which must be a number and equal to any previous one.
+    /// Adds a decoded `Content-Length` header to an HTTP/2 or HTTP/3 request. Its value must be a number and equal to
+    /// that of any previous `Content-Length`.
     fn append_content_length(&mut self, value: &[u8]) -> Result<(), MalformedHead> {
         let length = parse_content_length(value).ok_or(MalformedHead::Syntax)?;
         if self.framing.content_length_count > 0 && self.framing.content_length != Some(length) {

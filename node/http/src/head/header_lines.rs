@@ -10,7 +10,7 @@ pub fn write_line(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Returns the names and values in a buffer of header lines.
+/// Parses a buffer of HTTP/1.1 header lines into name and value pairs.
 #[inline]
 pub fn parse_lines(lines: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     lines.split(|byte| *byte == b'\n').filter_map(|line| {

@@ -9,7 +9,7 @@ use super::{
 };
 
 impl Head {
-    /// Returns the size of the head, in bytes of HTTP/1.1 text.
+    /// Returns the size in bytes of the HTTP message head (start line and headers) as HTTP/1.1 text.
     #[inline]
     pub fn len(&self) -> usize {
         self.bytes.len()
@@ -75,7 +75,7 @@ pub(super) fn is_valid_header(kind: KnownHeader, value: &[u8]) -> bool {
         && (kind != KnownHeader::Te || value.eq_ignore_ascii_case(b"trailers"))
 }
 
-/// Whether a value has a control character other than a tab.
+/// Whether a header value contains a control character other than a tab.
 pub(super) fn has_control_character(value: &[u8]) -> bool {
     // No early exit, so that the loop is vectorised.
     value.iter().fold(false, |any, &byte| any | (byte < b' ' && byte != b'\t' || byte == 0x7f))

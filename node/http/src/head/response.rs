@@ -117,7 +117,8 @@ fn repair_status_line(line: &mut [u8]) {
     blank_control_characters(after_status);
 }
 
-/// Replaces control characters, which HTTP/2 and HTTP/3 clients reject, by spaces.
+/// Replaces control characters in an HTTP/1 response's header value or reason phrase with spaces, because HTTP/2 and
+/// HTTP/3 clients reject them.
 fn blank_control_characters(text: &mut [u8]) {
     for byte in text {
         if byte.is_ascii_control() && !matches!(byte, 0 | b'\t' | b'\r' | b'\n') {

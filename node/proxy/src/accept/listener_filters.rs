@@ -254,8 +254,8 @@ async fn establish_tls(
 }
 
 /// Selects the config generation again once a PROXY header has supplied the client address, so that a traffic split is
-/// keyed on the client rather than on the load balancer. A generation without listener filters is never selected,
-/// because it would treat the bytes already read as session data.
+/// keyed on the client rather than on the load balancer. It never switches to a generation without listener filters
+/// (steps such as PROXY header parsing and TLS), because that one would treat the bytes already read as session data.
 fn rechoose_generation(
     worker: &Worker,
     binding: &LocalBinding,

@@ -52,7 +52,8 @@ use hello::ConfigSelector;
 /// Number of concurrent handshakes per worker and port at which new clients get a Retry packet to validate their
 /// address (RFC 9000 §8.1.2). This costs them a round trip, and keeps out spoofed addresses.
 const RETRY_THRESHOLD: usize = 256;
-/// How long requests may continue after their port stops accepting connections. The port cannot be reused until they end.
+/// How long HTTP/3 requests may continue after their port stops accepting connections. The port cannot be reused until
+/// they end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a closed endpoint waits for its final packets to be sent and its socket to be released.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -170,7 +171,7 @@ impl Endpoint {
         self.quinn.borrow().is_some()
     }
 
-    /// Closes the endpoint once its connections have finished or the drain timeout expires, and releases the socket.
+    /// Closes the QUIC endpoint and its UDP socket, once its connections have finished or the drain timeout expires.
     async fn close(&self, worker: &Worker) {
         let Some(quinn) = self.quinn.take() else { return };
         // Wake idle connections, so that they send GOAWAY.
@@ -307,9 +308,9 @@ async fn serve(
     }
 }
 
-/// Performs a client's QUIC handshake. `initial` is the configuration that serves the port, or that of any one of the
-/// apps that share it. Returns `None` if the handshake failed or the client was rejected, which is counted in the
-/// metrics.
+/// Performs a client's QUIC handshake. `initial` is the configuration of the app on the port, or of any one of them if
+/// several share it. Returns `None`, and counts the failure in the metrics, if the handshake failed or the client was
+/// rejected.
 async fn establish(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,

@@ -25,7 +25,8 @@ pub(super) struct AttemptRecord {
     pub(super) target: Address,
     pub(super) selection_started_at: Instant,
     pub(super) selected_at: Instant,
-    /// When the target responded or failed, and the outcome; `None` if the attempt was abandoned.
+    /// When the upstream attempt ended with a response or a failure, and its outcome; `None` if the attempt was
+    /// abandoned.
     pub(super) ended: Option<(Instant, Outcome)>,
 }
 

@@ -78,7 +78,7 @@ enum IdHeaderAction {
 }
 
 impl WorkerLog {
-    /// Whether a client is streaming the log of this app.
+    /// Whether an API client is currently streaming this app's access log.
     pub(crate) fn has_reader(&self, app: &Arc<str>) -> bool {
         self.shared.has_reader(app)
     }

@@ -95,7 +95,7 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// Creates the trace consumer, replacing any previous one.
+    /// Subscribes to the proxy's request traces, replacing any previous subscriber.
     pub(crate) fn new(log: &Arc<AccessLog>) -> Traces {
         let (sender, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
         *log.lock_trace_sender() = Some(sender);
@@ -103,8 +103,8 @@ impl Traces {
         Traces { log: Arc::clone(log), batches }
     }
 
-    /// Returns the next batch with traced requests, or `None` if the proxy has shut down or another consumer has
-    /// replaced this one. Cancel-safe.
+    /// Returns the next batch of access log records that contains traced requests, or `None` if the proxy has shut down
+    /// or another trace consumer has replaced this one. Cancel-safe.
     pub async fn next(&mut self) -> Option<Arc<Batch>> {
         self.batches.recv().await
     }
@@ -142,7 +142,8 @@ pub struct Attempt<'a> {
     /// When target selection started. It may include a wait for capacity, or the backoff after a failure.
     pub choosing: SystemTime,
     pub chosen: SystemTime,
-    /// When the response head arrived or the attempt failed. For an abandoned attempt, the end of the request.
+    /// When this attempt to forward a request upstream ended: when the response head arrived or the attempt failed. For
+    /// an abandoned attempt, this is when the request ended.
     pub ended: SystemTime,
     /// The outcome of the upstream attempt: `served`, `error` (the target responded with 500 or 501), `failed` (it did
     /// not serve the request), or empty if the attempt was abandoned.

@@ -126,7 +126,7 @@ impl Writer {
         }
     }
 
-    /// Closes all sinks, and gives them time to write their queued lines.
+    /// Closes all access log sinks, and gives them time to write their queued lines.
     async fn flush(&mut self) {
         self.sinks.clear();
         let all = async { while self.tasks.join_next().await.is_some() {} };

@@ -113,7 +113,7 @@ impl Pem<'_> {
         })
     }
 
-    /// Returns all unencrypted private keys. Fails if there is none.
+    /// Returns all unencrypted private keys in the PEM or DER file. Fails if there is none.
     pub(crate) fn keys(&self) -> Result<Vec<PrivateKeyDer<'static>>, String> {
         let path = DisplayPath(self.path);
         let keys = self.items.iter().filter(|item| item.kind == Kind::Key);
@@ -152,7 +152,7 @@ impl Pem<'_> {
         DisplayPath(self.path)
     }
 
-    /// Whether there is a private key of any kind in the file.
+    /// Whether the parsed PEM or DER file contains a private key of any kind.
     pub(crate) fn has_key(&self) -> bool {
         [Kind::Key, Kind::EncryptedKey, Kind::SshKey].into_iter().any(|kind| self.has(kind))
     }
@@ -273,7 +273,8 @@ fn parse_item(label: Kind, line: usize, body: &[u8]) -> Result<Item, (usize, &'s
     Ok(Item { kind: detect_kind(&der).unwrap_or(label), line, der: Secret::new(der) })
 }
 
-/// Returns the kind of the object if the whole file is a single DER object; `None` otherwise.
+/// Returns what a certificate or key file contains (certificate, private key and so on) if the whole file is a single
+/// DER object; `None` otherwise.
 fn raw_der_kind(bytes: &[u8]) -> Option<Kind> {
     (der_length(bytes) == Some(bytes.len())).then(|| detect_kind(bytes).unwrap_or(Kind::Other))
 }

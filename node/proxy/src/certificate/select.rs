@@ -44,9 +44,9 @@ pub struct Candidate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fit {
     Requested,
-    /// A publicly trusted certificate for a host that should use the internal CA, served until the leader has issued
-    /// one from that CA. Flotilla 0.2 issues none for such a host, so this keeps the host reachable during a rolling
-    /// upgrade.
+    /// A publicly trusted certificate that is served as a fallback for a host configured to use the internal CA, until
+    /// the leader has issued one from that CA. A leader running Flotilla 0.2 never does, so the fallback keeps the host
+    /// reachable during a rolling upgrade.
     OtherKind,
     Removed,
 }

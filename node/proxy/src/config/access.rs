@@ -64,7 +64,7 @@ pub struct BasicConfig {
     pub timeout: Duration,
 }
 
-/// Prints the user names, but not their password hashes.
+/// Formats the Basic auth settings for debugging, with the user names but without their password hashes.
 impl fmt::Debug for BasicConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { realm, users, file, timeout } = self;
@@ -100,7 +100,8 @@ pub struct JwtConfig {
     pub audience: Vec<String>,
     /// Signature algorithms that are accepted for JWTs.
     pub algorithms: Vec<JwtAlgorithm>,
-    /// Name of the header that carries the token, in lower case. The value is the token, with or without a `Bearer` prefix.
+    /// Name of the request header that carries the JWT, in lower case. Its value is the token, with or without a
+    /// `Bearer` prefix.
     pub header: String,
     /// Allowed clock skew between the token's issuer and this node.
     pub leeway: Duration,

@@ -10,6 +10,7 @@ pub struct ErrorPageConfig {
     /// The `Content-Type` header value of the custom error page.
     pub content_type: String,
     pub body: Arc<str>,
-    /// Whether the page also replaces the bodies of upstream responses with these status codes.
+    /// Whether the custom error page also replaces the bodies of upstream responses that have one of the page's status
+    /// codes.
     pub of_endpoints: bool,
 }

@@ -88,7 +88,7 @@ pub struct Limits {
     pub pending_timeout: Duration,
     /// Rate limit per client; `None` = off.
     pub rate: Option<RateConfig>,
-    /// Further rate limits, which apply after `rate`.
+    /// Additional rate limits of the app, which apply after its main per-client limit, `rate`.
     pub other_rates: Vec<RateConfig>,
 }
 
@@ -98,9 +98,9 @@ impl Limits {
     }
 }
 
-/// The default of [`Limits::max_requests_per_connection`]. With this value, only HTTP/1 is limited, because some HTTP/2
-/// and HTTP/3 clients fail requests after a GOAWAY. Stored app specs do not distinguish the default from the same value
-/// set explicitly.
+/// The default of [`Limits::max_requests_per_connection`]. With this value, only HTTP/1 connections are limited,
+/// because some HTTP/2 and HTTP/3 clients fail requests after a GOAWAY. The same holds if the value is set explicitly,
+/// because stored app specs do not distinguish that from the default.
 pub(crate) const HTTP1_REQUESTS_PER_CONNECTION: u32 = 10_000;
 
 impl Default for Limits {

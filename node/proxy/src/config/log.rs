@@ -16,7 +16,7 @@ pub struct LogConfig {
     pub headers: Vec<String>,
     /// Fraction of requests and sessions that are logged, from 0 to 1. Failures are always logged.
     pub sample: f64,
-    /// Whether request paths in the access log include the query string.
+    /// Whether paths are written with their query.
     pub query: bool,
     /// Name of this proxy node in access log lines; empty = none.
     pub node: Arc<str>,
@@ -39,13 +39,12 @@ impl Default for LogConfig {
 /// Destination of the lines of an access log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogTo {
-    /// The access log is not written to any destination. Its most recent lines can be read with
-    /// [`crate::proxy::Proxy::watch_log`].
+    /// Nothing is written. The last lines can be read with [`crate::proxy::Proxy::watch_log`].
     Nowhere,
     Stdout,
     /// A file that lines are appended to. It is reopened when it has been rotated or removed.
     File(PathBuf),
-    /// Access log lines are sent to the systemd journal.
+    /// The journal of systemd.
     Journal,
     /// A syslog server (RFC 5424) over UDP: `host:port`.
     SyslogUdp(String),
@@ -57,7 +56,7 @@ pub enum LogTo {
 
 macro_rules! fields {
     ($($(#[$doc:meta])* $name:ident $word:literal,)*) => {
-        /// A field of an access log line in JSON or logfmt format.
+        /// A field of a JSON or logfmt line.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum LogField { $($(#[$doc])* $name,)* }
 
@@ -76,11 +75,11 @@ macro_rules! fields {
 fields! {
     /// When the request or session ended, in UTC.
     Time "time",
-    /// Access log field: the name of the app that handled the request or session.
+    /// Name of the app.
     App "app",
     /// Generation of the app that served the request or session.
     Generation "generation",
-    /// Access log field: the name of the proxy node that handled the request or session.
+    /// Name of the node.
     Node "node",
     /// Port that the client connected to.
     Port "port",
@@ -90,20 +89,17 @@ fields! {
     Method "method",
     /// Host of the request.
     Host "host",
-    /// Access log field: the request path as the client sent it, with the query unless query logging is turned off.
+    /// Path as the client sent it, with the query unless that is turned off.
     Path "path",
     /// HTTP version of the client, such as `HTTP/1.1`; `TCP` or `UDP` for a session.
     Protocol "protocol",
     /// Response status.
     Status "status",
-    /// Access log field: the number of bytes received from the client, in the request body or over the whole TCP or UDP
-    /// session.
+    /// Bytes from the client: of the request body, or of the session.
     Received "received",
-    /// Access log field: the number of bytes sent to the client, in the response body or over the whole TCP or UDP
-    /// session.
+    /// Bytes to the client: of the response body, or of the session.
     Sent "sent",
-    /// Access log field: the duration of the request or session in milliseconds, measured from the request head or the
-    /// start of the session.
+    /// Milliseconds from the request head, or from the start of the session, to the end.
     Duration "duration_ms",
     /// Milliseconds from the request head to the response head.
     FirstByte "first_byte_ms",
@@ -115,7 +111,7 @@ fields! {
     Tls "tls",
     /// Name of the route that matched.
     Route "route",
-    /// Access log field: the client's `X-Request-Id`, or a generated one. The upstream target receives the same value.
+    /// `X-Request-Id` of the client, or a new one. The target gets the same value.
     RequestId "request_id",
     /// Trace id of the `traceparent` header (W3C Trace Context).
     TraceId "trace_id",

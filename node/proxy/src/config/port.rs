@@ -103,8 +103,8 @@ impl PortConfig {
         }
     }
 
-    /// Returns the matching HTTP/3 port, with the same number and settings. An app that has both advertises HTTP/3 on
-    /// this port with `Alt-Svc`. This port must terminate TLS.
+    /// Returns the HTTP/3 port configuration that corresponds to this TCP port, with the same number and settings. The
+    /// TCP port must terminate TLS. An app that has both advertises HTTP/3 on the TCP port with `Alt-Svc`.
     pub fn http3(&self) -> Self {
         let tls = self.tls.as_ref().map(|tls| TlsConfig {
             min_version: TlsVersion::V13,
@@ -190,13 +190,13 @@ pub enum CertificateSource {
     /// All certificates in a directory, ordered by file name. The directory need not exist if other certificate sources
     /// are configured.
     Directory(PathBuf),
-    /// The first certificate source in the list that has a certificate.
+    /// Uses the first of the listed TLS certificate sources that provides a certificate.
     FirstOf(Vec<CertificateSource>),
     /// The certificate with the given name in a certificate store.
     Stored { store: Store, name: String },
-    /// Selects the best certificate of the requested kind from a certificate store for each host, during the TLS
-    /// handshake. `hosts` are in lower case and may be wildcards; with [`Request::Any`], other server names are looked
-    /// up as well.
+    /// During the TLS handshake, selects the best certificate of the configured kind (ACME, internal CA or any) from a
+    /// certificate store for each host. `hosts` are in lower case and may be wildcards; with [`Request::Any`], server
+    /// names outside that list are looked up as well.
     ByHost { store: Store, request: Request, hosts: Arc<[String]> },
 }
 

@@ -9,9 +9,9 @@ pub use flotilla_http::h2::Http2Limits;
 pub struct ProxyConfig {
     /// Number of worker threads. Each runs a single-threaded runtime and owns one socket of every port.
     pub workers: usize,
-    /// How long a port keeps accepting connections once no generation needs it, before it closes. `None`: the
-    /// kernel's own limit for a half-open connection, read from `net.ipv4.tcp_synack_retries` (63 s + 1 s with the
-    /// default of 5).
+    /// How long a port keeps accepting connections once no config generation needs it, before it closes. `None` means
+    /// the kernel's timeout for an incomplete TCP handshake, derived from `net.ipv4.tcp_synack_retries` (63 s + 1 s
+    /// with the default of 5).
     pub close_horizon: Option<Duration>,
     /// Maximum number of open connections across all ports. Connections over the limit are closed immediately and counted.
     pub max_connections: usize,
@@ -76,14 +76,16 @@ impl ProxyConfig {
     }
 }
 
-/// Policy for a host name that generations of two apps claim on the same port; see [`ProxyConfig::names`].
+/// Policy for deciding which app serves a host name when two apps configure it on the same port; see
+/// [`ProxyConfig::names`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NamesPolicy {
-    /// The app that holds the host name keeps it until it releases it; preparing the other app's generation fails.
+    /// If two apps configure the same host name on a port, the first keeps it until it stops using it; preparing the
+    /// second app's config generation fails.
     #[default]
     FirstHolder,
     /// If two apps configure the same host name on a port, both configurations are accepted, and the serving one with
-    /// the highest generation number gets the name. For callers that number generations across all apps, and themselves
-    /// ensure that such a conflict is temporary.
+    /// the highest generation number gets the name. This policy is for callers that number config generations across
+    /// all apps, and that ensure that such a conflict is temporary.
     NewestGeneration,
 }

@@ -9,7 +9,7 @@ pub use flotilla_spec::{Hedge as HedgeConfig, RetryMethods, RetryOn};
 pub struct RetryConfig {
     /// Maximum number of attempts, including the first; 1 = no retry.
     pub attempts: u32,
-    /// Failures that lead to a retry.
+    /// The kinds of upstream failure after which a request is retried.
     pub on: Vec<RetryOn>,
     /// How long each attempt may wait for a response head; zero = [`super::Timeouts::response_header`].
     pub per_try_timeout: Duration,

@@ -117,7 +117,7 @@ impl Compiled {
     }
 }
 
-/// Checks a configuration and compiles it, without changing anything.
+/// Validates and compiles an app's proxy configuration, without affecting the running proxy.
 pub(crate) fn check(
     config: AppConfig,
     strategies: &Strategies,
@@ -258,9 +258,9 @@ fn check_udp(config: &AppConfig) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the SHA-256 and the length of a configuration's `Debug` output. That output contains every field, so none
-/// can be missed, and all maps are sorted. It may change between versions: a node compares what it serves with what it
-/// compiled itself, never with other nodes.
+/// Returns the SHA-256 digest and the length of an app configuration's `Debug` output, which contains every field and
+/// has all maps sorted. The output may change between versions, which is harmless: a node compares the digest of what
+/// it serves only with digests that it computed itself.
 fn digest(config: &AppConfig) -> ([u8; 32], usize) {
     struct Sink(Sha256, usize);
     impl std::fmt::Write for Sink {

@@ -24,7 +24,7 @@ pub struct Drift {
 pub enum DriftKind {
     /// New sessions and requests on the port were routed to the wrong config generation, or to none (`None`).
     LedElsewhere { to: Option<u64> },
-    /// A worker did not accept connections on the port.
+    /// A worker thread was not accepting connections on a port on which it should have been.
     NotAccepting { worker: usize },
 }
 

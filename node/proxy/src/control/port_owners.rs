@@ -28,13 +28,14 @@ pub(super) struct Port {
     /// The apps that use the port, by name. The entries are boxed, because even a `BTreeMap` with one entry allocates
     /// space for eleven.
     pub(super) owners: BTreeMap<Arc<str>, Box<PortOwner>>,
-    /// For each host name on the port, the app whose generations have reserved it.
+    /// For each host name on a shared port, the app that has the exclusive right to it, because one of that app's
+    /// prepared or serving config generations uses the name.
     held: HashMap<HostClaim, Arc<str>>,
-    /// For each host name on the port, the apps with a prepared configuration that are waiting for the name's current
-    /// owner to release it.
+    /// For each host name on a shared port, the apps whose new configuration is prepared and is waiting for another app
+    /// to stop using that name. Only one app can own a name at a time.
     waiting_holders: BTreeMap<HostClaim, BTreeSet<Arc<str>>>,
-    /// Maps host names to the apps that serve the port, including those that no longer need it but still receive its
-    /// traffic.
+    /// Maps host names to the apps that serve the port, including apps that are being removed from the port but still
+    /// receive its traffic.
     names: HostTable,
     catch_all: Option<Arc<PortBinding>>,
     /// Number of apps that the port routes traffic to, including those that are being removed from it, which are also
@@ -60,11 +61,12 @@ pub(super) enum PortStage {
 pub(super) struct PortOwner {
     pub(super) binding: Arc<PortBinding>,
     pub(super) stage: OwnerStage,
-    /// Host names that the app has reserved in [`Port::held`], for its config generations that keep the port open.
+    /// Host names on the port that no other app may use, because this app's prepared or serving config generations use
+    /// them. They are recorded in [`Port::held`] and keep the port open.
     holds: HashSet<HostClaim>,
-    /// Host names that the app's serving generations claim.
+    /// The host names on this port that the app's serving config generations are configured to receive traffic for.
     claims: HashMap<HostClaim, ClaimRank>,
-    /// The claimed host names that the port's host table currently routes to this app.
+    /// Those of the app's host names that the port currently routes to this app.
     routed: HashSet<HostClaim>,
     takes_all_alone: bool,
     /// Whether the app rejects some clients by address or certificate before their first request; see
@@ -72,11 +74,11 @@ pub(super) struct PortOwner {
     is_restricted: bool,
 }
 
-/// The host names that the serving generations of an app claim on a port.
+/// The host names for which an app receives traffic on a port, according to its serving config generations.
 pub(super) struct ServingClaims {
     pub(super) names: HashMap<HostClaim, ClaimRank>,
-    /// Whether the app also handles all other host names while it is the only app on the port; see
-    /// [`HostClaims::is_catch_all_if_exclusive`].
+    /// Whether the app is the catch-all for host names that it does not list, as long as it is the only app on the
+    /// port; see [`HostClaims::is_catch_all_if_exclusive`].
     pub(super) takes_all_alone: bool,
 }
 
@@ -86,16 +88,17 @@ pub(super) struct ClaimRank {
     /// Whether every serving config generation of the app claims the host name, so that all clients can be served
     /// during a traffic split.
     pub(super) is_claimed_by_all: bool,
-    /// The newest generation that claims the host name.
+    /// The newest of the app's config generations that is configured to serve the host name.
     pub(super) generation: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnerStage {
-    /// No generation of the app serves the port yet.
+    /// The app is assigned to the port, but none of its config generations serves traffic there yet.
     Waiting,
     Serving,
-    /// The app no longer needs the port, but still receives its traffic until the port's close delay has passed.
+    /// The app no longer needs the listening port, but still receives traffic on it until the delay before closing the
+    /// port has passed.
     Closing {
         since: Instant,
         until: Instant,
@@ -204,7 +207,8 @@ impl Port {
         Some(format!("port {port} belongs to app `{other_app}` for {claim}{help}"))
     }
 
-    /// Updates the host names that the generations of an app hold on the port.
+    /// Updates the host names that an app's config generations reserve on a shared port, which marks them as in use by
+    /// that app.
     pub(super) fn set_held_hosts(&mut self, app: &Arc<str>, holds: HashSet<HostClaim>) {
         let port_owner = self.owners.entry(Arc::clone(app)).or_insert_with(|| Box::new(PortOwner::new(app)));
         let before = std::mem::replace(&mut port_owner.holds, holds.clone());
@@ -240,8 +244,8 @@ impl Port {
         }
     }
 
-    /// Returns the host names for which this app has the highest priority on the port, and takes them over from the
-    /// apps that served them until now.
+    /// Assigns to this app the host names on a shared port for which no other serving app takes precedence, and returns
+    /// them. The apps that served these names until now lose them.
     fn acquire_hosts(
         &mut self,
         app: &Arc<str>,
@@ -273,8 +277,8 @@ impl Port {
         names
     }
 
-    /// Reassigns each host name that an app releases to the highest-priority other app configured for it, or removes it
-    /// from the port.
+    /// Reassigns each host name that an app stops serving on a shared port to the highest-priority other app configured
+    /// for it. If there is none, the name is removed from the port.
     fn reassign_hosts(&mut self, app: &Arc<str>, names: &HashSet<HostClaim>) {
         for claim in names {
             let candidates = self.holders(claim).filter_map(|other| {
@@ -387,7 +391,8 @@ impl Port {
         }
     }
 
-    /// Advances the lifecycle state of one app on the port. Returns true if the port itself must be closed now.
+    /// Advances the state of one app on a listening port (waiting, serving or closing). Returns true if the port itself
+    /// must be closed now.
     pub(super) fn reconcile(&mut self, app: &Arc<str>, now: Instant, horizon: Duration) -> bool {
         let others_hold = || self.owners.iter().any(|(name, other)| name != app && other.is_held());
         let Some(port_owner) = self.owners.get(app) else { return false };
@@ -456,7 +461,7 @@ impl Port {
         port_owner.stage = stage;
     }
 
-    /// Starts to close the port for all apps at once.
+    /// Starts closing a shared listening port for all of its apps at once.
     pub(super) fn close_now(&mut self, now: Instant) {
         let apps: Vec<Arc<str>> = self.owners.keys().cloned().collect();
         for app in apps {
@@ -531,7 +536,7 @@ impl Port {
     }
 }
 
-/// Returns a generation's settings for a port.
+/// Returns a config generation's settings for a listening port; `None` if it does not use that port.
 pub(super) fn port_config(
     generation: &Generation,
     key: crate::net::port_key::PortKey,

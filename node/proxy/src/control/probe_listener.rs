@@ -57,8 +57,8 @@ fn describe_port(port: Option<u16>, protocol: Option<Protocol>) -> String {
 }
 
 impl ControlState {
-    /// Opens a private loopback listener for probing a config generation. It serves like the generation's first port
-    /// that matches `port` and `protocol`, if those are given.
+    /// Opens a private loopback listener through which health probes reach one config generation. The listener uses the
+    /// protocol and routing of the generation's first port that matches `port` and `protocol`, if those are given.
     pub(crate) fn open_probe_listener(
         &mut self,
         app: &str,

@@ -26,8 +26,8 @@ pub struct GenerationStatus {
     pub phase: Phase,
     /// Percentage of the clients that the config generation serves: 100 if it serves alone, 0 if it does not serve.
     pub percent: u8,
-    /// Digest of the compiled configuration. While the generation serves, it is computed from what its ports actually
-    /// route to.
+    /// Digest of a config generation's compiled configuration. While the generation serves traffic, the digest is
+    /// computed from the configuration that its ports actually use.
     pub digest: [u8; 32],
     pub ports: Vec<PortStatus>,
     pub targets: Vec<TargetStatus>,
@@ -46,14 +46,14 @@ pub struct PortStatus {
     pub state: PortState,
 }
 
-/// Lifecycle state of a port.
+/// Lifecycle state of a proxy port, such as bound, listening or closing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortState {
-    /// Bound but not listening; connections are refused until a config generation serves the port.
+    /// The port is bound but not listening; connections are refused until a config generation serves it.
     Bound,
     Listening,
-    /// No config generation needs the port any more. It keeps accepting until no TCP handshake can still be in
-    /// progress.
+    /// No config generation needs the listening port any more. The port keeps accepting connections until no TCP
+    /// handshake can still be in progress.
     Closing {
         left: Duration,
     },

@@ -49,7 +49,8 @@ impl Fixture {
         self.reconcile();
     }
 
-    /// Reconciles the proxy's control state, and returns the ports that must be closed.
+    /// Runs one reconciliation pass over the config generations and ports of the proxy under test, and returns the
+    /// ports that must be closed.
     fn reconcile(&mut self) -> Vec<PortKey> {
         let effects = self.state.reconcile(self.now, HORIZON);
         let closes = effects.into_iter().filter_map(|effect| match effect {

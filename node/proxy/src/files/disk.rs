@@ -26,7 +26,8 @@ static PENDING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
 type Job = Box<dyn FnOnce() + Send>;
 
 thread_local! {
-    /// The helper thread that runs this thread's file operations. It exits when the sender is dropped.
+    /// The sending end of the channel to the helper thread that runs this thread's file operations. The helper exits
+    /// when this sender is dropped.
     static HELPER: RefCell<Option<mpsc::SyncSender<Job>>> = const { RefCell::new(None) };
     /// Whether this thread is running a [`batch`] of file system operations.
     static IS_BATCH: Cell<bool> = const { Cell::new(false) };

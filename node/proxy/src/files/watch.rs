@@ -28,7 +28,8 @@ pub(crate) struct FileStamp {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StampKind {
-    /// Device, inode, length, and modification time in nanoseconds; `None` if the file does not exist.
+    /// The metadata used to detect changes to a file on disk: device, inode, length, and modification time in
+    /// nanoseconds; `None` if the file does not exist.
     Disk(Option<(u64, u64, u64, u128)>),
     Memory(Entry),
     /// The version number of a certificate that is held in a certificate store instead of a file.

@@ -51,7 +51,8 @@ fn check_request(bytes: &[u8], is_secure: bool) {
     check_forwarded(&mut head, &received, is_secure);
 }
 
-/// Parses the input as a header list (a line with method and target, then `name: value` lines) and checks its forwarding.
+/// Parses the fuzz input as a request's header list (a line with method and target, then `name: value` lines), and
+/// checks how the proxy would forward that request.
 fn check_header_list(bytes: &[u8]) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let mut words = lines.next().unwrap_or_default().splitn(2, |byte| *byte == b' ');

@@ -23,7 +23,8 @@ pub(crate) type RouteOverrides = [(String, Option<Box<RoutePolicy>>)];
 /// The settings that apply to a request once its route is known.
 #[derive(Clone)]
 pub(crate) struct Policy {
-    /// Rules for client addresses, other than those that are checked when a connection is accepted.
+    /// IP access rules that are checked for each request, as opposed to those that are checked when a connection is
+    /// accepted.
     pub(crate) address_rules: Vec<Arc<IpAccessList>>,
     /// The rate limiters for a request: first the route's, then the app's, so that requests rejected by a stricter
     /// route limit do not count against the app's limit.
@@ -119,7 +120,8 @@ impl Policies {
         route.and_then(|index| self.routes.get(index)?.as_deref()).unwrap_or(&self.app)
     }
 
-    /// Whether the address rules and the body size limit are applied once a request's route is known, and not before.
+    /// Whether the client IP allow and deny lists and the body size limit are applied after a request is routed, rather
+    /// than before.
     pub(crate) fn apply_after_routing(&self) -> bool {
         !self.routes.is_empty() || !self.app.address_rules.is_empty()
     }
@@ -214,9 +216,9 @@ pub(crate) fn filter_indexes(config: &AppConfig, own: Option<&[String]>) -> Vec<
     (0..config.filters.len()).filter(|index| applies(&config.filters[*index])).collect()
 }
 
-/// Returns the headers that forward auth sets elsewhere in the app, but not on the route whose policy is passed as
-/// `own`. Headers with the client's own credentials are exempt, because the target or another auth provider verifies
-/// them.
+/// Returns the names of the headers that forward auth sets elsewhere in the app, but not on the route whose policy is
+/// `own`. Headers that carry the client's own credentials are omitted, because the target or another auth provider
+/// verifies them.
 pub(crate) fn foreign_auth_headers(
     config: &AppConfig,
     routes: &RouteOverrides,

@@ -28,9 +28,10 @@ pub(crate) struct SplitKey {
 pub(crate) enum AddressKind {
     /// A client address forwarded by a trusted proxy.
     Forwarded,
-    /// The address is that of the direct peer: a client, or a load balancer that is not configured as one.
+    /// The address used to assign a client in a traffic split is that of the direct peer: either the client itself, or
+    /// a load balancer that the proxy is not configured to recognize.
     Peer,
-    /// The address is that of a known load balancer that did not forward a client address.
+    /// The source address is that of a known load balancer that did not forward the client's address.
     Balancer,
 }
 

@@ -55,9 +55,9 @@ pub(crate) struct Generation {
     /// memory: an empty `BTreeMap` allocates nothing, while one entry costs as much as eleven.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
-    /// Digest of the whole configuration.
+    /// SHA-256 digest of the app's whole configuration in this config generation.
     pub(crate) digest: [u8; 32],
-    /// The pools in the order of their names; the router refers to them by index.
+    /// The app's upstream pools, sorted by name; the router refers to them by index.
     pub(crate) pools: Vec<Pool>,
     pub(crate) users: Arc<UserCount>,
     pub(crate) stats: Arc<SharedStats>,
@@ -69,7 +69,7 @@ pub(crate) struct Generation {
     /// Limits on concurrent requests and sessions, if any are configured.
     pub(crate) concurrency_limits: Option<Arc<ConcurrencyLimits>>,
     pub(crate) policies: Policies,
-    /// The settings from which the policies of the routes were compiled.
+    /// The name of each route and the app settings that it overrides, from which the per-route policies were compiled.
     pub(crate) route_policies: Arc<RouteOverrides>,
     /// Whether any port has a CA for client certificates.
     pub(crate) verifies_client_certificates: bool,
@@ -212,13 +212,14 @@ impl LocalGeneration {
     }
 }
 
-/// The generation that a port serves at the moment, with the settings of the port.
+/// The config generation that currently serves a listening port, with its settings for that port.
 #[derive(Clone)]
 pub(crate) struct ActiveConfig {
     pub(crate) generation: Arc<Generation>,
     pub(crate) protocol: Protocol,
     pub(crate) max_connections: usize,
-    /// Steps that run before the application protocol (PROXY header, TLS); `None` for most ports.
+    /// The steps that a new connection goes through before the application protocol, such as the PROXY header and TLS;
+    /// `None` if the port has none, as most do.
     pub(crate) listener_filters: Option<Arc<ListenerFilters>>,
     /// Access rules for client addresses; `None` = all clients may connect.
     pub(crate) access_rules: Option<Arc<AccessRules>>,
@@ -230,11 +231,11 @@ pub(crate) struct ActiveConfig {
     pub(crate) split: Option<TrafficSplit>,
     /// Whether the app serves HTTP/3 on the UDP port of the same number, which is then advertised to clients.
     pub(crate) has_http3: bool,
-    /// Whether this is a private listener that only this node's probes use.
+    /// Whether this is a private loopback listener, used only by this node to probe a config generation.
     pub(crate) is_probe_listener: bool,
     /// Number of response datagrams expected for each client datagram; 0 = unknown.
     pub(crate) udp_responses: u32,
-    /// Index of the pool for the port's TCP or UDP sessions.
+    /// Index of the upstream pool that TCP or UDP sessions on this port are forwarded to.
     pub(crate) session_pool: Option<usize>,
 }
 
@@ -353,7 +354,8 @@ pub(crate) struct WorkerConfig {
     pub(crate) tls: Option<Rc<TlsMetrics>>,
     /// Datagram metrics, if this is a UDP port.
     pub(crate) udp: Option<Rc<UdpMetrics>>,
-    /// During a traffic split: the percentage of clients for this generation, and the config that serves the others.
+    /// During a traffic split between two config generations: the percentage of clients that this generation serves,
+    /// and the configuration that serves the remaining clients.
     pub(crate) split: Option<(u8, Rc<WorkerConfig>)>,
 }
 

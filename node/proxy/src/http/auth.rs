@@ -435,7 +435,8 @@ fn fail_closed(
     }
 }
 
-/// Lowers the connection's hard deadline to at most `timeout` from now. Returns the previous hard deadline.
+/// Moves the connection's absolute deadline, which caps all of its timeouts, to at most `timeout` from now. Returns the
+/// previous deadline.
 fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Duration) -> u64 {
     let previous = connection.deadline.hard_deadline();
     let until = connection.worker.clock.now().saturating_add(millis(timeout));

@@ -62,18 +62,18 @@ impl BodyIo for LazySocket {
 
 /// A stream of decoded body bytes, without framing.
 pub(crate) trait BodySource {
-    /// Ready once bytes of the HTTP body are available or the body has ended.
+    /// Polls until bytes of the HTTP body are available or the body has ended.
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>>;
     fn bytes(&self) -> &[u8];
     fn consume(&mut self, n: usize);
-    /// Whether the body ends with what [`BodySource::bytes`] returns.
+    /// Whether the buffered bytes that [`BodySource::bytes`] returns are the last ones of the HTTP body.
     fn is_end(&self) -> bool;
     /// Whether the rest of the body should be forwarded with `splice(2)`: no bytes are buffered, and enough remain to
     /// outweigh its overhead.
     fn should_splice(&self) -> bool {
         false
     }
-    /// What `splice` needs to transfer the rest of the body. `None`: the body cannot be spliced.
+    /// Returns the unread rest of the HTTP body as a source for `splice(2)`; `None` if the body cannot be spliced.
     fn splice_source(&mut self) -> Option<RemainingBody<'_>> {
         None
     }
@@ -123,7 +123,8 @@ impl BodyDecoder {
         self.decoder.begin_response(framing, bytes_max);
     }
 
-    /// Discards the buffered part of the body. Returns `true` if that was all of it.
+    /// Discards the bytes of an incoming HTTP body that are already in the read buffer. Returns `true` if the body has
+    /// then ended.
     pub(crate) fn discard_buffered(&mut self, read_buf: &mut ReadBuffer) -> bool {
         while !self.is_done() && !read_buf.is_empty() {
             let before = read_buf.start;
@@ -254,9 +255,10 @@ pub(crate) struct MessageWriter {
     /// Whether the write buffer holds only an HTTP message head so far. The first body bytes are then sent in the same
     /// write.
     is_head_only: bool,
-    /// Whether the most recent write went to an HTTP/2 or HTTP/3 stream.
+    /// Whether the most recent write of the outgoing HTTP message went to an HTTP/2 or HTTP/3 stream rather than an
+    /// HTTP/1 connection.
     is_framed: bool,
-    /// Whether the end of the message has been buffered or sent.
+    /// Whether the end of the outgoing HTTP message has been buffered or sent.
     is_complete: bool,
     /// Whether the connection is closed after this message.
     pub(super) is_last: bool,
@@ -289,8 +291,8 @@ impl Recycle for MessageWriter {
 }
 
 impl MessageWriter {
-    /// Returns the buffer that is written first (a message head, a chunk-size line or a small body), including any
-    /// bytes already written.
+    /// Returns the buffer that the HTTP message writer sends first (a message head, a chunk-size line or a small body),
+    /// including any bytes already written.
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.prefix
     }
@@ -325,7 +327,7 @@ impl MessageWriter {
         self.prefix.splice(..end + 2, head);
     }
 
-    /// The part of the message that has been serialized so far, in HTTP/1 format.
+    /// The part of the outgoing HTTP message that has been serialized so far, in HTTP/1 format.
     pub(crate) fn serialized(&self) -> &[u8] {
         &self.prefix
     }
@@ -335,7 +337,7 @@ impl MessageWriter {
         self.written
     }
 
-    /// Rewinds the message so that the same bytes are written again. Only for a message without a body.
+    /// Rewinds an outgoing HTTP message so that the same bytes are written again. The message must have no body.
     pub(crate) fn rewind(&mut self) {
         self.prefix_sent = 0;
     }
@@ -350,7 +352,8 @@ impl MessageWriter {
         self.is_complete
     }
 
-    /// Whether a pending write waits for the receiver to accept data, rather than for `source` to provide it.
+    /// Whether writing an HTTP message is blocked on the receiver accepting data, rather than on the body's source
+    /// providing more.
     pub(super) fn is_blocked(&self, source: &impl BodySource) -> bool {
         // On a framed stream, the head has been sent separately and stays in `prefix`.
         let has_text = self.has_pending() && !self.is_framed;
@@ -362,7 +365,8 @@ impl MessageWriter {
         (self.may_splice, self.yields_to_splice) = (may_splice, may_splice);
     }
 
-    /// Sets whether [`MessageWriter::poll_write_message`] stops before a large part of the body, if splicing is allowed.
+    /// Sets whether [`MessageWriter::poll_write_message`] returns before a large part of the HTTP body, so that
+    /// `splice(2)` can transfer that part. Has no effect unless splicing is allowed.
     pub(super) fn set_yield_to_splice(&mut self, yields_to_splice: bool) {
         self.yields_to_splice = self.may_splice && yields_to_splice;
     }
@@ -466,7 +470,7 @@ impl MessageWriter {
         self.prefix_sent < self.prefix.len() || self.body_len > 0 || self.suffix_sent < self.suffix.len()
     }
 
-    /// Encodes the next piece of the body and queues it for writing.
+    /// Encodes the next part of the HTTP message body and queues it for writing.
     fn stage_next<S: BodySource>(&mut self, source: &mut S) {
         if !std::mem::take(&mut self.is_head_only) {
             self.prefix.clear();
@@ -517,8 +521,8 @@ impl MessageWriter {
         }
     }
 
-    /// Advances the write position by `n` bytes. Returns how many of them came from the body source rather than from
-    /// the writer's own buffers.
+    /// Records that `n` more bytes of the HTTP message were written. Returns how many of them came from the body source
+    /// rather than from the writer's own buffers.
     fn advance(&mut self, n: usize) -> usize {
         self.written += n as u64;
         let prefix = n.min(self.prefix.len() - self.prefix_sent);

@@ -64,8 +64,8 @@ fn client_disconnected() -> CloseAction {
 }
 
 impl<C: Downstream> BodyCopy<'_, C> {
-    /// Forwards the request and response bodies. Ready with `None` when the response is complete, or with the way to
-    /// close the client connection if the response cannot be completed.
+    /// Forwards the request and response bodies. Resolves to `None` when the response is complete, or to the action
+    /// that closes the client connection if the response cannot be completed.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
         if self.state.is_upload_blocked.is_some() {
             return self.poll_rest_of_upload(cx);

@@ -27,9 +27,10 @@ const TIME_SLICE_BYTES: usize = 256 * 1024;
 /// Whether a response is compressed, and whether it needs `Vary: Accept-Encoding`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CodingChoice {
-    /// The response is not compressed for any client.
+    /// The response is sent uncompressed, and would be for any other client too, whatever its `Accept-Encoding`.
     Identity,
-    /// The response is sent uncompressed, but another client would receive it compressed.
+    /// The response is sent uncompressed to this client, but could be compressed for other clients, so it needs `Vary:
+    /// Accept-Encoding`.
     VaryOnly,
     Compressed(ContentCoding),
 }

@@ -53,8 +53,8 @@ const PREFACE_LINE: &[u8] = b"PRI * HTTP/2.0";
 
 /// The transport of a client: a TCP socket, a TLS session, or one stream of an HTTP/2 or HTTP/3 connection.
 pub(crate) trait Downstream: BodyIo {
-    /// Whether response heads are sent with [`Downstream::send_head`] instead of being serialized as HTTP/1. The
-    /// type-level equivalent of [`BodyIo::is_framed`].
+    /// Whether this is an HTTP/2 or HTTP/3 stream, whose response heads are sent with [`Downstream::send_head`] instead
+    /// of being serialized as HTTP/1. The compile-time equivalent of [`BodyIo::is_framed`].
     const IS_FRAMED: bool = false;
     /// The protocol name in logs. `None`: HTTP/1.0 or HTTP/1.1, depending on the request.
     const VERSION: Option<&'static str> = None;
@@ -79,7 +79,8 @@ pub(crate) trait Downstream: BodyIo {
     }
     /// Makes the connection close with a reset, so that a truncated response cannot be mistaken for a complete one.
     fn reset(&mut self);
-    /// Waits until the client has received everything that was sent, so that a reset cannot discard any of it.
+    /// Waits until the client has received all bytes that the proxy sent on this connection, so that a reset cannot
+    /// discard any of them.
     fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()>;
     /// Returns how many sent bytes the client has not acknowledged yet; 0 if this transport has no socket of its own.
     fn unacked_bytes(&self) -> u32 {
@@ -97,7 +98,8 @@ pub(crate) trait Downstream: BodyIo {
             Some(Stream::Tls(_)) | None => Err(io::ErrorKind::Unsupported.into()),
         }
     }
-    /// Whether closing requires a shutdown message. TLS sends close_notify, and may also buffer bytes until then.
+    /// Whether the client connection needs an explicit shutdown before it is closed. TLS does: it sends close_notify,
+    /// and may also buffer bytes until then.
     fn needs_shutdown(&self) -> bool {
         false
     }
@@ -156,21 +158,23 @@ pub(crate) enum CloseAction {
     Linger,
     /// Close immediately: the client will send nothing more, so no reset can discard the last response.
     Immediate,
-    /// Send this response, then close as with [`CloseAction::Linger`].
+    /// Send the given response, then perform a lingering close of the client connection, as with
+    /// [`CloseAction::Linger`].
     Respond(Bytes),
-    /// The idle timeout has expired. Close immediately, unless the last response is still in transit.
+    /// Close the client connection because its idle timeout has expired. This happens immediately, unless the last
+    /// response is still in transit.
     Idle,
     /// Do not close: the idle keep-alive connection stays open without a task until it is needed again (see the
     /// `parking` module).
     Park,
-    /// Reset the connection immediately.
+    /// Close the client connection immediately with a reset.
     Reset(CloseReason),
     /// Reset the client connection once the response bytes sent so far are delivered: a truncated response must not
     /// look complete.
     ResetAfterDelivery,
     /// Do not close: the connection becomes a tunnel.
     Tunnel(Box<Tunnel>),
-    /// Do not close: the client's first bytes were the HTTP/2 preface.
+    /// The connection stays open and is served as HTTP/2, because the client's first bytes were the HTTP/2 preface.
     Http2,
 }
 
@@ -252,8 +256,8 @@ impl<C: Downstream> Connection<C> {
         connection
     }
 
-    /// Creates a connection without starting the timeout for the first head: for HTTP/2 streams, whose requests are
-    /// read elsewhere, and for parked connections.
+    /// Creates the state of a client connection without starting the timeout for the first request head. Used for
+    /// HTTP/2 streams, whose requests are read elsewhere, and for parked connections (idle, without a task).
     pub(crate) fn with_deadline(
         io: C,
         deadline: Deadline,

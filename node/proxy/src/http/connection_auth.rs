@@ -47,7 +47,8 @@ pub(super) fn is_challenge(response: &Head) -> bool {
     challenges.any(|challenge| token(challenge).is_some_and(|token| !token.is_empty()))
 }
 
-/// Whether the value of an authentication header starts with a connection-based scheme.
+/// Whether the value of an authentication header starts with a scheme that authenticates the connection rather than the
+/// request, such as NTLM or Negotiate.
 pub(crate) fn is_connection_based(value: &[u8]) -> bool {
     let starts_with =
         |scheme: &&[u8]| value.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme));

@@ -14,7 +14,7 @@ pub(crate) enum TimeoutKind {
     NextRequest,
     /// The timeout for receiving the rest of a request head.
     Head,
-    /// Waiting for the upstream. If the deadline expires, the client receives a 504.
+    /// The timeout that runs while a request waits for the upstream. If it expires, the client receives a 504.
     Upstream,
     /// Waiting for body data in either direction, after the response head has been sent.
     Body,
@@ -62,13 +62,14 @@ impl Deadline {
         self.extend(clock);
     }
 
-    /// Extends the deadline after data was transferred.
+    /// Extends the connection's inactivity deadline after data was transferred.
     pub(crate) fn extend(&self, clock: &Clock) {
         let deadline = clock.now().saturating_add(self.timeout_ms);
         clock.set(&self.timer, deadline.min(self.hard_deadline));
     }
 
-    /// Resets the deadline for another request. Returns `false` if its timer was aborted; it must not be reused then.
+    /// Resets a connection's deadline so that it can be reused for another request. Returns `false` if the deadline's
+    /// timer was aborted, in which case it must not be reused.
     pub(crate) fn clear(&mut self) -> bool {
         let Deadline { timer, kind, timeout_ms, hard_deadline } = self;
         (*kind, *timeout_ms, *hard_deadline) = (TimeoutKind::NextRequest, NEVER, NEVER);

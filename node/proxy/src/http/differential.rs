@@ -79,7 +79,7 @@ async fn parse_with_hyper(bytes: &[u8]) -> Option<Message> {
     read.take()
 }
 
-/// Whether this is a message that our parser deliberately accepts and hyper rejects.
+/// Whether this is an HTTP/1 message that Flotilla's parser deliberately accepts although hyper's rejects it.
 fn is_known_difference(bytes: &[u8], message: &Message) -> bool {
     let target = bytes.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
     // Some clients send these characters in request targets, although URIs do not allow them, and origins accept them.
@@ -88,7 +88,8 @@ fn is_known_difference(bytes: &[u8], message: &Message) -> bool {
         || message.headers.iter().any(|(name, _)| name == "host") && bytes.starts_with(b"OPTIONS *")
 }
 
-/// A proptest strategy that mostly picks one of the `usual` strings, and occasionally an `odd` one.
+/// A proptest strategy that picks a string from the list `usual` eight times out of nine, and otherwise from the list
+/// of edge cases, `odd`.
 fn mostly(usual: &'static [&'static str], odd: &'static [&'static str]) -> impl Strategy<Value = String> {
     prop_oneof![8 => select(usual), 1 => select(odd)].prop_map(str::to_owned)
 }

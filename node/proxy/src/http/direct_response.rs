@@ -20,7 +20,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum DirectResponse {
     Fixed(Arc<LocalResponse>),
-    /// A fixed response, and its headers whose values come from secrets.
+    /// A fixed HTTP response that the proxy sends itself, with additional headers whose values are read from stored
+    /// secrets.
     WithSecrets(LocalResponse, SecretHeaders),
     Redirect(Redirect),
 }

@@ -20,18 +20,18 @@ pub(crate) enum DisconnectWatch {
     /// The peer that sends the body has not closed its write side.
     #[default]
     Open,
-    /// The sender has closed its write side, but may still be reading.
+    /// The peer that sends the HTTP message has closed its write side of the connection, but may still be reading.
     HalfClosed,
-    /// The sender has closed its write side, and its connection is watched for a reset.
+    /// The peer that sends the HTTP body has closed its write side, and the proxy watches the connection for a reset.
     AwaitingReset(Disconnected),
     /// The connection to the peer that sends the body is broken.
     Closed,
 }
 
 impl DisconnectWatch {
-    /// Derives the sender's connection state from a read that returned EOF or an error. TLS reports EOF without
-    /// close_notify as `UnexpectedEof`, but that cannot hide a truncated request, because requests carry their own
-    /// framing.
+    /// Determines whether the connection of an HTTP message's sender is half-closed or broken, from a read that
+    /// returned EOF or an error. TLS reports EOF without close_notify as `UnexpectedEof`; treating it as a half-close
+    /// cannot hide a truncated request, because requests carry their own framing.
     pub(super) fn from_last_read(read: &io::Result<usize>) -> DisconnectWatch {
         match read {
             Ok(_) => DisconnectWatch::HalfClosed,
@@ -40,7 +40,7 @@ impl DisconnectWatch {
         }
     }
 
-    /// Whether the sender has stopped sending but may still be reading.
+    /// Whether the peer has half-closed the connection: it has stopped sending but may still be reading.
     pub(super) fn is_half_closed(&self) -> bool {
         matches!(self, DisconnectWatch::HalfClosed | DisconnectWatch::AwaitingReset(_))
     }

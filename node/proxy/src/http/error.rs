@@ -39,14 +39,15 @@ pub(crate) enum ProxyError {
     UploadTimeout,
     /// The client has disconnected, so no response is sent.
     ClientDisconnected,
-    /// The request was aborted, along with all other requests and connections that still used the same generation of
-    /// the app.
+    /// The request was aborted because all requests and connections that still used its config generation were
+    /// force-closed.
     Aborted,
     /// A tower middleware layer failed, or made a change to the request or response that is not allowed.
     LayerFailed,
     /// A WebAssembly filter failed, or made a change to the request or response that is not allowed.
     FilterFailed,
-    /// An auth provider could not check the client in time, or the request could not be signed.
+    /// Authentication is unavailable: an auth provider failed to verify the client in time, or the proxy failed to sign
+    /// the request for the upstream.
     AuthUnavailable,
     /// Not a failure: a route, an auth provider or a tower middleware layer responds to the request itself, so it is
     /// not sent upstream.
@@ -83,7 +84,8 @@ impl ProxyError {
         (status, text.into())
     }
 
-    /// Whether the connection must close, because the end of the request is uncertain or the client may send no more.
+    /// Whether the client connection must close after this proxy error, because it is unknown where the request ends or
+    /// because the client may not send further requests.
     pub(crate) fn closes_connection(&self) -> bool {
         match self {
             ProxyError::BadRequest(_)

@@ -73,7 +73,7 @@ struct ChainEntry {
     /// Whether the WebAssembly filter has been called with the request headers.
     has_seen_request: bool,
     /// For each [`Direction`] (request or response), `Some` while the WebAssembly filter has paused that body. The
-    /// value says whether more data, trailers or the end of the body follows the buffered bytes.
+    /// inner value is what follows the buffered bytes: more data, trailers or the end of the body.
     paused: [Option<NextPart>; 2],
 }
 
@@ -99,7 +99,7 @@ struct BodyState {
     input_ended: bool,
     /// Whether the whole body has passed through the last WebAssembly filter in the chain.
     is_complete: bool,
-    /// The trailers of the filtered body, serialized as header lines.
+    /// The HTTP trailers of the body that passes through the WebAssembly filters, serialized as header lines.
     trailers: Vec<u8>,
     /// How many bytes of the filtered body remain, if the message has a `content-length`.
     remaining: Option<u64>,
@@ -160,8 +160,8 @@ impl FilterChain {
         Ok(chain)
     }
 
-    /// Passes the request headers through the filters, and copies the result to `request`. `body`: the framing of the
-    /// request body, which filters may change.
+    /// Passes the request headers through the WebAssembly filter chain, and copies the result to `request`. `body` is
+    /// the framing of the request body, which filters may change.
     pub(super) async fn on_request_headers(
         &mut self,
         request: &mut Head,
@@ -179,8 +179,8 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Passes the response headers through the filters, and copies the result to `response`. `body`: the framing of the
-    /// response body. Returns whether the body's length may change.
+    /// Passes the response headers through the WebAssembly filters, and copies the result to `response`. `body` is the
+    /// framing of the response body. Returns whether the filters may change the body's length.
     pub(super) async fn on_response_headers(
         &mut self,
         response: &mut Head,
@@ -387,7 +387,8 @@ impl FilterChain {
         ProxyError::from_response(LocalResponse { status, header_lines: lines, body: body.into() })
     }
 
-    /// Passes body bytes through the filters, starting at position `from` in the processing order.
+    /// Passes bytes of an HTTP body through the WebAssembly filter chain, starting at position `from` in the processing
+    /// order.
     fn run_body(
         &mut self,
         direction: Direction,

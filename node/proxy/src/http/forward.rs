@@ -136,7 +136,7 @@ struct Exchange {
     is_preflight: bool,
     /// The status code that is recorded for the request.
     status: u16,
-    /// Whether this request reaches the connection's request limit.
+    /// Whether this request reaches the maximum number of requests allowed on one client connection.
     max_requests_reached: bool,
     /// Whether the client has signalled that this is its last request, such as with `Connection: close`.
     close_requested: bool,

@@ -142,7 +142,7 @@ struct Session {
 /// How the socket of a finished connection is closed.
 enum CloseMode {
     Immediate(CloseReason),
-    /// Close with a lingering close: all frames were written, but the client may still send some.
+    /// Close the HTTP/2 connection with a lingering close: all frames were written, but the client may still send some.
     Lingering(CloseReason),
     /// Read the remaining input before closing: a write has failed, but the socket may still hold the end of an upload
     /// from a client that has disconnected.
@@ -155,7 +155,8 @@ enum GoAwayState {
     NotSent,
     /// The first GOAWAY was sent, but the client may not have received it yet.
     Announced,
-    /// No new streams are started. The connection closes with this reason after its last stream.
+    /// The HTTP/2 connection is draining: it starts no new streams, and closes with the given reason after its last
+    /// stream ends.
     Draining(CloseReason),
     /// All streams have ended, and the connection closes when the client acknowledges [`LAST_PING`]. A TCP ACK is not
     /// enough: it may come from a load balancer, which drops its buffered data when a WINDOW_UPDATE from the client
@@ -254,7 +255,8 @@ impl Session {
         }
     }
 
-    /// Closes the connection after its last stream, or first waits for the client to read what was sent.
+    /// Closes an HTTP/2 client connection whose last stream has ended. If much data was sent, it first waits for a PING
+    /// acknowledgement to confirm that the client has read it.
     fn after_last_stream(&mut self, close_reason: CloseReason) {
         if self.mux.borrow().queued() <= UNCONFIRMED_BYTES_MAX {
             return self.shutdown(close_reason, Reason::NO_ERROR);

@@ -30,7 +30,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// During a lingering close, how long a client that has received everything may continue to send.
 pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
-/// Rate at which a slow client is assumed to read acknowledged data, from its own buffers or those of a load balancer.
+/// Rate, in bytes per millisecond, at which a slow client is assumed to read response data already acknowledged by TCP,
+/// from its own buffers or those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
 /// During a lingering close, the maximum time that a client gets to read response data that it has already acknowledged
 /// at the TCP level.
@@ -57,8 +58,8 @@ impl Linger {
         self.received_at = now;
     }
 
-    /// Whether the connection may be closed. `queued` is the number of bytes that the client has not acknowledged, and
-    /// `read_time` is how long it may take to read the acknowledged ones.
+    /// Whether a client connection in a lingering close may now be closed. `queued` is the number of sent bytes that
+    /// the client has not acknowledged, and `read_time` is how long the client may take to read the acknowledged ones.
     pub(super) fn may_close(&mut self, now: u64, queued: u64, read_time: Duration) -> bool {
         // Only a new minimum is progress, so a client cannot extend the wait by provoking more output.
         let previous_min = self.queued_min.unwrap_or(queued);
@@ -90,8 +91,8 @@ pub(super) fn read_time_max(worker: &Worker) -> Duration {
 pub(super) struct ReadEstimate(Cell<u64>);
 
 impl ReadEstimate {
-    /// Adds the time that a slow client needs to read a response that has just been sent to the estimate of when it
-    /// will have read all responses.
+    /// Extends the estimate of when a slow client will have read all responses, by the time that it needs for the
+    /// `bytes` just sent.
     pub(super) fn add(&self, worker: &Worker, bytes: u64) {
         let now = worker.clock.now();
         let done_at = self.0.get().max(now) + bytes / SLOW_READ_BYTES_PER_MILLI;
@@ -137,8 +138,8 @@ pub(super) async fn close<C: Downstream>(
     }
 }
 
-/// Closes a connection whose client sends no more data. Only TLS has to wait, for send buffer space for its last
-/// records and its close_notify.
+/// Closes a client connection without lingering, because the client sends no more data. Only a TLS connection has to
+/// wait, until its last records and its close_notify fit into the send buffer.
 pub(super) async fn close_without_linger<C: Downstream>(io: &mut C, worker: &Worker, timer: &Timer) {
     if io.needs_shutdown() {
         let mut linger = start(worker, timer);

@@ -28,7 +28,7 @@ use crate::{
 
 type LayerFuture = Pin<Box<dyn Future<Output = Result<Response<LayerBody>, BoxError>>>>;
 
-/// The tower layers of one request, suspended until the response arrives.
+/// One request's call through the tower middleware stack, suspended until the response arrives.
 pub(crate) struct MiddlewareCall {
     future: LayerFuture,
     bridge: LayerBridge,
@@ -166,7 +166,8 @@ fn copy_editable_headers(head: &Head, headers: &mut HeaderMap) {
     }
 }
 
-/// Replaces the headers of a message that tower middleware layers may change with those in `headers`.
+/// Replaces an HTTP message's editable headers (those that tower middleware layers may change) with the editable ones
+/// in `headers`.
 fn replace_editable_headers(head: &mut Head, headers: &HeaderMap) {
     head.retain(|header| HeaderName::from_bytes(header.name).is_ok_and(|name| !is_editable(&name)));
     for (name, value) in headers.iter().filter(|(name, _)| is_editable(name)) {

@@ -34,8 +34,8 @@ pub(super) struct SharedStreamState {
     /// Requests that got a response, or were cancelled only after a while, since the client last sent data. Each allows
     /// the client one more stream reset that does not count towards the rapid reset limit.
     pub(super) reset_credits: Cell<u32>,
-    /// Two checkpoints for estimating the age of a stream, the older one first. Each is a time in milliseconds and the
-    /// id of the stream that started then; all streams with lower ids are older.
+    /// Two checkpoints for estimating the age of an HTTP/2 or HTTP/3 stream, the older one first. Each is a time in
+    /// milliseconds and the id of the stream that started then; all streams with lower ids are older.
     checkpoints: Cell<[(u64, u32); 2]>,
     /// The timer for timeouts of the connection as a whole, as opposed to those of its streams.
     pub(super) timer: Timer,
@@ -57,12 +57,14 @@ impl SharedStreamState {
         }
     }
 
-    /// Whether no stream is open. [`SharedStreamState::timer`] is woken when that becomes true.
+    /// Whether the HTTP/2 or HTTP/3 client connection has no open stream. [`SharedStreamState::timer`] is woken when
+    /// that becomes true.
     pub(super) fn is_idle(&self) -> bool {
         self.open.get() == 0
     }
 
-    /// Records when a stream started, at most once every [`RAPID_RESET_MILLIS`].
+    /// Records an HTTP/2 or HTTP/3 stream's id and start time as a checkpoint for estimating the age of streams, at
+    /// most once every [`RAPID_RESET_MILLIS`].
     pub(super) fn record_start(&self, stream: u32, now: u64) {
         let [_, last] = self.checkpoints.get();
         if now >= last.0 + RAPID_RESET_MILLIS {
@@ -70,8 +72,8 @@ impl SharedStreamState {
         }
     }
 
-    /// Whether a stream started more than [`RAPID_RESET_MILLIS`] ago. This is only guaranteed to be detected after
-    /// twice that time.
+    /// Whether a stream started more than [`RAPID_RESET_MILLIS`] ago, so that cancelling it does not count as a rapid
+    /// reset. Ages are approximate: a true result is only guaranteed after twice that time.
     pub(super) fn is_old(&self, stream: u32, now: u64) -> bool {
         let covers_stream = |(since, id): &(u64, u32)| now >= since + RAPID_RESET_MILLIS && stream <= *id;
         self.checkpoints.get().iter().any(covers_stream)
@@ -117,9 +119,9 @@ pub(super) struct ConnectionState {
     pub(super) streams: Rc<SharedStreamState>,
     /// The connection's random position in the order in which connections are closed when the node drains.
     drain_order: u16,
-    /// How many requests the connection has carried.
+    /// Number of requests that this HTTP/2 or HTTP/3 client connection has carried.
     requests: u32,
-    /// Whether the connection had no open stream when it was last checked.
+    /// Whether the HTTP/2 or HTTP/3 client connection had no open stream at its last idle check.
     is_idle: bool,
     /// Whether GOAWAY was sent, so that the client must open no more streams.
     pub(super) is_draining: bool,

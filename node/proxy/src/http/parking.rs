@@ -40,8 +40,8 @@ use crate::{
 /// number of active clients, but longer than the pauses of a client that sends one request per second: parking and
 /// unparking cost four system calls, an allocation and a task.
 pub(crate) const PARK_AFTER: Duration = Duration::from_secs(2);
-/// Number of open connections on the node above which new connections are parked (kept open without a task) once idle,
-/// without waiting for [`PARK_AFTER`].
+/// Number of open connections on the node above which new keep-alive connections are parked (kept open without a task)
+/// as soon as they are idle, instead of after the usual delay [`PARK_AFTER`].
 const EAGER_PARK_THRESHOLD: usize = 512;
 /// How many parked idle connections are resumed before yielding to other tasks.
 const UNPARK_BATCH_SIZE: usize = 256;
@@ -71,7 +71,7 @@ struct ParkedConnection {
     listener: ListenerRef,
     client_info: ClientInfo,
     requests: u32,
-    /// Metrics of the app that served the latest request.
+    /// Metrics of the app that served the latest request on this idle keep-alive connection.
     metrics: Rc<AppMetrics>,
     private_conns: PrivateConnections,
     guard: AdmittedConnection,

@@ -17,8 +17,8 @@ use flotilla_http::{byte_set::ByteSet, head::Head};
 const INTERPRETATIONS_MAX: usize = 64;
 const INTERPRETATION_BYTES_MAX: usize = 256 * 1024;
 
-/// Characters that may appear in a segment either percent-encoded or literally, and that are neither unreserved nor
-/// separators: those of RFC 3986 §3.3, and those that browsers send unencoded anyway.
+/// Characters that may appear in a URL path segment either percent-encoded or literally, and that are neither
+/// unreserved nor separators: those of RFC 3986 §3.3, and those that browsers send unencoded anyway.
 const RESERVED: &[u8] = b"!$&'()*+,=:@[]^|";
 
 /// The path of a request as the client sent it, while the request head holds the normalised one.
@@ -97,8 +97,8 @@ pub(crate) fn has_empty_first_segment(path: &str) -> bool {
     segments.next() == Some("") && segments.any(|segment| !segment.is_empty())
 }
 
-/// Returns a normalised path without the `;parameters` of its last segment, if dropping them is the only other way in
-/// which a server may interpret the path.
+/// Returns a normalised request path without the `;parameters` of its last segment, if upstream servers can differ only
+/// in whether they drop those parameters; otherwise `None`.
 pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
     let (path, parameters) = normalized.split_once(';')?;
     (!parameters.contains('/')
@@ -106,7 +106,8 @@ pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
         .then_some(path)
 }
 
-/// Whether a path differs from its normalised form only in its escapes, so that both have the same interpretations.
+/// Whether a request path differs from its normalised form only in percent-encoding, so that upstream servers can
+/// interpret both in the same ways.
 pub(crate) fn has_same_interpretations(sent: &str, normalized: &str) -> bool {
     sent == normalized || normalize_escapes(sent) == normalized
 }
@@ -132,9 +133,9 @@ pub(crate) fn contains_non_normal_spelling(pattern: &str) -> bool {
         .any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
 }
 
-/// Whether a pattern contains a percent-encoded `~`. It is the only unreserved character that URL encoders still
-/// escape, as RFC 1738 required. Any other such escape in a pattern, such as `%2e`, matches only that escape and not
-/// every dot.
+/// Whether a route's path pattern contains a percent-encoded `~`, the only unreserved character that URL encoders still
+/// escape, as RFC 1738 required. An escape of any other unreserved character, such as `%2e`, matches only that escape
+/// and not a literal dot.
 pub(crate) fn contains_encoded_tilde(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| ["%7E", "%7e", "%7[Ee]", "%7[eE]"].iter().any(|tilde| part.contains(tilde)))
@@ -147,8 +148,8 @@ pub(crate) fn encode_tildes(path: &str) -> impl Iterator<Item = String> {
     escapes.iter().map(|escape| path.replace('~', escape))
 }
 
-/// The other ways in which a pattern may spell a normalised path: with escapes in lower case, and with non-ASCII
-/// characters decoded.
+/// Returns the other encodings of a normalised request path that a route's path pattern may use: with percent-escapes
+/// in lower case, and with non-ASCII characters decoded.
 pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
     let (mut lower, mut decoded, mut at) = (String::new(), Vec::new(), 0);
     for (byte, len) in decoded_bytes(normalized) {
@@ -177,22 +178,23 @@ impl Interpretation {
 
     /// Flag for a server that treats `%2F` as a path segment separator.
     const ENCODED_SLASH: u16 = 1;
-    /// Flag for a server that treats `\` as a path segment separator.
+    /// Flag for an upstream server that treats `\` in a request path as a segment separator.
     const BACKSLASH: u16 = 1 << 1;
-    /// Flag for a server that treats `%5C` as a path segment separator.
+    /// Flag for an upstream server that treats `%5C` (an encoded backslash) as a path segment separator.
     const ENCODED_BACKSLASH: u16 = 1 << 2;
-    /// Flag for a server that drops `;` path parameters before percent-decoding.
+    /// Flag for an upstream server that drops `;` parameters from a request path before percent-decoding it.
     const PARAMETERS: u16 = 1 << 3;
-    /// Flag for a server that drops `;` path parameters after percent-decoding, so that `%3B` also starts a parameter.
+    /// Path parsing flag for an upstream server that drops `;` path parameters after percent-decoding, so that `%3B`
+    /// also starts a parameter.
     const DECODED_PARAMETERS: u16 = 1 << 4;
-    /// Flag for a server that percent-decodes the [`RESERVED`] characters in a path.
+    /// Flag for an upstream server that percent-decodes the [`RESERVED`] characters when it interprets a request path.
     const DECODE_RESERVED: u16 = 1 << 5;
-    /// Flag for a server that treats `.` and `..` as ordinary path segments.
+    /// Flag for an upstream server that treats `.` and `..` in a request path as ordinary segments.
     const KEEP_DOTS: u16 = 1 << 6;
-    /// Flag for a server that does not merge repeated slashes in a path.
+    /// Path parsing flag for an upstream server that does not merge repeated slashes.
     const KEEP_EMPTY: u16 = 1 << 7;
-    /// Flag for a server that merges repeated slashes only after resolving dot segments, so that `..` removes an empty
-    /// segment.
+    /// Flag for an upstream server that merges repeated slashes in a request path only after resolving dot segments, so
+    /// that `..` removes an empty segment.
     const MERGE_LAST: u16 = 1 << 8;
     /// Flag for a server that treats `name` in the path `//name/rest` as a host (RFC 3986 §4.2).
     const AUTHORITY: u16 = 1 << 9;

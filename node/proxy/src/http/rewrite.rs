@@ -25,8 +25,8 @@ pub(crate) use template::{Template, TemplateInput};
 /// Maximum length of a header value that a route sets, in bytes. Servers accept 8 KiB for all headers together (Apache,
 /// nginx).
 const VALUE_BYTES_MAX: usize = 4 * 1024;
-/// Maximum number of header changes that a route may apply to one message. A message may have a hundred headers, so
-/// this leaves enough room for the headers of clients and endpoints.
+/// Maximum number of header changes that a route may apply to one HTTP message. A message may have at most 100 headers,
+/// so this leaves room for those that the client or upstream sent.
 const EDITS_MAX: usize = 50;
 
 /// Why a route's header change, path rewrite, direct response or redirect is invalid.
@@ -96,14 +96,14 @@ impl SecretHeaders {
 pub(crate) struct HeaderEdits {
     /// Headers to remove. Includes the headers that are set, which are removed first.
     to_remove: Vec<HeaderName>,
-    /// Headers to add, with their values.
+    /// The names and values of the headers that a route adds to a request or response.
     to_add: Vec<(Box<str>, Box<str>)>,
     /// Headers to add whose values come from secrets. They are added after the headers with plain values.
     secrets: SecretHeaders,
     /// For request header changes, the parsed template of each header value to add; `None` for a value without
     /// placeholders.
     templates: Vec<Option<Template>>,
-    /// For request header changes, the distinct names of all headers that are removed or added, including those with
+    /// The distinct names of all request headers that the configured header edits remove or add, including those with
     /// secret values.
     protected: Vec<Box<str>>,
     /// For request header changes, whether any header value has the placeholder `{request_id}`.
@@ -232,7 +232,7 @@ pub(crate) struct Rewrite {
     strip: Option<Box<str>>,
     /// The prefix to prepend to the request path, without a trailing `/`.
     add: Option<Box<str>>,
-    /// A pattern to match in the path, and its replacement.
+    /// A regex to match in the request path, and the text that replaces the match.
     replace: Option<(Regex, Box<[u8]>)>,
     /// Whether the path rewrite is reversed in the `Location` and `Set-Cookie` headers of responses, so that they refer
     /// to the paths that the client uses.

@@ -58,11 +58,12 @@ pub(crate) struct Router {
     accepts_connect: bool,
     /// Whether any route has a condition that may depend on the path.
     depends_on_path: bool,
-    /// Whether each route has a rate limit of its own, so that no two routes are interchangeable.
+    /// Whether each route has a rate limit of its own. If so, it matters which route a request matches, even between
+    /// routes that are otherwise equivalent.
     has_per_route_rate_limit: bool,
 }
 
-/// The result of routing a request: its destination, and the filters to apply.
+/// The result of routing a request: its destination, and the route's timeout, path rewrite, header changes and mirror.
 #[derive(Clone, Copy)]
 pub(crate) struct Route<'a> {
     /// The index of the route in file order. `None` if no route matched and the request goes to the pool `default`.
@@ -76,9 +77,9 @@ pub(crate) struct Route<'a> {
 pub(crate) enum RouteDestination<'a> {
     /// An upstream pool, identified by its index in the list given to [`Router::compile`].
     Pool(usize),
-    /// One of several pools, chosen by weight.
+    /// The route forwards the request to one of several upstream pools, chosen by weight.
     Split(&'a Split),
-    /// A fixed response or a redirect.
+    /// The route responds itself, with a fixed response or a redirect, instead of forwarding the request upstream.
     DirectResponse(&'a DirectResponse),
 }
 
@@ -90,7 +91,8 @@ pub(crate) struct RouteFilters {
     pub(crate) request: HeaderEdits,
     pub(crate) response: HeaderEdits,
     pub(crate) mirror: Option<Mirror>,
-    /// Whether the route has its own access control, limits or CORS policy, so that no other route can stand in for it.
+    /// Whether the route has its own access control, limits or CORS policy. If so, it is never treated as equivalent to
+    /// another route that an ambiguous request path could match.
     has_security_policy: bool,
 }
 
@@ -262,7 +264,7 @@ impl Router {
         }
     }
 
-    /// The filters of the route at this index; `None` if it has none.
+    /// Returns the timeout, path rewrite, header changes and mirror of the route at this index; `None` if it has none.
     pub(crate) fn route_filters(&self, index: usize) -> Option<&RouteFilters> {
         self.rules.get(index)?.route_filters.as_deref()
     }
@@ -449,7 +451,8 @@ fn without_trailing_dot(name: &str) -> &str {
     name.strip_suffix('.').unwrap_or(name)
 }
 
-/// Whether this is a host name: letters, digits, `-`, `_` and dots between them, or an IPv6 address in brackets.
+/// Whether a string is a valid host: dot-separated labels of letters, digits, `-` and `_`, or an IPv6 address in
+/// brackets.
 fn is_host_name(name: &str) -> bool {
     let label = |label: &str| {
         !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')

@@ -29,7 +29,7 @@ const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 enum SpliceProgress {
     /// The whole body has been forwarded with `splice(2)`.
     Complete,
-    /// More of the body is left, and the next bytes must be read normally.
+    /// Only part of the HTTP body was forwarded with `splice(2)`; the next bytes must be read into a buffer as usual.
     Partial,
 }
 

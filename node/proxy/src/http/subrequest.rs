@@ -28,7 +28,8 @@ pub(super) struct SubrequestBody<'a, G> {
 }
 
 impl<'a, G: FnMut(&mut Context<'_>) -> Poll<()>> SubrequestBody<'a, G> {
-    /// Creates the body source of a subrequest. `poll_cancelled` is ready once the response is no longer needed.
+    /// Creates the body source of a request that the proxy originates, such as a mirrored request. The callback
+    /// `poll_cancelled` returns ready once the response is no longer needed.
     pub(super) fn new(body: &'a [u8], poll_cancelled: G) -> Self {
         SubrequestBody { body, poll_cancelled }
     }

@@ -65,15 +65,17 @@ pub(crate) trait RequestSource: BodySource {
     fn send_interim(&mut self, response: &mut Head);
     /// Signals the originator of the upstream request, such as a client, to send the request body (`100 Continue`).
     fn send_continue(&mut self);
-    /// Signals that the upstream connection accepts trailers even after a body of known length.
+    /// Signals to the source of a request body that the upstream connection accepts trailers even after a body of known
+    /// length.
     fn expect_trailers(&mut self) {}
-    /// Writes the responses queued by [`RequestSource::send_interim`] and [`RequestSource::send_continue`].
+    /// Writes to the client the interim (1xx) responses queued by [`RequestSource::send_interim`] and
+    /// [`RequestSource::send_continue`].
     fn poll_flush_interim(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
 /// A request that is ready to be sent upstream.
 pub(crate) struct UpstreamRequest<'a> {
-    /// The index of the pool that serves the request.
+    /// The index of the upstream pool to which the request is sent.
     pub(crate) pool: usize,
     /// The route or app policy that supplies the timeouts and retry settings for this upstream request.
     pub(crate) policy: &'a Policy,
@@ -104,7 +106,7 @@ pub(crate) struct UpstreamRequest<'a> {
 pub(crate) struct UpstreamResponse {
     pub(crate) conn: UpstreamConn,
     pub(crate) in_flight: InFlight,
-    /// How far the request had been sent when the response head arrived.
+    /// How much of the request had been sent upstream when the response head arrived.
     pub(crate) upload: UploadState,
     /// Whether the rest of the request body is still forwarded after the response has ended.
     pub(crate) finishes_upload: bool,
@@ -226,7 +228,7 @@ struct RetryState<'a> {
     /// authentication.
     lease: Option<Box<Lease>>,
     required_protocol: UpstreamProtocol,
-    /// The number of the current attempt, starting at 1.
+    /// The number of the current attempt to send the request upstream, starting at 1.
     attempt_number: u32,
     is_retry: bool,
     /// How many times the request was resent immediately, outside of the configured retries, because that was safe.
@@ -234,7 +236,8 @@ struct RetryState<'a> {
 }
 
 impl<'a> RetryState<'a> {
-    /// Picks the first endpoint, and checks out an open connection to it if there is one.
+    /// Picks the upstream endpoint for a request's first attempt, and checks out an open connection to it if there is
+    /// one.
     async fn start<F: RequestSource>(
         worker: &'a Worker,
         worker_config: &'a WorkerConfig,

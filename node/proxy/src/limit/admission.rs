@@ -26,7 +26,8 @@ const WARN_INTERVAL_MILLIS: u64 = 60_000;
 pub(crate) struct Admission {
     max: usize,
     max_per_source: usize,
-    /// Number of open connections above which the per-source limit applies; 0 = always.
+    /// Number of open connections on the node above which the connection limit per client address applies; 0 = it
+    /// always applies.
     source_limit_threshold: usize,
     open: AtomicUsize,
     sources: Arc<SourceCounts>,
@@ -100,7 +101,8 @@ impl Admission {
         Ok(permit)
     }
 
-    /// Admits a connection whose client address is not known yet. Checks only the node's total limit.
+    /// Admits a connection whose client address is not known yet. Checks only the node's limit on total open
+    /// connections, not the per-source limit.
     pub(crate) fn admit_without_source(self: &Arc<Self>) -> Result<ConnectionPermit, LimitReached> {
         if try_increment(&self.open, self.max) {
             Ok(ConnectionPermit { admission: Arc::clone(self), source: None })
@@ -180,7 +182,8 @@ impl Drop for SourcePermit {
     }
 }
 
-/// Adds one to `count` unless it has reached `max`; 0 = no limit.
+/// Increments a connection count unless it has reached the limit `max` (0 = no limit). Returns whether it was
+/// incremented.
 fn try_increment(count: &AtomicUsize, max: usize) -> bool {
     let before = count.fetch_add(1, Relaxed);
     let is_below_limit = max == 0 || before < max;

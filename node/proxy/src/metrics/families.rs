@@ -371,7 +371,7 @@ impl Family {
         }
     }
 
-    /// Whether a series with these labels belongs to this family.
+    /// Whether a time series with these labels belongs to this metric family.
     pub fn has<'a>(&self, labels: impl Iterator<Item = (&'a str, &'a str)>) -> bool {
         let mut found = 0;
         let all_known = labels.inspect(|_| found += 1).all(|(key, value)| {

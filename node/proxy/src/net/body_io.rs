@@ -62,8 +62,8 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     fn is_framed(&self) -> bool {
         false
     }
-    /// Sends some of `bytes` as body data on an HTTP/2 or HTTP/3 stream, and returns how many. If the third argument is
-    /// `Some`, these are the last bytes of the body, and it holds the trailers as header lines.
+    /// Sends some of `bytes` as body data on an HTTP/2 or HTTP/3 stream, and returns how many were sent. Passing
+    /// trailers (`Some`, as header lines) marks these bytes as the end of the body.
     fn poll_send_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -72,7 +72,7 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     ) -> Poll<io::Result<usize>> {
         Pin::new(self).poll_write(cx, bytes)
     }
-    /// Writes some of the final bytes before the connection is closed, and returns how many.
+    /// Writes body bytes that are the last data before the connection closes, and returns how many were written.
     fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(self).poll_write(cx, bytes)
     }
@@ -94,7 +94,8 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     fn poll_registered(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
-    /// Returns a future that completes when a half-closed client disconnects. `None`: that cannot be detected.
+    /// Returns a future that completes when a client that has half-closed its connection disconnects fully; `None` if
+    /// that cannot be detected on this connection.
     fn watch_disconnect(&self) -> Option<Disconnected> {
         None
     }

@@ -242,7 +242,7 @@ pub(crate) struct Tlvs<'a> {
     pub(crate) authority: Option<&'a str>,
     /// Whether the client used TLS to reach this proxy.
     pub(crate) terminates_tls: bool,
-    /// Session id, for correlating the logs of the proxy and the upstream.
+    /// Session id to send in the PROXY protocol header, for correlating the logs of the proxy and the upstream.
     pub(crate) unique_id: Option<&'a [u8]>,
     /// TLVs of the PROXY header received on the client connection, to be forwarded.
     pub(crate) received: &'a [u8],

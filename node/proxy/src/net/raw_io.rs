@@ -66,8 +66,8 @@ pub(crate) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     to.try_write(bytes)
 }
 
-/// Marks a stream as not ready after a short read or write, because the next attempt would fail until the next event
-/// (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
+/// Marks a TCP stream as not ready after a short read or write, because the next attempt would block until the next
+/// readiness event (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
 pub(crate) fn clear_readiness(stream: &TcpStream, interest: Interest) {
     let _would_block: io::Result<()> = stream.try_io(interest, || Err(io::ErrorKind::WouldBlock.into()));
 }

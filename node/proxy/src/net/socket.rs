@@ -222,9 +222,9 @@ impl From<Vec<OwnedFd>> for PortSockets {
     }
 }
 
-/// Sets the buffer sizes; 0 = the kernel's default. A buffer that was never set keeps the kernel's autotuning. One that
-/// was set before is reset to the size of a new socket and stays fixed there. The kernel doubles the value it is given
-/// (socket(7)).
+/// Sets a socket's receive and send buffer sizes; 0 = the kernel's default. With 0, a buffer whose size was never set
+/// keeps the kernel's autotuning, while one that was set before is reset to the size of a new socket and stays fixed
+/// there. The kernel doubles the value it is given (socket(7)).
 fn set_buffers(socket: &Socket, receive: usize, send: usize) -> io::Result<()> {
     let fresh = open_like(socket)?;
     let (default_receive, default_send) = (fresh.recv_buffer_size()?, fresh.send_buffer_size()?);

@@ -78,7 +78,7 @@ pub(crate) fn admit(
     }
 }
 
-/// Acquires the node's connection permit for a connection without a PROXY header.
+/// Acquires a permit under the node-wide connection limits for a client connection that has no PROXY protocol header.
 pub(crate) fn acquire_node_permit(
     worker: &Worker,
     worker_config: &WorkerConfig,

@@ -84,8 +84,9 @@ impl HostTable {
         by_suffix().or_else(by_prefix)
     }
 
-    /// Finds the app for a TLS handshake: that of the whole host, or else that of its first path prefix. An app that
-    /// verifies client certificates comes last, because it would reject the clients of the others.
+    /// Finds the app that handles a TLS handshake for `host`: the app that serves the whole host, or else the first app
+    /// that serves a path prefix of it. Among the latter, an app that verifies client certificates is chosen last,
+    /// because it would reject the other apps' clients.
     pub(crate) fn find_for_handshake(&self, host: &str) -> Option<&Arc<PortBinding>> {
         let verifies_clients = |binding: &&Arc<PortBinding>| {
             binding.active.load().as_ref().is_some_and(|active| active.verifies_clients())

@@ -103,8 +103,9 @@ impl ConnectionIdGenerator for CidGenerator {
         ConnectionId::new(&self.key.encode(self.owner, nonce))
     }
 
-    /// Decides whether an unknown connection ID gets a stateless reset. The ID itself is not checked, because an
-    /// earlier process may have issued it with another key. No reset is sent while a new process is taking over.
+    /// Decides whether a QUIC packet with an unknown connection ID gets a stateless reset. The ID itself is not
+    /// checked, because an earlier proxy process may have issued it with another key. No reset is sent while a new
+    /// process is taking over in a hot restart.
     fn validate(&self, _: &ConnectionId) -> Result<(), InvalidCid> {
         if self.has_new_process.load(Relaxed) { Err(InvalidCid) } else { Ok(()) }
     }

@@ -28,7 +28,8 @@ pub(crate) struct OldProcess(Socket);
 /// The result of forwarding a QUIC datagram to the old process during a hot restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForwardResult {
-    /// The datagram was forwarded, or dropped because the channel was full, as on a congested network.
+    /// The QUIC datagram was forwarded to the old process of a hot restart, or was dropped because the forwarding
+    /// channel was full, as it would be on a congested network.
     Sent,
     /// The QUIC datagram was not forwarded, because the old process of the hot restart has exited.
     ProcessExited,

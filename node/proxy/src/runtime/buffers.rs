@@ -52,8 +52,8 @@ impl Buffer {
         self.len -= n;
     }
 
-    /// Calls `read` with the buffer's free space, appends the bytes that it writes at the start of that space, and
-    /// returns their number.
+    /// Calls the closure `read` to fill the buffer's free space from its start, and returns the number of bytes that it
+    /// appended.
     pub(crate) fn read_with(
         &mut self,
         read: impl FnOnce(&mut [u8]) -> io::Result<usize>,
@@ -63,7 +63,7 @@ impl Buffer {
         Ok(n)
     }
 
-    /// Appends at most `max` bytes with one read, and returns their number.
+    /// Reads once from `from`, appends at most `max` bytes to the buffer, and returns the number of bytes read.
     pub(crate) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,

@@ -34,7 +34,7 @@ pub(crate) struct Clock {
     tick_waiters: RefCell<Vec<Waker>>,
 }
 
-/// The reason why a wait ended before its future completed.
+/// Why waiting for a future ended early: the deadline expired, or the timer was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
     Deadline,
@@ -205,13 +205,13 @@ impl Timer {
         self.0.deadline.get()
     }
 
-    /// Sets the config generation that the timer's task uses, so that [`Clock::abort_generation`] can abort it; 0 =
-    /// none.
+    /// Records the config generation that this timer's task uses, so that [`Clock::abort_generation`] can abort the
+    /// task; 0 = none.
     pub(crate) fn set_generation(&self, generation: u64) {
         self.0.generation.set(generation);
     }
 
-    /// Clears the deadline and the waker. Returns false if the timer was aborted, which is permanent.
+    /// Clears the timer's deadline and waker. Returns false if the timer was aborted, which is permanent.
     pub(crate) fn clear(&self) -> bool {
         self.0.deadline.set(NEVER);
         self.0.waker.take();

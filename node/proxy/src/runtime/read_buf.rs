@@ -14,7 +14,7 @@ use crate::runtime::buffers::{Buffer, ReadBufferPool};
 #[derive(Default)]
 pub(crate) struct ReadBuffer {
     pub(crate) buffer: Option<Buffer>,
-    /// How many bytes at the front of the buffer were consumed.
+    /// How many bytes at the front of the connection's read buffer have already been consumed.
     pub(crate) start: usize,
 }
 
@@ -31,7 +31,7 @@ impl ReadBuffer {
         self.start += n;
     }
 
-    /// Whether the buffer has no space for another read.
+    /// Whether the connection's read buffer has no space for another read.
     pub(crate) fn is_full(&self) -> bool {
         self.buffer.as_ref().is_some_and(|buffer| self.start == 0 && buffer.is_full())
     }
@@ -85,7 +85,7 @@ impl ReadBuffer {
             .return_to_pool(buffers);
     }
 
-    /// Copies out the unconsumed bytes and returns the buffer to the pool.
+    /// Returns a copy of the read buffer's unconsumed bytes, and releases the buffer to the buffer pool.
     pub(crate) fn into_bytes(self, buffers: &ReadBufferPool) -> Bytes {
         let bytes = Bytes::copy_from_slice(self.bytes());
         self.return_to_pool(buffers);
@@ -99,7 +99,7 @@ impl ReadBuffer {
         }
     }
 
-    /// Returns the buffer to the pool if it is empty.
+    /// Returns the connection's read buffer to the buffer pool if it holds no unconsumed bytes.
     pub(crate) fn release_if_empty(&mut self, buffers: &ReadBufferPool) {
         if self.is_empty()
             && let Some(buffer) = self.buffer.take()

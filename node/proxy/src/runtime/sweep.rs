@@ -30,14 +30,15 @@ impl<T> SweepList<T> {
         }
     }
 
-    /// Visits all items without yielding, and removes those for which `keep` returns false.
+    /// Runs a worker's periodic cleanup over the whole list without yielding, removing the items for which `keep`
+    /// returns false.
     pub(crate) fn sweep_now(&self, mut keep: impl FnMut(&T) -> bool) {
         let mut cursor = 0;
         while self.sweep_batch(&mut cursor, &mut keep) {}
     }
 
-    /// Visits one batch of items and removes those for which `keep` returns false. Returns false if no items are left
-    /// to visit.
+    /// Runs one batch of a worker's periodic cleanup of a list, removing the items for which `keep` returns false.
+    /// Returns false if no items are left to visit.
     fn sweep_batch(&self, cursor: &mut usize, keep: &mut impl FnMut(&T) -> bool) -> bool {
         let mut items = self.0.borrow_mut();
         for _ in 0..BATCH_SIZE {

@@ -39,7 +39,8 @@ impl SendQueues {
     }
 }
 
-/// Waits until all written data is acknowledged, or until delivery has stalled for `STALL_TIMEOUT`.
+/// Waits until the TCP peer has acknowledged all written data, or until delivery has made no progress for a fixed time
+/// (`STALL_TIMEOUT`).
 pub(crate) async fn wait_delivered(worker: &Worker, timer: &Timer, to: &TcpStream) {
     let (mut min_left, mut pause) = (u32::MAX, PAUSE_MIN);
     let mut deadline = worker.clock.after(STALL_TIMEOUT);

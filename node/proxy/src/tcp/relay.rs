@@ -58,7 +58,7 @@ pub(crate) async fn copy_streams(
 
 /// The upstream side of a session: a connection, or one stream of a multiplexed connection.
 pub(crate) trait UpstreamIo: AsyncRead + AsyncWrite + Unpin {
-    /// Waits until all written data has reached the peer.
+    /// Waits until all data written to the upstream connection or stream has reached the peer.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer);
     /// Returns the number of unacknowledged bytes in the socket's send queue; 0 for a stream without a socket of its own.
     fn undelivered(&self) -> u32 {
@@ -281,8 +281,8 @@ impl<'a> Direction<'a> {
     }
 }
 
-/// Lets an HTTP/2 stream be the upstream side of a session. An incomplete stream is reset when it is dropped (RFC 9113
-/// §5.4.2).
+/// Lets an HTTP/2 stream be the upstream side of a relayed byte stream. An incomplete HTTP/2 stream is reset when it is
+/// dropped (RFC 9113 §5.4.2).
 impl UpstreamIo for ClientStreamIo {
     /// Waits until the data written to the HTTP/2 stream is delivered, but only during a shutdown: RST_STREAM follows
     /// the data in order, so data can be lost only when the process exits.

@@ -30,13 +30,13 @@ pub(crate) struct LazySocket {
     registered: OnceCell<TcpStream>,
 }
 
-/// A connection that is not registered with the reactor yet.
+/// A TCP connection that is not registered with the tokio reactor yet.
 struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
-    /// The clock tick at which the connection was first polled for registration with the tokio reactor, if any. It is
-    /// registered after that tick.
+    /// The tick of the worker's clock at which the connection began to wait for registration with the tokio reactor, if
+    /// it has. Registration is deferred until the next tick, because most responses are ready before then.
     first_polled_tick: Option<u64>,
 }
 
@@ -74,8 +74,9 @@ impl LazySocket {
         }
     }
 
-    /// Ready once the connection is registered with the reactor. While nothing reads it, registration can wait for the
-    /// next clock tick: most responses are ready before that.
+    /// Returns `Ready` once the TCP connection is registered with the tokio reactor. While nothing reads from the
+    /// connection, registration is deferred to the worker's next clock tick, because most responses are ready before
+    /// then.
     pub(crate) fn poll_registered(&mut self, cx: &Context<'_>) -> Poll<()> {
         if let Some(unregistered) = self.unregistered.get_mut()
             && !unregistered.worker.clock.has_ticked(&mut unregistered.first_polled_tick, cx.waker())

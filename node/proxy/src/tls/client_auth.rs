@@ -34,8 +34,8 @@ pub(crate) struct Policy {
     pub(crate) source: Option<Arc<ClientPolicy>>,
 }
 
-/// The contents of a port's client CA and CRL files, and its mode. Does not implement `Debug`, because a CA file may
-/// contain a private key.
+/// The mTLS client authentication settings of a port: the contents of its client CA and CRL files, and whether a
+/// certificate is required. Does not implement `Debug`, because a CA file may contain a private key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientPolicy {
     pub mode: ClientAuth,

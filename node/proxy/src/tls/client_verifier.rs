@@ -240,7 +240,8 @@ impl SelfSigned {
     }
 }
 
-/// The error for a client certificate that is marked as a CA and is not a self-signed certificate of the bundle.
+/// The error for a client certificate that is marked as a CA, unless it is self-signed and listed in the trusted client
+/// CA bundle.
 #[derive(thiserror::Error)]
 #[error(
     "the client certificate is marked as a CA (CA:TRUE): issue one with CA:FALSE, or add it to `client_ca` if it is \

@@ -16,7 +16,7 @@ const DIRECTORY_MAX: usize = 10_000;
 /// The extensions of certificate files, in order of precedence among files with the same stem.
 const EXTENSIONS: [&str; 3] = ["pem", "crt", "cer"];
 
-/// The location of one certificate: in files, or in a store.
+/// Where a TLS certificate is loaded from: files on disk, or an in-memory certificate store.
 #[derive(Clone, Debug)]
 pub(super) enum CertificateLocation {
     Files {

@@ -15,7 +15,7 @@ use crate::{
     tls::files::{self, CertificateLocation},
 };
 
-/// Loads all certificates in `config`. Fails with the error of the first one that cannot be used.
+/// Loads all certificates of a port's TLS configuration. Fails with the error of the first one that cannot be used.
 pub(super) fn load(config: &TlsConfig) -> Result<Vec<Arc<Entry>>, String> {
     files::find(config)?.into_iter().map(load_one).collect()
 }

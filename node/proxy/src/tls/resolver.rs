@@ -143,8 +143,8 @@ impl Resolver {
         ranked
     }
 
-    /// Returns the default certificates, for a missing or unknown SNI: those of the first host that has any, or else
-    /// the first ones in the certificate store and in the configuration.
+    /// Returns the default certificates, for a missing or unknown SNI: those of the first configured host name that has
+    /// any, or else the first ones in the certificate store and in the configuration.
     fn defaults(&self, now: i64) -> Vec<Arc<Entry>> {
         let mut hosts = self.stores.iter().flat_map(|source_hosts| source_hosts.ordered.iter());
         if let Some(ranked) =

@@ -36,7 +36,8 @@ pub(crate) struct UpstreamTransport {
     alpn: Vec<Vec<u8>>,
     /// The state of the upstream TLS files at the last load, for change detection.
     file_stamps: ChangeDetector,
-    /// The name that an endpoint's certificate must have; `None`: the host of the target.
+    /// The server name that an upstream endpoint's TLS certificate must match; `None` means the host name of the
+    /// configured target.
     server_name: Option<ServerName<'static>>,
     /// Whether a failed upstream TLS handshake has been logged since the TLS files last changed.
     failure_logged: AtomicBool,

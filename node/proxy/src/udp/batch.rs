@@ -47,7 +47,7 @@ pub(crate) struct RecvMeta {
 }
 
 impl RecvMeta {
-    /// Returns the number of coalesced datagrams. An empty datagram counts as one.
+    /// Returns the number of coalesced UDP datagrams in one received buffer. An empty datagram counts as one.
     pub(crate) fn datagrams(&self) -> u64 {
         self.length.div_ceil(self.segment.max(1)).max(1) as u64
     }
@@ -105,8 +105,8 @@ impl Batch {
         self.received[slot]
     }
 
-    /// Returns the first `length` bytes of the datagram in a slot. Panics rather than expose stale bytes of older
-    /// datagrams.
+    /// Returns the first `length` bytes of the UDP datagram in one slot of the receive batch. Panics if the datagram is
+    /// shorter, rather than expose stale bytes of older datagrams.
     pub(crate) fn bytes(&self, slot: usize, length: usize) -> &[u8] {
         let received = self.received[slot].map_or(0, |received| received.length);
         &self.bytes[slot * SLOT_BYTES..][..received][..length]
@@ -249,7 +249,7 @@ fn fails_without_gso(error: &io::Error) -> bool {
 
 type Destination<'a> = Option<(&'a SockAddr, Option<LocalAddr>)>;
 
-/// Sends datagrams one after the other, and returns how many were lost.
+/// Sends UDP datagrams with one system call each, and returns how many failed to be sent.
 fn one_by_one(socket: RawFd, bytes: &[u8], segment: usize, destination: Destination<'_>) -> u64 {
     bytes.chunks(segment.max(1)).filter(|bytes| send_one(socket, bytes, destination).is_err()).count() as u64
 }
@@ -326,8 +326,8 @@ fn read_control(header: &libc::msghdr) -> (Option<LocalAddr>, Option<usize>) {
     (to, segment.filter(|segment| *segment > 0))
 }
 
-/// Writes the control messages of a datagram to send: the address to send from, and the length of its segments if there
-/// is more than one.
+/// Writes the `sendmsg` control messages for an outgoing UDP datagram: its source address, and the segment size if the
+/// kernel is to split it into several datagrams.
 fn write_control(
     header: &mut libc::msghdr,
     control: &mut ControlBuffer,
@@ -419,7 +419,7 @@ mod tests {
         socket
     }
 
-    /// Spins until datagrams have arrived, and returns them.
+    /// Busy-polls a UDP socket until datagrams have arrived, and returns them.
     fn receive(batch: &mut Batch, socket: &UdpSocket) -> Vec<RecvMeta> {
         loop {
             match batch.receive(socket.as_fd(), 0, BATCH) {

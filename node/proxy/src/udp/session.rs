@@ -68,7 +68,8 @@ pub(super) struct SessionState {
     _upstream_guard: UpstreamGuard,
 }
 
-/// The state that carries over to the next target, after a session's target was unreachable and never responded.
+/// The state that a UDP session keeps when it is retried on another target, because its target was unreachable and
+/// never responded.
 #[derive(Default)]
 pub(super) struct RetrySession {
     pub(super) admitted: Option<AdmittedConnection>,
@@ -117,8 +118,8 @@ impl SessionState {
         self.generation_guard.generation()
     }
 
-    /// Records a datagram from the client. Returns whether it resets the idle timeout: a request does not while an
-    /// earlier one still awaits its response.
+    /// Records a datagram from the client of a UDP session. Returns whether it resets the session's idle timeout, which
+    /// it does not while an earlier datagram still awaits its response.
     pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize) -> bool {
         let datagrams = bytes.len().div_ceil(segment.max(1)).max(1) as u64;
         if !mem::take(&mut self.is_counted) {
@@ -209,7 +210,7 @@ impl RetrySession {
     }
 }
 
-/// Starts the access log record of a session, if one is needed.
+/// Starts the access log record of a UDP session, if one is needed.
 pub(super) fn start_record(
     worker: &Worker,
     config: &WorkerConfig,

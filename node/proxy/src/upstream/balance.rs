@@ -38,7 +38,7 @@ pub trait Balance {
     /// there is none.
     fn pick(&self, candidates: &Candidates<'_>) -> Option<u32>;
 
-    /// Whether the strategy needs [`Candidates::latency`], so that response times must be measured.
+    /// Whether the load balancing strategy needs [`Candidates::latency`], so that response times must be measured.
     fn wants_latency(&self) -> bool {
         false
     }

@@ -57,7 +57,7 @@ pub(crate) struct WaitQueue {
 #[derive(Default)]
 struct WaitQueueState {
     last_id: u64,
-    /// The waiting requests with their ids, in ascending order.
+    /// The ids and wakers of the requests that are queued at a concurrency limit, in ascending order of id.
     waiters: VecDeque<(u64, Waker)>,
 }
 
@@ -106,10 +106,10 @@ impl PoolLimits {
 }
 
 impl Semaphore {
-    /// Acquires a permit; `None` if `max` permits are in use. 0 = no limit.
+    /// Acquires a concurrency permit; `None` if `max` permits are in use. A `max` of 0 means no limit.
     ///
-    /// The count never exceeds `max`, not even briefly: a request that read a count inflated by another's failed
-    /// attempt would wait for the release of a permit that does not exist.
+    /// The count of permits in use never exceeds `max`, not even briefly. Otherwise a request could read a count
+    /// inflated by another request's failed attempt, and wait for the release of a permit that does not exist.
     pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
         let increment = |in_use: usize| (max == 0 || in_use < max).then_some(in_use + 1);
         self.in_use.fetch_update(SeqCst, SeqCst, increment).ok()?;
@@ -154,7 +154,8 @@ impl WaitQueue {
 }
 
 impl Waiter {
-    /// Whether this waiter is first in the queue. Also registers its waker, which is woken when that may have changed.
+    /// Whether this request or session is first in the wait queue of a concurrency limit. Also registers its waker,
+    /// which is woken when its position may have changed.
     fn is_first(&self, cx: &Context<'_>) -> bool {
         let mut state = lock(&self.queue.state);
         let position = state.waiters.binary_search_by_key(&self.id, |(id, _)| *id);
@@ -179,8 +180,9 @@ impl Drop for Waiter {
     }
 }
 
-/// Waits at the end of `queue` until `attempt` returns a value. `attempt` is called once this waiter is first, and
-/// again whenever a permit is released. Returns early with the result of `poll_cancel` if that is ready first.
+/// Waits in a concurrency limit's queue until `attempt`, which tries to acquire capacity, returns a value. It is called
+/// once this waiter is first in the queue, and again whenever a permit is released. Returns early with the result of
+/// `poll_cancel` if that is ready first.
 pub(crate) async fn wait<T, E>(
     queue: &Arc<WaitQueue>,
     mut attempt: impl FnMut() -> Option<T>,

@@ -44,7 +44,7 @@ pub(crate) struct UpstreamConn {
     active: Option<UpstreamGuard>,
 }
 
-/// The transport of a request to an endpoint.
+/// The transport that carries a request to an upstream endpoint: an HTTP/1.1 connection or an HTTP/2 stream.
 pub(crate) enum UpstreamIo {
     /// An HTTP/1.1 connection that only this request uses.
     Http1(Stream),

@@ -151,7 +151,8 @@ pub(crate) struct LocalEndpoint {
     is_http2: Cell<bool>,
     /// Time until which gRPC requests use HTTP/1.1, because the endpoint does not support HTTP/2.
     force_h1_until: Cell<u64>,
-    /// Time until which even protocol upgrades use HTTP/2, because the endpoint has rejected HTTP/1.1 in ALPN.
+    /// Time until which all requests to the endpoint use HTTP/2, including protocol upgrades such as WebSocket, because
+    /// it has rejected HTTP/1.1 in ALPN.
     force_h2_until: Cell<u64>,
     /// Time until which requests use HTTP/1.1 if they can, because the endpoint has sent HTTP_1_1_REQUIRED.
     http1_required_until: Cell<u64>,
@@ -324,7 +325,7 @@ impl LocalEndpoint {
         wanted.saturating_sub(idle + self.pending_preconnects.get())
     }
 
-    /// Records that a connection is being opened in advance.
+    /// Records that an upstream connection is being opened in advance, before a request needs it.
     pub(crate) fn begin_preconnect(&self) {
         self.pending_preconnects.set(self.pending_preconnects.get() + 1);
     }
@@ -348,7 +349,8 @@ impl LocalEndpoint {
         is_multiplexed.then(|| PendingConnect::new(self))
     }
 
-    /// Returns whether a new connection uses HTTP/2, and remembers that as the expectation for later connections.
+    /// Returns whether a new upstream connection uses HTTP/2, and records the result as the expected protocol of later
+    /// connections to that endpoint.
     pub(crate) fn detect_http2(&self, stream: &Stream, protocol: UpstreamProtocol) -> bool {
         let uses_http2 = protocol == UpstreamProtocol::Http2 || stream.is_http2();
         if protocol != UpstreamProtocol::Http1 {
@@ -357,8 +359,8 @@ impl LocalEndpoint {
         uses_http2
     }
 
-    /// Adds an HTTP/2 connection to the pool and opens one stream on it. Returns `None` if HTTP/2 was only assumed and
-    /// the endpoint responded in HTTP/1.
+    /// Adds an HTTP/2 connection to the pool and opens one stream on it. Returns `None` if the connection assumed
+    /// HTTP/2 support without negotiating it, and the endpoint responded in HTTP/1.
     pub(crate) async fn add_multiplexed(
         &self,
         mut client_conn: ClientConn,
@@ -372,7 +374,8 @@ impl LocalEndpoint {
         Some(UpstreamConn::http2(conn))
     }
 
-    /// Returns false if HTTP/2 was only assumed for this new connection and the endpoint responded in HTTP/1.
+    /// Checks that a new upstream connection really uses HTTP/2. Returns false if HTTP/2 was assumed rather than
+    /// negotiated, and the endpoint responded in HTTP/1.
     pub(crate) async fn confirm_http2(&self, client_conn: &ClientConn, now: u64) -> bool {
         let EndpointSettings { protocol, is_grpc, .. } = self.settings;
         let is_guess = protocol == UpstreamProtocol::Auto && !is_grpc && !self.settings.uses_tls();

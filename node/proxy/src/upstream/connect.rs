@@ -101,7 +101,7 @@ pub(crate) struct Attempts<'a> {
     required_protocol: UpstreamProtocol,
     /// The last backoff delay after every endpoint refused the connection; zero before the first one.
     backoff: Duration,
-    /// Records the attempts for the access log; `None` if they are not logged.
+    /// Records the upstream connection attempts for the access log; `None` if they are not logged.
     pub(crate) attempt_log: Option<&'a AttemptLog>,
 }
 
@@ -109,10 +109,10 @@ pub(crate) struct Attempts<'a> {
 /// costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SocketOptionTiming {
-    /// The socket options are set before the socket connects. This is for pooled connections.
+    /// The socket options of an upstream connection are set before it connects. This is used for pooled connections.
     Now,
-    /// The caller sets the socket options after connecting (see [`crate::tcp`]), because most TCP sessions end before
-    /// they need them.
+    /// The caller sets the options of the upstream socket later, after connecting (see [`crate::tcp`]), because most
+    /// TCP sessions end before they need them.
     Later,
 }
 
@@ -333,7 +333,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Replaces an address that recently lost a Happy Eyeballs race with one of the other family of the same host.
+    /// If the selected upstream address recently lost a Happy Eyeballs race, tries to replace it with an address of the
+    /// same host in the other IP family.
     fn prefer_faster_family(&self, services: &Services, picked: IndexAndPermit) -> IndexAndPermit {
         let is_slow = |index: u32| self.view.endpoints[index as usize].is_slow(services.clock.now());
         if !is_slow(picked.0) {
@@ -410,7 +411,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Converts the picked endpoint into a handle with which a session reports its outcome later.
+    /// Converts the endpoint that load balancing picked into a handle, with which the session later reports its success
+    /// or failure.
     #[cfg(target_os = "linux")]
     pub(crate) fn session_endpoint(&self, picked: PickedEndpoint) -> SessionEndpoint {
         let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];

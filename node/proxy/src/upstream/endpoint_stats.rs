@@ -20,7 +20,7 @@ pub(crate) struct EndpointStats {
     consecutive_failures: AtomicU32,
     /// Request and error counts of the endpoint, one entry per worker; empty without a circuit breaker.
     counts: Box<[WorkerCounts]>,
-    /// Number of requests that may still try a half-open circuit.
+    /// Number of trial requests that the endpoint's half-open circuit breaker still allows.
     trial_permits: AtomicU32,
     /// Wakes the pool's background task, which runs outlier detection and updates the circuit breakers.
     notify: Arc<Notify>,
@@ -101,7 +101,7 @@ impl EndpointStats {
         (sum(|counts| &counts.total), sum(|counts| &counts.errors))
     }
 
-    /// Lets this many requests through a half-open circuit.
+    /// Sets how many trial requests the endpoint's half-open circuit breaker allows.
     pub(super) fn allow_trials(&self, trials: u32) {
         self.trial_permits.store(trials, Relaxed);
     }

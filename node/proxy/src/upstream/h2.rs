@@ -77,7 +77,7 @@ impl ClientStreamIo {
         Ok(())
     }
 
-    /// Waits for the head of the response, or of an interim response.
+    /// Polls for the status and headers of the final or an interim response on this upstream HTTP/2 stream.
     pub(crate) fn poll_response(&mut self, cx: &Context<'_>, head: &mut Head) -> Poll<Result<(), HeadError>> {
         let Some(slot) = self.slot else { return Poll::Pending };
         ready!(self.state.borrow_mut().streams.poll_head(slot, cx, head))?;

@@ -9,7 +9,7 @@ use super::weighted_index::scale;
 /// The health state of one endpoint, derived from its health check results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Health {
-    /// Whether the endpoint is available; `None` until the first result.
+    /// Whether the endpoint is available; `None` until its first health check result.
     available: Option<bool>,
     /// Number of consecutive health check results that contradict the endpoint's current state: failures while it is
     /// up, or passes while it is down.
@@ -37,9 +37,9 @@ impl Health {
         self.last_error.as_deref()
     }
 
-    /// Records the result of a check. `rise` consecutive passes mark an endpoint up, and `fall` consecutive failures
-    /// mark it down (0 counts as 1). The first result applies immediately, so that a new endpoint serves traffic, or is
-    /// reported as down, without delay. Returns whether the user-visible status changed.
+    /// Records the result of a health check. `rise` consecutive passes mark an endpoint up, and `fall` consecutive
+    /// failures mark it down (a threshold of 0 counts as 1). The first result applies immediately, so that a new
+    /// endpoint serves traffic, or is reported as down, without delay. Returns whether the user-visible status changed.
     pub(super) fn record(&mut self, result: Result<(), String>, rise: u32, fall: u32) -> bool {
         let before = (self.available, self.last_error.take());
         let passed = result.is_ok();

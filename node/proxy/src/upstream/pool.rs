@@ -61,7 +61,8 @@ pub(crate) enum PickError {
     AtCapacity,
 }
 
-/// A published set of endpoints, with this worker's state for each at the same index.
+/// One worker's view of an upstream pool: the set of endpoints shared by all workers, and this worker's state for each
+/// endpoint at the same index.
 pub(crate) struct EndpointView {
     pub(crate) set: Arc<EndpointSet>,
     pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,

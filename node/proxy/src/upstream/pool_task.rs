@@ -103,7 +103,8 @@ struct Target {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TargetAddress {
     address: Address,
-    /// Index of the host that this address belongs to, among the hosts that its target resolves to.
+    /// Index of the host that this address belongs to, when an upstream target resolves to several hosts (one per DNS
+    /// SRV record).
     host: u16,
     /// Priority of the address's SRV record. Only the lowest priority value that has an available endpoint gets
     /// traffic.
@@ -112,7 +113,8 @@ struct TargetAddress {
     weight: u32,
 }
 
-/// The preference of an address's IP family among the addresses of its host.
+/// Whether an endpoint's IP address family (IPv4 or IPv6) is preferred, equal or only a fallback among the addresses
+/// that its host resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FamilyPreference {
     /// The host has only IPv4 or only IPv6 addresses.
@@ -192,7 +194,7 @@ impl PoolTask {
         task
     }
 
-    /// Whether the endpoint set can never change, so that no task needs to be spawned.
+    /// Whether the upstream pool's set of endpoints can never change, so that the pool needs no background task.
     pub(super) fn is_static(&self) -> bool {
         let outlier = &self.config.outlier;
         let may_eject =

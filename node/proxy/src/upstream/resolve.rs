@@ -51,7 +51,8 @@ const NO_RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Timeout of a whole DNS lookup. It bounds the sum of the timeouts of all servers, attempts and search domains.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A name to resolve, with its resolver settings. Apps with equal queries share one task and its lookups.
+/// A DNS name to resolve, with its resolver settings. Apps with the same name and settings share one resolver task and
+/// its lookups.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Query {
     pub(super) host: Arc<str>,

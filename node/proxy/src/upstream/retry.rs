@@ -32,7 +32,8 @@ pub(crate) struct RetryContext {
     pub(crate) attempts: u32,
 }
 
-/// Whether the retry policy allows another attempt. The caller checks the retry budget afterwards.
+/// Whether the retry policy allows another attempt to send the request upstream. The caller checks the retry budget
+/// afterwards.
 pub(crate) fn may_retry(config: &RetryConfig, reason: RetryReason, request: RetryContext) -> bool {
     if request.attempts >= config.attempts || !request.is_replayable {
         return false;

@@ -16,7 +16,8 @@ pub(super) struct Candidate {
     pub(super) is_ejected: bool,
     /// Whether the endpoint's circuit breaker is open, so that it gets no traffic.
     pub(super) is_circuit_open: bool,
-    /// Tenths of its weight that the endpoint gets during slow start, 1 to [`FULL_WEIGHT_TENTHS`].
+    /// The fraction of its load balancing weight that the endpoint gets during slow start, in tenths: 1 to
+    /// [`FULL_WEIGHT_TENTHS`].
     pub(super) slow_start_tenths: u32,
 }
 
@@ -38,7 +39,8 @@ pub(super) struct Selection {
 /// Overprovisioning factor in percent, as in Envoy: the local zone keeps all of its traffic until more than about 29 %
 /// of its weight is unavailable.
 const OVERPROVISIONING_PERCENT: u64 = 140;
-/// Sum of all effective weights when traffic is split between the local zone and the others.
+/// The total to which endpoint weights are scaled when traffic is split between the proxy's own zone and the other
+/// zones.
 const ZONE_WEIGHT_TOTAL: u64 = 1_000_000;
 
 pub(super) fn select(all: &[Candidate], panic_threshold: u32) -> Selection {

@@ -8,7 +8,7 @@
 /// entry's weight.
 #[derive(Debug, Default)]
 pub(super) struct WeightedIndex {
-    /// Cumulative weights of the entries, ascending. The last one is the total weight.
+    /// Cumulative load balancing weights of the endpoints, ascending. The last one is the total weight.
     cumulative_weights: Vec<u64>,
     is_uniform: bool,
 }
@@ -32,7 +32,8 @@ impl WeightedIndex {
         self.cumulative_weights.last().copied().unwrap_or(0)
     }
 
-    /// Returns the entry whose cumulative weight range contains `point`, which must be less than `total_weight()`.
+    /// For weighted random sampling, returns the index of the endpoint whose cumulative weight range contains `point`,
+    /// which must be less than `total_weight()`.
     pub(super) fn entry_at(&self, point: u64) -> usize {
         self.cumulative_weights.partition_point(|&end| end <= point)
     }

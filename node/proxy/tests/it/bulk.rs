@@ -124,7 +124,8 @@ async fn small_messages_between_bulk_transfers_are_echoed_promptly_and_in_order(
     }
 }
 
-/// Writes until the socket blocks: the client's window, the pipe and the buffers are full. Returns the bytes sent.
+/// Writes to a proxied TCP connection until it blocks because the client's receive window, the proxy's splice pipe and
+/// the socket buffers are full. Returns the number of bytes sent.
 async fn write_until_blocked(stream: &TcpStream, bytes: &[u8]) -> usize {
     let mut sent = 0;
     while sent < bytes.len() {

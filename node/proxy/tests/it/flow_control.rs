@@ -24,7 +24,7 @@ use crate::{
     tls_support::{TestCa, tls},
 };
 
-/// A byte count larger than the initial flow-control window of 64 KiB allows in flight, used to detect that the window
+/// A number of in-flight bytes that exceeds the initial flow-control window of 64 KiB, used to detect that the window
 /// has grown.
 const GROWN_WINDOW_BYTES: usize = 128 << 10;
 /// The flow-control window of the test's clients and targets, large enough never to limit a transfer.
@@ -38,7 +38,7 @@ enum Version {
     Http3,
 }
 
-/// A proxy that serves all versions of HTTP with TLS.
+/// A test proxy that serves all HTTP versions over TLS.
 struct Server {
     _proxy: Proxy,
     listen: SocketAddr,
@@ -119,7 +119,7 @@ impl Client {
     }
 }
 
-/// Reads a request body, and responds with the number of bytes given in the path.
+/// Acts as a test origin: reads a request body, and responds with as many bytes as the request path specifies.
 async fn respond(stream: &mut TcpStream, head: &str) {
     let length = header_value(head, "content-length").map_or(0, |length| length.parse().unwrap());
     stream.read_exact(&mut vec![0; length]).await.unwrap();

@@ -52,7 +52,7 @@ fn test_message(number: u64, text: impl Into<String>) -> TestMessage {
 type MessageStream = Pin<Box<dyn Stream<Item = Result<TestMessage, Status>> + Send>>;
 
 /// The gRPC service of the tests: `Say` responds once, `List` streams a given number of messages, `Chat` responds to
-/// each message, `Wait` responds once the test releases it, and `Fail` returns an error status without a message.
+/// each message, `Wait` blocks until the test sets a flag, and `Fail` returns an error status without a message.
 #[derive(Clone, Default)]
 struct TestService {
     /// Number of gRPC calls to the test service that were cancelled before they completed.

@@ -25,7 +25,8 @@ const REFUSED_STREAM: u32 = 7;
 const COMPRESSION_ERROR: u32 = 9;
 const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// Returns an origin that responds to `GET /` and leaves all other requests pending, and its count of `GET /` requests.
+/// Starts a test origin that responds to `GET /` and leaves all other requests pending. Returns it with a counter of
+/// its `GET /` requests.
 async fn origin() -> (Origin, Arc<AtomicUsize>) {
     let requests = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&requests);

@@ -41,7 +41,8 @@ fn get() -> Vec<u8> {
     frame(HEADERS, &qpack_block(&GET, &[HOST]))
 }
 
-/// Sends bytes on a request stream, and returns the response status or the error code of the stream reset.
+/// Sends raw bytes on a new HTTP/3 request stream, and returns the response status or the error code of the stream
+/// reset.
 async fn send_raw_request(connection: &Connection, bytes: &[u8]) -> Result<u16, u64> {
     let (mut send, recv) = connection.open_bi().await.unwrap();
     send.write_all(bytes).await.unwrap();

@@ -129,7 +129,7 @@ impl NameServer {
         self.put(name, Reply::Code(code));
     }
 
-    /// Gives `name` SRV records, each written as `priority weight port host`.
+    /// Sets the SRV records of `name` on the test DNS server, each written as `priority weight port host`.
     pub(crate) fn set_service(&self, name: &str, records: &[&str]) {
         let record = |record: &&str| {
             let [priority, weight, port, host] = record.split(' ').collect::<Vec<_>>()[..] else {

@@ -30,7 +30,8 @@ use tokio::{
 pub(crate) enum Network {
     Loopback,
     Link(Shape),
-    /// An address that leads back to 127.0.0.1 over a link that was set up outside the test.
+    /// The test traffic goes to this IP address, which is routed back to 127.0.0.1 over a network link that was set up
+    /// outside the test.
     External(IpAddr),
 }
 
@@ -53,7 +54,7 @@ const SEGMENT_BYTES: usize = 64 << 10;
 const BURST: Duration = Duration::from_millis(5);
 const QUEUE_PACKETS: usize = 1 << 16;
 
-/// Runs a test over loopback and over [`WAN`] at the same time.
+/// Runs a test concurrently over loopback and over the simulated wide-area network [`WAN`].
 pub(crate) async fn on_each_network(test: impl AsyncFn(Network)) {
     tokio::join!(Box::pin(test(Network::Loopback)), Box::pin(test(WAN)));
 }

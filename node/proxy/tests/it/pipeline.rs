@@ -391,8 +391,8 @@ async fn layers_see_the_normalized_path_and_their_headers_cannot_be_forged() {
     );
 }
 
-/// Serves an app that sets `x-user` by forward auth and `x-tier` by a route, and removes `x-role` and `x-internal`. The
-/// URI that the auth service received is in `x-uri`.
+/// Starts a test app that sets the request headers `x-user` by forward auth and `x-tier` by a route, and removes
+/// `x-role` and `x-internal`. The auth service echoes the URI that it received in the `x-uri` header.
 async fn serve_with_forward_auth(origin: &Origin) -> (Proxy, SocketAddr, Origin) {
     let service = Origin::new(|mut stream| {
         Box::pin(async move {

@@ -197,7 +197,7 @@ async fn serve_faulty_http1(mut stream: TcpStream, mut random: Random, received:
     }
 }
 
-/// Counts of the responses that all clients have received.
+/// Counts of the complete and the failed responses that all test clients have received.
 #[derive(Default)]
 struct ResponseCounts {
     complete: AtomicUsize,

@@ -54,7 +54,7 @@ async fn get_host(stream: &mut TcpStream, host: &str) -> (u16, String) {
     (status(&head), body)
 }
 
-/// Sends one request on a new connection.
+/// Sends one GET request for `host` on a new connection, and returns the response status and body.
 async fn get_host_once(listen: SocketAddr, host: &str) -> (u16, String) {
     get_host(&mut connect(listen).await, host).await
 }

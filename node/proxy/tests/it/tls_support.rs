@@ -87,7 +87,8 @@ impl TestCa {
         CertificateSource::Named { directory: self.directory.path().to_owned(), name: name.to_owned() }
     }
 
-    /// Writes the CA certificate to a file outside the directory of issued certificates.
+    /// Writes the test CA's certificate to a file in a new temporary directory, separate from the certificates that it
+    /// has issued.
     pub(crate) fn root_file(&self) -> (TempDir, PathBuf) {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("ca.pem");
@@ -150,7 +151,7 @@ impl Client {
         self
     }
 
-    /// Presents the client certificate `name`, issued by `ca`.
+    /// Makes the test TLS client present a client certificate for `name`, issued by the test CA `ca`.
     pub(crate) fn with_client_cert(mut self, ca: &TestCa, name: &str) -> Client {
         self.identity = Some(ca.identity(name));
         self

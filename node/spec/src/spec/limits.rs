@@ -83,7 +83,7 @@ pub struct Limits {
     pub target_hard: u32,
     /// Rate limit per client; `None` = off.
     pub rate: Option<Rate>,
-    /// The further rate limits, if the spec has a list in `rate`. All of them apply.
+    /// The rate limits after the first, if the spec's `rate` field is a list. All of them apply.
     pub other_rates: Vec<Rate>,
 }
 

@@ -24,7 +24,8 @@ pub enum Override<T> {
 }
 
 impl<T> Override<T> {
-    /// Returns the setting in effect for the route or pool, given the app-level setting; `None` = off.
+    /// Returns the value of a setting that is in effect for a route or pool, which may inherit, override or disable the
+    /// app's value; `None` = off.
     pub fn resolve<'a>(&'a self, app: Option<&'a T>) -> Option<&'a T> {
         match self {
             Self::Inherit => app,
@@ -183,7 +184,8 @@ impl AppSpec {
 }
 
 impl PoolSettings<'_> {
-    /// Returns the `Host` header for all requests to this pool; `None` = that of the client, or of each target.
+    /// Returns the `Host` header for all requests to this upstream pool; `None` if the client's `Host` is kept or the
+    /// value differs per target.
     pub fn host_header(&self) -> Option<&str> {
         match &self.upstream.host {
             UpstreamHost::Client => None,

@@ -11,8 +11,8 @@ use crate::units;
 #[serde(default, deny_unknown_fields)]
 pub struct Rollout {
     pub strategy: RolloutStrategy,
-    /// How many nodes switch to the new generation at the same time: a number of nodes, or another [`MaxParallel`]
-    /// converted with `into()`. [`Rollout::parallelism`] decodes it.
+    /// How many nodes a rollout switches to the new config generation at the same time. Holds a plain node count, or
+    /// any other [`MaxParallel`] setting encoded as an integer with `into()`; [`Rollout::parallelism`] decodes it.
     #[serde(deserialize_with = "max_parallel")]
     pub max_parallel: u32,
     /// Number of canary nodes, which shift traffic to the new generation in the configured percentage steps before all

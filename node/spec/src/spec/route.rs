@@ -121,7 +121,7 @@ pub struct Match {
     /// Regular expression that must match anywhere in the path, unless it is anchored. It has the syntax of the `regex`
     /// crate and works on bytes.
     pub path_regex: Option<String>,
-    /// Methods that the route matches.
+    /// HTTP methods that the route matches.
     pub methods: Vec<String>,
     /// Conditions on request headers that must hold for the route to match. Header names are case-insensitive.
     pub headers: BTreeMap<String, ValueMatch>,

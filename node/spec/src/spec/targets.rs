@@ -194,8 +194,9 @@ impl Target {
 }
 
 impl Balance {
-    /// Sentinel for a load balancer panic threshold that the app spec does not set. It must differ from an explicit 0,
-    /// because specs stored while the default was 30 include that 0 in their canonical form and digest.
+    /// Sentinel value meaning that the app spec sets no panic threshold for load balancing. It must differ from an
+    /// explicit 0: the default used to be 30, so specs stored back then include an explicit 0 in their canonical form
+    /// and digest.
     pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
 
     /// Returns the load balancer's panic threshold in percent: 0 (off) unless the app spec sets it.

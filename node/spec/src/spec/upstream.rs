@@ -109,7 +109,7 @@ pub struct TcpKeepalive {
     /// Interval between TCP keepalive probes.
     #[serde(deserialize_with = "units::duration")]
     pub interval: Duration,
-    /// Number of unanswered probes after which the connection is closed.
+    /// Number of unanswered TCP keepalive probes after which the connection is closed.
     pub count: u32,
 }
 

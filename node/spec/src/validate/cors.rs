@@ -50,7 +50,7 @@ pub(super) fn validate(cors: &Cors, findings: &mut Findings) {
     }
 }
 
-/// Whether the text is `scheme://host[:port]`, where the host may start with `*.`.
+/// Whether the text is a CORS origin of the form `scheme://host[:port]`, where the host may start with `*.`.
 fn is_origin(text: &str) -> bool {
     text.split_once("://").is_some_and(|(scheme, authority)| {
         !scheme.is_empty()

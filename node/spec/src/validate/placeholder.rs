@@ -30,7 +30,8 @@ const SYNONYMS: [(&str, &[&str]); 12] = [
 /// The kind of route setting that a string appears in, which determines the placeholders that are expanded in it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TextContext {
-    /// A request header value, in which [`REQUEST_PLACEHOLDERS`] are expanded.
+    /// The text being validated is a request header value, in which the placeholders in [`REQUEST_PLACEHOLDERS`] are
+    /// expanded.
     RequestHeader,
     /// A response header value, in which no placeholders are expanded. URI templates such as `</users/{id}>` are common
     /// there, so only known placeholder names are reported as errors.

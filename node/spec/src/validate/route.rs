@@ -20,7 +20,8 @@ mod policy;
 
 pub(super) use actions::validate_header;
 
-/// Largest number of routes. Each is a metric label value, and they are matched in order.
+/// Maximum number of routes in an app. It is limited because each route name is a metric label value, and routes are
+/// matched in order.
 const MAX_ROUTES: usize = 1_000;
 /// Maximum number of regular expressions in an app's routes. Each is compiled, and evaluated for every request that
 /// reaches its route.

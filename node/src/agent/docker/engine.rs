@@ -44,7 +44,7 @@ impl Engine {
         self.get(&format!("/containers/{id}/json")).await
     }
 
-    /// Opens the event stream for the containers that match the filter.
+    /// Opens the Docker Engine event stream for the containers that match the filter.
     pub(super) async fn events(&self, filter: &Value) -> Result<EventStream, String> {
         let mut filter = filter.clone();
         filter["type"] = json!(["container"]);

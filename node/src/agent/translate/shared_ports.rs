@@ -37,7 +37,7 @@ impl Fixture {
         app
     }
 
-    /// Returns why the proxy rejects the two apps sharing the port; `None` if it accepts both.
+    /// Returns the error with which the proxy rejects two apps that share a port; `None` if it accepts both.
     fn proxy_rejection(&self, one: &spec::AppSpec, other: &spec::AppSpec) -> Option<String> {
         let generation = self.generation.get() + 1;
         self.generation.set(generation);
@@ -88,7 +88,7 @@ fn http(hosts: &[&str]) -> Value {
     json!({ "listen": [{ "protocol": "http", "hosts": hosts }], "targets": ["a:1"] })
 }
 
-/// Builds an app with one route for each list of hosts, and no default pool.
+/// Builds a test app spec with one route for each list of host names, and no default upstream pool.
 fn routed(protocol: &str, hosts: &[&[&str]]) -> Value {
     let route = |(number, hosts): (usize, &&[&str])| json!({ "name": format!("r{number}"), "match": { "host": hosts }, "pool": "p" });
     let routes: Vec<Value> = hosts.iter().enumerate().map(route).collect();

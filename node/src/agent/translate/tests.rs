@@ -27,7 +27,7 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> pro
     )
 }
 
-/// Returns one empty WebAssembly module, for use by a filter.
+/// Returns a set of filter modules for tests that contains one empty WebAssembly module.
 fn code() -> FilterModules {
     let module = b"\0asm\x01\0\0\0".as_slice();
     [(spec::ModuleDigest::of(module), proxy::FilterModule::new(module))].into()

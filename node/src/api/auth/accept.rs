@@ -50,7 +50,8 @@ pub(crate) struct AcceptedStream {
     preauth: Option<PreauthGuard>,
 }
 
-/// Holds the permit of an unauthenticated connection, and the deadline at which it is closed.
+/// Holds an unauthenticated connection's permit under the limit on such connections, and the deadline at which the
+/// connection is closed.
 struct PreauthGuard {
     _permit: Permit,
     deadline: Pin<Box<Sleep>>,

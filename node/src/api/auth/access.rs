@@ -28,11 +28,11 @@ use crate::{
 /// How often the caller of an open gRPC stream is checked to be still authorized.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The credential and the user with which a call was authorized.
+/// The credential and the user with which an API call was authorized.
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
     credential: Credential,
-    /// The user who made the call, with the permissions at that time.
+    /// The user who opened the API stream, with the permissions that the user had at that time.
     user: Option<(String, User)>,
 }
 

@@ -65,7 +65,8 @@ impl<S> Layer<S> for AuthzLayer {
     }
 }
 
-/// Marks a call from an address that is over its rate limit. It may proceed if it carries a valid token.
+/// Marks a gRPC call from a client address that has exceeded its rate limit. The call may still proceed if it carries a
+/// valid token.
 #[derive(Clone, Copy)]
 struct OverLimit(IpAddr);
 

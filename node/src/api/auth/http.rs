@@ -27,7 +27,7 @@ const ANONYMOUS_USER: &str = "anybody";
 
 /// The parts of an HTTP request that are needed to authenticate its caller.
 pub(crate) struct HttpAuthRequest<'a> {
-    /// The local address of the connection.
+    /// The server-side address of the connection on which the HTTP API request arrived.
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
     /// Which kind of local process, if any, opened the connection. It is looked up once, when a request first needs it.
@@ -78,7 +78,8 @@ impl AuthzLayer {
     }
 }
 
-/// Authenticates a caller without a token. `owner` is the caller's uid on this machine, if known. Performs no I/O.
+/// Authenticates an HTTP API caller that presented no token. `owner` is the caller's uid on this machine, if known.
+/// Performs no I/O.
 fn caller_without_token(is_secured: bool, owner: Option<u32>, is_public: bool) -> Caller {
     match owner {
         Some(_) if !is_secured => Caller::Anyone,

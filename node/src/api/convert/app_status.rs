@@ -33,7 +33,7 @@ pub(super) struct AppStatus {
 /// The status of an app on one node that is assigned to serve it.
 enum NodeStatus {
     Serving,
-    /// The node serves the app, but has the given problem.
+    /// The node serves the app in a degraded state; the string describes the problem.
     Degraded(String),
     Failing(String),
     /// The leader has no report from the node yet, for example because it was just elected.

@@ -32,7 +32,7 @@ pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<
     Ok(authorized.bind(Change::ApplyApps { apps: place_all(&caller.control, fleet, changes)? }))
 }
 
-/// Computes what applying the apps would do, without changing anything.
+/// Performs a dry run of applying app specs: computes the resulting changes without modifying the cluster.
 pub(super) fn plan(
     caller: &CallerContext,
     request: v1::PlanAppsRequest,

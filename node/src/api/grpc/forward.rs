@@ -25,7 +25,7 @@ pub(super) enum Leader {
     Other(Channel),
 }
 
-/// Returns the leader, as far as this node knows.
+/// Returns the Raft leader that must handle a gRPC request, as far as this node knows.
 pub(super) fn leader<T>(replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
     leader_on(PeerChannel::Forwarded, replica, request)
 }
@@ -79,7 +79,7 @@ async fn leader_changed(replica: &Replica) -> Status {
     Status::unavailable("the leader was lost before it responded")
 }
 
-/// Whether another node has forwarded the request.
+/// Whether this API request was forwarded by another node, as happens to requests that only the leader can handle.
 pub(super) fn is_forwarded<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(FORWARDED)
 }

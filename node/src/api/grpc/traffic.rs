@@ -62,7 +62,8 @@ pub(super) fn aggregate(
 }
 
 impl TrafficWatch {
-    /// Sums the traffic of all nodes for the sampling intervals that have ended since the last reply.
+    /// Sums the traffic statistics of all nodes, for the sampling intervals that have ended since the last reply to the
+    /// watching API client.
     async fn collect(&self) -> TrafficReply {
         let after = self.request.get_ref().after;
         let local_reply = local(&self.shared, &self.request);

@@ -16,7 +16,8 @@ const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-i
 /// no I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestSource<'a> {
-    /// The bearer token from the `Authorization` header. Other websites cannot know it.
+    /// The HTTP API request has this bearer token in its `Authorization` header. It cannot be a forged cross-site
+    /// request, because other websites do not know the token.
     Token(&'a str),
     /// The HTTP request comes from the connection's peer itself: it is neither forwarded by a proxy nor cross-site.
     Direct,

@@ -19,8 +19,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size of a response from another region's HTTP API, in bytes. A list of 10,000 apps takes a few MiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Queries the other regions, and returns each as a JSON object with its [`RESOURCES`], or with a `problem` field that
-/// says why they could not be fetched.
+/// Queries the clusters of the other regions for the dashboard. Returns a JSON object for each, with the API resources
+/// listed in [`RESOURCES`], or with a `problem` field that says why they could not be fetched.
 pub(super) async fn query_all(regions: &[OtherRegion]) -> Value {
     json!({ "regions": join_all(regions.iter().map(query_region)).await })
 }

@@ -27,10 +27,10 @@ pub(crate) enum HttpMethod {
 pub(crate) enum ResponseMode {
     /// The gRPC call returns one message. As server-sent events, the message is sent again after every change.
     Single,
-    /// Each message of the response stream is a full snapshot that replaces the previous one.
+    /// Each message of the gRPC response stream holds the complete current state, and replaces the previous message.
     Latest,
-    /// Each gRPC response message adds to the previous ones. For server-sent events, the request field `follow` is set
-    /// to receive new messages.
+    /// Each message of the gRPC response stream is an incremental update. `follow` names the request field that is set
+    /// to keep receiving new messages when they are sent as server-sent events.
     Incremental { follow: &'static str, cursor: Cursor },
     /// The gRPC response messages are the chunks of a file download.
     File,
@@ -39,9 +39,10 @@ pub(crate) enum ResponseMode {
 /// How a client resumes an interrupted event stream. `after` names the request field that takes the position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// The event stream needs no resume position, because every message replaces the previous ones.
+    /// The event stream needs no position from which to resume after a reconnect, because every message supersedes the
+    /// previous ones.
     None,
-    /// The event stream resumes from the Raft log index in the last message.
+    /// The server-sent event stream resumes after a reconnect from the Raft log index in the last message.
     Index { after: &'static str },
     /// The event stream resumes from the time of the last log record, in microseconds since the Unix epoch.
     Time { after: &'static str },

@@ -219,7 +219,8 @@ impl Session for StateOfTheWorld {
         }
     }
 
-    /// Returns only the changed resources, which EDS allows even in state-of-the-world mode.
+    /// Builds the next Envoy endpoint discovery (EDS) response. It contains only the changed resources, which EDS
+    /// allows even in state-of-the-world mode.
     fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<DiscoveryResponse> {
         let updates = self.stream.take_updates(services);
         if updates.is_empty() {

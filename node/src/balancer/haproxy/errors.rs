@@ -91,7 +91,8 @@ impl CommandError {
     }
 }
 
-/// Whether a still pending HAProxy command is unexplained, meaning that no error was reported for its backend.
+/// Whether no error was reported for the backend of an HAProxy command that is still needed after a sync, so that the
+/// command failed to take effect for an unknown reason.
 pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
     failures.iter().all(|failure| failure.backend() != backend(command))
 }

@@ -14,7 +14,8 @@ use crate::balancer::{
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan {
     pub(super) commands: Vec<String>,
-    /// Commands that delete servers. HAProxy refuses them while a server has sessions, which is not an error.
+    /// HAProxy runtime API commands that delete backend servers. HAProxy rejects them while a server has sessions,
+    /// which is not treated as an error.
     pub(super) deletions: Vec<String>,
     /// The current state in HAProxy of the server for each desired endpoint.
     pub(super) servers: Vec<status::Server>,
@@ -24,7 +25,8 @@ pub(super) struct Plan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WeightSource {
     Fleet,
-    /// HAProxy's configuration file sets the weights, because the backend's static algorithm rejects changes.
+    /// The server weights are left to HAProxy's configuration file, because the backend's static balancing algorithm
+    /// rejects weight changes at runtime.
     ConfigFile,
 }
 

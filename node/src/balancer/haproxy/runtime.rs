@@ -17,7 +17,8 @@ const LINE_BYTES_MAX: usize = 8 << 10;
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Timeout for connecting to HAProxy's runtime API.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time between two reads of a response. A busy or distant HAProxy sends its response in parts.
+/// Maximum time between two reads of a response from HAProxy's runtime API. A busy or distant HAProxy sends its
+/// response in parts.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a whole request to HAProxy's runtime API, from connecting to the end of the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);

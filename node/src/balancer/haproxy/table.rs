@@ -22,7 +22,7 @@ pub(super) struct Server {
     pub(super) admin: u32,
     /// The HAProxy server's operational state; 0 if it fails its health check.
     pub(super) operational: u32,
-    /// Whether the server has an agent check, which can change its weight and state.
+    /// Whether the HAProxy server has an agent check, which can change its weight and state.
     pub(super) has_agent: bool,
 }
 

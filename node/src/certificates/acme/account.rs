@@ -29,7 +29,7 @@ pub(super) struct AccountSession {
 /// the other fields.
 #[derive(Clone, Serialize, Deserialize)]
 struct StoredAccount {
-    /// The contact URLs registered with the CA, or `None` if unknown.
+    /// The contact URLs of the ACME account as registered with the CA, or `None` if unknown.
     #[serde(default)]
     contact: Option<Vec<String>>,
     #[serde(flatten)]

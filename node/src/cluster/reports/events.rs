@@ -29,8 +29,8 @@ const EVENTS_MAX: usize = 256;
 pub(super) struct EventDetector {
     pub(super) pending: Vec<Transition>,
     last_event_at: BTreeMap<(NodeId, AppName), Instant>,
-    /// For each config generation whose change event is delayed by rate limiting, the earlier report against which the
-    /// node's next report is compared.
+    /// The baseline status report of each config generation whose change event is delayed by rate limiting. The node's
+    /// next report is compared with it, so that the change is not missed.
     deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
 }
 
@@ -171,7 +171,8 @@ mod tests {
         passing.iter().map(of).collect()
     }
 
-    /// Feeds node reports, each with its arrival time in seconds, to the detector, and returns the event messages.
+    /// Feeds node status reports, each with its arrival time in seconds, to the detector that derives cluster events
+    /// from successive reports, and returns the event messages.
     fn collect_events(reports: &[(u64, Generations)]) -> Vec<(u64, String)> {
         let mut detector = EventDetector::default();
         let start = Instant::now();

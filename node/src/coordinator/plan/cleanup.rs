@@ -77,8 +77,8 @@ fn remove(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
     }
 }
 
-/// Assigns the app to nodes that should run it and withdraws it from those that should not. During a rollout this
-/// handles only nodes that are leaving; the `join` module adds nodes.
+/// Assigns an app to the nodes that should run it and withdraws it from those that should not. During a rollout this
+/// handles only nodes that the app is leaving, because nodes are then added separately, by the `join` module.
 pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut Plan) {
     // A new leader does not know yet which nodes are alive.
     if !view.observed.grace_period_elapsed() {
@@ -154,7 +154,8 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
     wanted.into_iter().collect()
 }
 
-/// Requests new ports where a port that the cluster allocated is in use by another process.
+/// Plans the allocation of new listening ports for an app on the nodes where another process has bound a port that the
+/// cluster allocated.
 pub(super) fn reallocate_ports(view: &AppView<'_>, plan: &mut Plan) {
     for entry in view.assigned.iter().filter(|entry| is_desired(entry)) {
         if let Some(taken) = replaceable_ports(view, entry) {
@@ -164,8 +165,8 @@ pub(super) fn reallocate_ports(view: &AppView<'_>, plan: &mut Plan) {
     }
 }
 
-/// Returns the ports that block a config generation because another process has bound them; `None` if there are none,
-/// or no replacements are available.
+/// Returns the ports that a config generation failed to bind on a node because another process uses them; `None` if
+/// there are none, or no other ports can be allocated instead.
 pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) -> Option<Vec<u16>> {
     let report = view.report(entry.node, entry.generation)?;
     let is_rejected = report.readiness == Readiness::Rejected && !report.taken_ports.is_empty();

@@ -155,7 +155,7 @@ fn served_apps(fleet: &Fleet, node: NodeId) -> BTreeSet<&AppName> {
     serving.map(|((app, _), _)| app).collect()
 }
 
-/// All nodes of the cluster except the draining `node`.
+/// A view of all cluster nodes except the one that is being drained (`node`).
 struct OtherNodes<'a> {
     fleet: &'a Fleet,
     observed: &'a ObservedState,

@@ -250,8 +250,8 @@ mod tests {
         check(make_stats(30, 6), make_stats(0, 0), "20.0 % of 30 requests were answered with 5xx");
     }
 
-    /// Builds the traffic counters for a rollout observation period of `seconds`. `baseline` holds the request rate,
-    /// the minimum request rate and the rate of rejected connections before the rollout, each per second.
+    /// Builds test traffic counters for a rollout observation period of `seconds`. `baseline` holds three per-second
+    /// rates from before the rollout: requests, minimum requests and rejected connections.
     fn traffic(seconds: u64, (requests, rejected): (u64, u64), baseline: (u64, u64, u64)) -> BakeWindow {
         BakeWindow {
             age: Duration::from_secs(seconds),

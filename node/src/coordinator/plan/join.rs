@@ -29,7 +29,7 @@ impl Join {
         matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
     }
 
-    /// Whether this planned step assigns `generation` to `node`.
+    /// Whether this planned rollout step assigns the given config generation to the given node.
     pub(super) fn assigns(&self, node: NodeId, generation: GenerationId) -> bool {
         self.next.is_ok() && (self.node, self.generation) == (node, generation)
     }

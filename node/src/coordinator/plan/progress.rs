@@ -29,8 +29,8 @@ const BAKES_MAX: u32 = 3;
 /// Minimum observation period that a rollout step must have before a lack of traffic can fail the rollout. Nodes report
 /// their counters about once per second, so in a shorter period the last report may simply predate the traffic.
 const SILENT_BAKE_MIN: Duration = Duration::from_secs(3);
-/// Delay before a node's `Ready` rollout step is written to the Raft log. A node that can start shifting traffic sooner
-/// skips that log entry.
+/// Delay before the leader records in the Raft log that a node is ready for a rollout's new config generation. If the
+/// node can start shifting traffic sooner, that log entry is skipped.
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 
 /// The next action of a rollout on one node.
@@ -269,8 +269,8 @@ impl ActiveRollout<'_> {
         fleet.next_host_owners(self.view.name).into_iter().filter_map(newest).collect()
     }
 
-    /// Returns the reason to roll back if an app that was to take over a host has failed or was rolled back. This app
-    /// then keeps the host.
+    /// Returns the reason to roll back a rollout that hands a host name over to another app, if that app's rollout has
+    /// failed or was rolled back. The original app then keeps the host name.
     fn failed_handover(&self, next_owners: &[NextOwner<'_>]) -> Option<String> {
         let is_rolled_back = |owner: &&NextOwner<'_>| match owner.rollout.state {
             RolloutState::RollingBack | RolloutState::RolledBack | RolloutState::Failed => {
@@ -404,8 +404,8 @@ impl ActiveRollout<'_> {
         in_waves && policy.canaries() > 0 && self.waits_for_promotion(100)
     }
 
-    /// Records the `Ready` rollout step for nodes that are ready but still cannot shift traffic `READY_RECORD_DELAY`
-    /// after they started preparing the new generation.
+    /// Marks nodes as `Ready` in the rollout if they have prepared the new config generation but are still waiting to
+    /// shift traffic to it, once a fixed delay (`READY_RECORD_DELAY`) has passed since they started preparing.
     fn record_ready(
         &self,
         may_shift: &[NodeId],

@@ -345,7 +345,7 @@ impl Simulation {
         self.reports.insert(id, (since, now, observed));
     }
 
-    /// Heals all faults and runs until the cluster has converged.
+    /// Clears all injected faults and runs the rollout simulation until the cluster has converged.
     fn heal_and_converge(&mut self) {
         self.trace(|| "all faults are healed".to_owned());
         for node in self.nodes.values_mut() {

@@ -46,7 +46,7 @@ pub(crate) enum WaitReason {
         host: String,
         to: AppName,
     },
-    /// A certificate that the app needs has been ordered but not issued yet.
+    /// The rollout waits for a certificate that the app needs, which has been ordered but not issued yet.
     Certificate {
         host: String,
         reason: String,
@@ -58,12 +58,13 @@ pub(crate) enum WaitReason {
         required: u64,
         left: Duration,
     },
-    /// The rollout step's observation period has elapsed, and previously steady traffic has stopped.
+    /// The rollout is waiting because previously steady traffic has stopped, although the observation period of its
+    /// current step has elapsed.
     Silent {
         description: String,
         left: Duration,
     },
-    /// No other node has a healthy replica of the app.
+    /// The rollout is waiting because no other node has a healthy replica of the app.
     LastReplica,
     /// The new generation was ready on the node earlier in the rollout, but is no longer ready.
     NotReady {
@@ -93,7 +94,8 @@ pub(crate) enum WaitReason {
     Removing {
         in_use: u64,
     },
-    /// The node keeps the config generation until the node that replaces it serves the app.
+    /// The rollout is waiting because this node must keep running the app's config generation until its replacement
+    /// node serves the app.
     AwaitingReplacement,
     /// The node waits to join the rollout until the app's previous stable config generation is healthy on it.
     StableFirst,

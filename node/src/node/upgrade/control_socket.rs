@@ -43,9 +43,9 @@ struct Request {
     /// The binary to upgrade to; `None` means the file that the node was started from, which may have been replaced
     /// since.
     binary: Option<PathBuf>,
-    /// Whether `binary` is only the upgrade client's guess of the path by which the node was started. The guess is
-    /// meant for nodes of version 0.2, which resolve the symbolic links in that path and would otherwise restart their
-    /// old binary.
+    /// Whether the executable path in this upgrade request (`binary`) is only the CLI's guess of the path by which the
+    /// node was started. The guess is meant for nodes of version 0.2, which resolve the symbolic links in that path and
+    /// would otherwise restart their old binary.
     is_guess: bool,
 }
 

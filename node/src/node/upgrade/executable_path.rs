@@ -46,7 +46,8 @@ pub(crate) fn current() -> PathBuf {
     path.or_else(|| env::current_exe().ok()).unwrap_or_else(|| "flotilla".into())
 }
 
-/// The path by which another process was probably started; `None` if this process may not inspect it.
+/// Guesses the executable path with which another process was started, from its entries in `/proc`; `None` if this
+/// process may not inspect it.
 pub(crate) fn guess(pid: i32) -> Option<PathBuf> {
     let process = PathBuf::from(format!("/proc/{pid}"));
     let arguments = fs::read(process.join("cmdline")).ok()?;

@@ -147,7 +147,8 @@ impl OldProcess {
         failed.next().map_or(Ok(()), |(reason, app)| Err(format!("app {app} does not serve: {reason}")))
     }
 
-    /// Reports that this process is serving. The old process then drains its sessions and exits.
+    /// Notifies the old process of a binary upgrade that the new process is serving. The old process then drains its
+    /// sessions and exits.
     pub(crate) fn report_serving(&mut self) -> anyhow::Result<()> {
         self.channel.send(&ChildMessage::Serves).context("failed to notify the old process")
     }
@@ -223,7 +224,8 @@ fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyh
     Ok(waiting)
 }
 
-/// Returns a copy of the cluster state in which this node only prepares the config generations that it should serve.
+/// Returns a copy of the cluster state in which the config generations that this node should serve are only prepared,
+/// without taking traffic. Used by the new process of a binary upgrade.
 fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     let mut fleet = fleet.clone();
     // Ports for ACME challenges are opened by the agent that serves, which also closes them again.

@@ -30,10 +30,10 @@ const FLEET_BYTES_MAX: usize = 1 << 30;
 #[serde(default)]
 pub(super) struct Hello {
     pub(super) version: String,
-    /// Id of the node; 0 if it belongs to no cluster.
+    /// Id of the node whose binary is being upgraded; 0 if it belongs to no cluster.
     pub(super) node: u64,
-    /// Size in bytes of the cluster state that the node serves, which is sent after this message in the Raft snapshot
-    /// encoding.
+    /// Size in bytes of the cluster state that the node serves. In a binary upgrade, that state is sent to the new
+    /// process after this message, in the Raft snapshot encoding.
     pub(super) fleet_bytes: usize,
     /// Number of traffic threads, which is also the number of sockets of each port.
     pub(super) workers: usize,
@@ -68,12 +68,13 @@ pub(super) enum ChildMessage {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Handoff {
-    /// The node's current id, as in [`Hello`].
+    /// The node's current id, which the two processes of a binary upgrade also exchange in the [`Hello`] message.
     pub(super) node: u64,
     /// Size in bytes of the cluster state that the node served last. The state is sent after this message and before
     /// the listening sockets.
     pub(super) fleet_bytes: usize,
-    /// Listening addresses of apps, each with its number of sockets. Their file descriptors are passed in this order.
+    /// Listening addresses of apps, each with its number of sockets. In a binary upgrade, their file descriptors are
+    /// passed to the new process in this order.
     pub(super) apps: Vec<(IpAddr, u16, usize)>,
     /// The node's own listening addresses, as opposed to those of apps, with one socket each.
     pub(super) own: Vec<SocketAddr>,

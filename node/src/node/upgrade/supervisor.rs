@@ -30,7 +30,8 @@ use tokio::{
 
 /// How often to poll for exited children. When two exit at once, their SIGCHLD signals may be merged.
 pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a signal that a runtime thread received just before it exited.
+/// How long a process that is becoming the supervisor after a binary upgrade waits for a stop signal that one of its
+/// runtime threads may have received just before exiting.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_millis(20);
 const FORWARDED_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
 
@@ -55,11 +56,11 @@ impl StopSignals {
     }
 }
 
-/// Forwards stop signals to the children of this process.
+/// Forwards stop signals from the supervisor process to its child processes.
 ///
-/// A child that is just exiting after its own upgrade does not forward a signal. Its new process becomes a child of
-/// this process a moment later, and gets the signals then. A process that has forwarded a signal waits for its
-/// children, so none gets a signal twice, which would abort its sessions.
+/// A child that is exiting after a binary upgrade does not forward a signal to its replacement. The replacement is
+/// reparented to the supervisor a moment later, and gets the signals then. A process that has forwarded a signal waits
+/// for its children, so no process gets a signal twice, which would abort its sessions.
 #[derive(Default)]
 pub(super) struct SignalRelay {
     received: Vec<Signal>,

@@ -57,7 +57,8 @@ pub(crate) struct LogState {
 pub(crate) struct PeerState {
     pub(crate) id: NodeId,
     pub(crate) name: String,
-    /// The peer's log state; `None` if the peer has no store, or runs a version that does not report it.
+    /// The state of the peer's Raft log; `None` if the peer has no Raft store, or runs a version that does not report
+    /// it.
     pub(crate) log: Option<LogState>,
     pub(crate) last_index: u64,
     pub(crate) leader: Option<NodeId>,
@@ -68,11 +69,11 @@ pub(crate) struct PeerState {
     /// Highest committed log index that the peer knows this node to have stored.
     pub(crate) high_water_mark: u64,
     pub(crate) membership: MembershipStatus,
-    /// Whether another process has just reported to the peer under this node's identity.
+    /// Whether the peer has just received a status report from another process that uses this node's identity.
     pub(crate) reports_duplicate: bool,
     pub(crate) difference: Option<Difference>,
-    /// Whether the peer has acknowledged writes that a recovered cluster lacks, and so will not join that cluster
-    /// automatically. See [`Decision::keeps_history`].
+    /// Whether the peer has acknowledged writes that are missing from a cluster created by disaster recovery, and so
+    /// will not join that cluster automatically. See [`Decision::keeps_history`].
     pub(crate) keeps_history: bool,
 }
 
@@ -91,7 +92,8 @@ pub(crate) struct RelatedNode {
     pub(crate) lacks_our_history: bool,
     pub(crate) lacks_our_write: bool,
     pub(crate) has_write_we_lack: bool,
-    /// Whether this node's cluster was still running after `cluster recover` created the other cluster from it.
+    /// Whether this node's cluster kept running after disaster recovery (`cluster recover`) created a second cluster
+    /// from its state.
     pub(crate) we_ran_after_recovery: bool,
 }
 
@@ -122,7 +124,7 @@ pub(crate) enum MembershipStatus {
 pub(crate) enum Difference {
     /// The two replicas have different state digests at the same Raft log index.
     Digest,
-    /// The replicas have committed different entries.
+    /// The two Raft replicas have committed different log entries.
     History,
 }
 
@@ -130,10 +132,11 @@ pub(crate) enum Difference {
 pub(crate) enum Participation {
     #[default]
     Full,
-    /// The store has lost entries that the node acknowledged. The node neither votes nor accepts entries.
+    /// The node's Raft store has lost log entries that the node acknowledged, so the node neither votes nor accepts new
+    /// entries.
     Stale,
-    /// The node's Raft store had lost acknowledged entries. The node votes again, but only for a candidate whose log
-    /// reaches the log id `floor`.
+    /// The node has resumed voting after its Raft store lost acknowledged entries, but votes only for candidates whose
+    /// log reaches the log id `floor`.
     Resumed { floor: Option<LogId> },
 }
 
@@ -143,11 +146,11 @@ pub(crate) struct Decision {
     pub(crate) is_stale: bool,
     /// Whether this node rejects changes from users.
     pub(crate) is_read_only: bool,
-    /// Whether this node has acknowledged writes that a recovered cluster lacks, and so will not join that cluster
-    /// automatically.
+    /// Whether this node has acknowledged writes that the new cluster created by a disaster recovery lacks, and so will
+    /// not join that cluster automatically.
     pub(crate) keeps_history: bool,
-    /// Messages about problems that a consistency check found and that an operator must resolve, each with the steps to
-    /// take.
+    /// Messages about problems that a Raft consistency check found and that an operator must resolve, each with the
+    /// steps to take.
     pub(crate) alarms: Vec<String>,
 }
 
@@ -178,7 +181,8 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// Returns the node's own cluster as the cluster to rejoin.
+    /// Creates the destination for a node that must rejoin a cluster, in the case where that is the cluster it already
+    /// belonged to.
     pub(crate) fn own_cluster(identity: &Identity, addresses: Vec<String>) -> Self {
         Self { cluster: ClusterRef::from_identity(identity), addresses, has_diverged: false }
     }
@@ -205,8 +209,8 @@ pub(super) fn decide(view: &ClusterView) -> Decision {
 }
 
 impl ClusterView {
-    /// Returns the cluster that `cluster rejoin` joins: one that was split from this cluster by a recovery and has a
-    /// leader, or else this node's own cluster.
+    /// Returns the cluster that the `cluster rejoin` command makes this node join: one that disaster recovery split
+    /// from this node's cluster and that has a leader, or else this node's own cluster.
     pub(crate) fn manual_destination(&self) -> Option<Destination> {
         if let Some(related) =
             self.related_nodes.iter().find(|related| related.is_leader && !related.has_removed_us)
@@ -225,9 +229,9 @@ impl ClusterView {
         self.peers.iter().find(|peer| peer.is_leader)
     }
 
-    /// Returns the peers whose records about this node are trusted. A node that follows a leader with a quorum trusts
-    /// only that leader, because the quorum's history wins. Peers with a divergent history are ignored, because their
-    /// log indexes are not comparable.
+    /// Returns the peers whose reports are used to detect that this node has lost Raft log entries. A node that follows
+    /// a leader with a quorum trusts only that leader, because the quorum's history is authoritative. Peers with a
+    /// divergent history are ignored, because their log indexes are not comparable.
     fn trusted_peers(&self) -> impl Iterator<Item = &PeerState> {
         let shares_history = |peer: &&PeerState| peer.difference != Some(Difference::History);
         self.peers.iter().filter(shares_history).filter(|peer| peer.is_leader || self.me.leader.is_none())
@@ -357,7 +361,7 @@ fn stale_alarm(node: &str) -> String {
     )
 }
 
-/// Whether this node's state differs from that of a live quorum.
+/// Whether this node's replicated state has diverged from that of a quorum of reachable Raft voters.
 fn has_diverged(view: &ClusterView) -> bool {
     let Some(LogState { voters, .. }) = &view.me.log else { return false };
     let is_majority = |count: usize| count * 2 > voters.len();
@@ -374,9 +378,9 @@ fn has_diverged(view: &ClusterView) -> bool {
     has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count())
 }
 
-/// Decides whether a stale node may take part in Raft again. It may have lost entries that only an unreachable voter
-/// still has. If all voters are reachable, the newest of their logs contains every surviving committed entry (Raft
-/// §5.4.1), and electing its owner is safe.
+/// Decides whether a node whose store has lost acknowledged log entries may take part in Raft again. Those entries may
+/// survive only on an unreachable voter. If all voters are reachable, the newest of their logs contains every surviving
+/// committed entry (Raft §5.4.1), and electing the voter with that log is safe.
 fn resume(view: &ClusterView) -> Option<Action> {
     if view.peers.iter().any(|peer| peer.difference.is_some()) {
         return None;

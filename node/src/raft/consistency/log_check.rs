@@ -43,7 +43,8 @@ impl SentAppend {
 }
 
 impl AckedIndexes {
-    /// Records a follower's response. Fails if the response contradicts an earlier acknowledgement.
+    /// Records a follower's AppendEntries response. Fails if it shows that the follower has lost log entries that it
+    /// acknowledged earlier.
     pub(crate) fn check(
         &self,
         follower: NodeId,
@@ -79,7 +80,8 @@ impl Replica {
         )
     }
 
-    /// Rejects a snapshot that ends at `last` if this node's store is stale or its history differs from the sender's.
+    /// Rejects a Raft snapshot that ends at the log id `last` if this node's store has lost acknowledged entries, or
+    /// its log history differs from the sender's.
     pub(crate) fn check_snapshot(&self, vote: &Vote, last: Option<LogId>) -> Result<(), ApiError> {
         self.check_leader(vote, last, std::iter::empty())
     }

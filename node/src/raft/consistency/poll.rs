@@ -16,17 +16,19 @@ use crate::raft::{convert, peer, replica::Replica};
 /// How long a consistency check waits for a peer's response. The timeout is short because this node may be the first of
 /// the cluster to start.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of members, of seed addresses and of former members that a consistency check polls. A subset is
-/// enough: all members record the voters' log progress, and the leader records every member's.
+/// Maximum number of nodes that a Raft consistency check polls from each of three groups: members, seed addresses and
+/// former members. A subset is enough: all members record the voters' log progress, and the leader records every
+/// member's.
 const POLLED_MAX: usize = 32;
-/// Maximum number of ids of earlier clusters, from which this one was recovered, that a consistency check uses to poll
-/// former members.
+/// Maximum number of predecessor clusters (those from which disaster recovery created this one) whose ids a Raft
+/// consistency check uses to poll former members.
 const PREDECESSORS_MAX: usize = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How a consistency check reaches other nodes: over gRPC, or over the simulated network.
 pub(crate) trait Transport: Sync {
-    /// Returns the seed addresses, which may reach a member when the addresses in the store are out of date.
+    /// Returns the seed addresses, at which a cluster member may be reachable when the member addresses in the Raft
+    /// store are out of date.
     fn seeds(&self) -> &[String];
     /// Sends a `Recall` request, which queries another node's state for a consistency check. Returns `None` if the call
     /// failed.
@@ -46,8 +48,8 @@ pub(crate) struct GrpcTransport<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct PollTarget {
     pub(crate) address: String,
-    /// The node id that this node's Raft store records for the polled address. The node at that address may have a
-    /// newer id.
+    /// The node id that this node's Raft store records for the peer address being queried. The node at that address may
+    /// since have rejoined under a newer id.
     node: Option<NodeId>,
     /// The cluster id to send when polling a node: this cluster's id or, for a member that `cluster recover` removed,
     /// the id of the earlier cluster.
@@ -194,8 +196,8 @@ async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
     }
 }
 
-/// Converts a cluster member's response to a consistency check into its peer state. `fleet` is the state whose history
-/// was sent in the request.
+/// Converts a cluster member's response to a Raft consistency check into this node's view of that peer. `fleet` is the
+/// local cluster state whose history was sent in the request for comparison.
 fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::RecallReply) -> PeerState {
     let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
     let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
@@ -237,8 +239,8 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     }
 }
 
-/// Converts the consistency check response of a node whose cluster was split from this one by a recovery. Returns
-/// `None` for a former member that has since joined this cluster.
+/// Converts a consistency check response from a node that now belongs to another cluster, because a disaster recovery
+/// split the two. Returns `None` if the node has since joined this cluster.
 fn related_node(
     replica: &Replica,
     fleet: &Fleet,
@@ -354,7 +356,8 @@ impl Replica {
         }
     }
 
-    /// Compares the history and state digest of `node` with this node's, where they are comparable, and records the result.
+    /// Compares the event history and the cluster state digest of the peer `node` with this node's, where they are
+    /// comparable, and records whether the two Raft replicas have diverged.
     fn compare(&self, node: NodeId, fleet: &Fleet, theirs: &v1::History) {
         if theirs.version != VERSION || self.store_error.is_some() || fleet.member(node).is_err() {
             return;

@@ -21,9 +21,11 @@ use tracing::{debug, warn};
 use crate::{host::data_dir, raft::replica::Replica};
 
 const FILE: &str = "progress.json";
-/// Minimum interval between two writes of the file that stores the high-water marks of the voters' Raft logs.
+/// Minimum interval between two writes of the file that records the highest committed Raft log index that each voter is
+/// known to have stored.
 const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// The pause after writing the file of log high-water marks is at least this many times as long as the write took.
+/// After writing the file that records how far each voter has stored the Raft log, the node pauses for at least this
+/// many times the duration of the write.
 const WRITE_PAUSE_FACTOR: u32 = 10;
 
 #[derive(Default)]
@@ -31,8 +33,8 @@ pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
 
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
-    /// The cluster id and node id of the node that wrote the file. Log high-water marks recorded under an earlier id
-    /// may belong to a different Raft history.
+    /// The cluster id and node id of the node that wrote this file of the highest committed log index acknowledged by
+    /// each voter. Indexes recorded under an earlier id may belong to a different Raft history.
     owner: (String, NodeId),
     indexes: BTreeMap<NodeId, u64>,
 }
@@ -63,7 +65,7 @@ impl Progress {
 }
 
 impl Replica {
-    /// Highest committed index that `node` is known to have stored; 0 if nothing is known.
+    /// Highest committed Raft log index that the member `node` is known to have stored; 0 if nothing is known.
     pub(crate) fn progress_of(&self, node: NodeId) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -83,8 +85,8 @@ impl Replica {
     }
 }
 
-/// Loads the high-water marks of the voters' Raft logs that were saved before a restart. A corrupt file is ignored,
-/// because the peers hold the marks too.
+/// Loads the file, saved before a restart, with the highest committed Raft log index that each voter is known to have
+/// stored. A corrupt file is ignored, because the peers hold these indexes too.
 pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     let Ok(text) = std::fs::read(data_dir.join(FILE)) else { return };
     match serde_json::from_slice::<ProgressFile>(&text) {
@@ -94,7 +96,8 @@ pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     }
 }
 
-/// Writes the high-water marks of the voters' Raft logs to disk whenever they change.
+/// Writes the highest committed Raft log index that each voter is known to have stored to disk, whenever one of these
+/// indexes changes.
 pub(crate) async fn persist(replica: Arc<Replica>, data_dir: PathBuf) -> anyhow::Result<()> {
     let mut progress = replica.progress.0.subscribe();
     loop {

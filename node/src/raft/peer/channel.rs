@@ -20,15 +20,16 @@ pub(crate) enum PeerChannel {
     Control,
     /// The connection for snapshots and other large messages between members.
     Bulk,
-    /// The connection for user RPCs that are forwarded to a peer and finish without being cancelled, unlike watch
-    /// streams.
+    /// The connection to a peer for forwarded user RPCs that complete on their own. Watch streams, which run until they
+    /// are cancelled, use other connections.
     Forwarded,
     /// A connection for watch streams that are forwarded to a peer, which stay open until the user cancels them.
     Watch(u8),
 }
 
 impl PeerChannel {
-    /// Returns the connection for a message of this size between members.
+    /// Selects the node-to-node connection for a message by its size: the control connection for a small message, and
+    /// the bulk connection otherwise.
     pub(crate) fn for_bytes(bytes: usize) -> Self {
         if bytes <= SMALL_BYTES_MAX { Self::Control } else { Self::Bulk }
     }
@@ -38,7 +39,8 @@ impl PeerChannel {
     }
 }
 
-/// Returns the time allowed for transferring `bytes`, in addition to the receiver's response timeout.
+/// Returns the time allowed for sending a message of `bytes` bytes to a peer node, in addition to the timeout for its
+/// response.
 pub(crate) fn transfer_time(bytes: u64) -> Duration {
     Duration::from_millis(bytes.saturating_mul(1_000) / BYTES_PER_SECOND_MIN)
 }

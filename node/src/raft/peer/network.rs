@@ -70,13 +70,14 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct PeerConnection {
     peers: Arc<Peers>,
     target: NodeId,
-    /// The peer's address in openraft's membership, which is used until this node has applied its first commands.
+    /// The peer's address from openraft's membership config. It is used until this node has applied enough of the Raft
+    /// log to find the address in the cluster state.
     address: String,
     retry: Duration,
     inflight: Option<InflightAppend>,
 }
 
-/// A large append that is being sent to the peer in the background. Dropping it cancels the request.
+/// A large Raft AppendEntries request that is being sent to a peer in the background. Dropping it cancels the request.
 struct InflightAppend {
     vote: Vote<NodeId>,
     /// The id of the log entry just before the first entry of this AppendEntries request.

@@ -21,8 +21,8 @@ const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app on
 /// detecting conflicts between them.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
-    /// The team that owns the apps being checked; `None` if they belong to a deployer who is restricted to certain
-    /// apps.
+    /// The team that owns the apps being checked for resource conflicts; `None` if they belong to a user who may deploy
+    /// only certain apps.
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
@@ -41,8 +41,9 @@ struct UsedResources<'a> {
 }
 
 impl<'a> Conflicts<'a> {
-    /// Collects the hosts, ports and other resources in use, split between the apps that the predicate `is_own` selects
-    /// and all other apps. `changed` are the app specs that are applied together.
+    /// Collects the hosts, ports and other resources in use for conflict checks, split between the apps that the
+    /// predicate `is_own` selects and all other apps. `changed` holds the new app specs that the caller is applying
+    /// together.
     pub(super) fn new(
         fleet: &'a Fleet,
         team: Option<&'a str>,
@@ -99,7 +100,8 @@ impl<'a> Conflicts<'a> {
         Self::new(fleet, Some(team), &[], |spec| fleet.teams.team_of_app(&spec.name) == Some(team))
     }
 
-    /// Makes the conflict check treat every resource as newly requested, even if the checked apps already use it.
+    /// Makes the check for conflicts with other teams treat every resource, such as a host name or port, as newly
+    /// requested, even if the checked apps already use it.
     pub(super) fn ignoring_existing_use(self) -> Self {
         Self { own: UsedResources::default(), ..self }
     }
@@ -193,8 +195,9 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks that a host does not conflict with other apps or teams. The most specific matching pattern wins: a team's
-    /// patterns are its host grants, and a restricted deployer's are the wildcard hosts of its apps.
+    /// Checks that a host name that an app is to serve does not belong to other apps or teams. The owner of the most
+    /// specific matching host pattern wins: a team owns the patterns granted to it, and a user restricted to certain
+    /// apps owns the wildcard hosts of those apps.
     pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
         if identified_app(host).is_some() {
             return reject(
@@ -272,8 +275,8 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks that a team may use a certificate that the cluster manages: the team must have a grant for it, or be
-    /// allowed to request a certificate for its host.
+    /// Checks that a team may use a certificate that the cluster issues and renews: the team must have been granted
+    /// that certificate, or be allowed to request one for its host.
     fn check_managed_certificate(&self, name: &str) -> Result<(), ConflictError> {
         let is_managed = self
             .fleet

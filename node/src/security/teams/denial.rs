@@ -19,14 +19,16 @@ pub(crate) struct Denial {
     pub(crate) help: String,
 }
 
-/// A resource that a team may not use.
+/// A resource that a team's app spec refers to, but that the team is not authorized to use.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct MissingGrant {
     /// The resource that the team has no grant for, with the app spec field that refers to it.
     pub(super) resource: String,
-    /// The grant that would allow the team to use the resource; `None` if the spec has to change instead.
+    /// The permission that the team would have to be granted to use the denied resource; `None` if the app spec has to
+    /// change instead.
     pub(super) grant: Option<Grant>,
-    /// A hint on what the team can do instead of getting the missing grant, such as changing the spec.
+    /// A hint on what a team can do, such as changing the app spec, instead of obtaining the permission (grant) that it
+    /// lacks.
     pub(super) hint: Option<String>,
 }
 

@@ -151,8 +151,8 @@ impl<'a> Grants<'a> {
         })
     }
 
-    /// Whether the team has a grant for a host name. An app's identity (`APP.app.internal`) needs no grant; the
-    /// `conflicts` module checks who owns that app.
+    /// Whether the team has been granted use of a host name. An app's internal identity name (`APP.app.internal`) needs
+    /// no grant; ownership of that app is checked separately, in the `conflicts` module.
     fn has_host(&self, host: &str) -> bool {
         identified_app(host).is_some() || granted_hosts(self.team).any(|pattern| covers(pattern, host))
     }

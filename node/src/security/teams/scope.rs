@@ -84,8 +84,8 @@ impl Scope {
         ))
     }
 
-    /// Checks that the caller may apply these specs together. A team's grants apply to its apps regardless of who
-    /// applies them.
+    /// Checks that the caller may apply these app specs together. An app that a team owns may use only the resources
+    /// granted to that team, regardless of who applies its spec.
     pub(crate) fn check_specs(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
         specs.iter().try_for_each(|spec| self.check_app(fleet, &spec.name, Some(spec)))?;
         let team_of = |spec: &AppSpec| match fleet.apps.contains_key(&spec.name) {

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::{grants::missing_grants, *};
 use crate::coordinator::plan::testing::{TestLog, app, member};
 
-/// A secured cluster with the teams `shop` and `bank`. Each has one resource of every kind, named after the team.
-/// Resources named `nobody` have neither an owner nor a grant.
+/// A test cluster with mTLS and the teams `shop` and `bank`. Each team has one resource of every kind, named after the
+/// team. Resources named `nobody` are neither owned by nor granted to any team.
 pub(crate) struct TestFleet(pub(crate) TestLog);
 
 /// A test case for one way in which an app spec can refer to a resource: a label, and a function that builds the spec

@@ -55,7 +55,8 @@ impl Visibility {
         self.team().is_none_or(|team| fleet.teams.team_of(object) == Some(team))
     }
 
-    /// Keeps the certificates that the team owns, uses or has a grant for.
+    /// Filters a certificate listing down to the certificates that the caller's team owns, uses or has been granted
+    /// access to.
     pub(crate) fn filter_certificates(&self, fleet: &Fleet, reply: &mut v1::ListCertificatesReply) {
         let Some(team) = self.team() else { return };
         reply.hosts.retain(|host| self.shows_app(fleet, &host.app));

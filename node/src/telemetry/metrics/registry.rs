@@ -48,7 +48,8 @@ type Group = BTreeMap<Key, Value>;
 
 enum Value {
     Counter(Arc<AtomicU64>),
-    /// A fractional counter whose total is maintained elsewhere, stored as the bits of an `f64`.
+    /// A floating-point counter metric, stored as the bits of an `f64`. Its total is maintained outside the metrics
+    /// registry.
     FloatCounter(Arc<AtomicU64>),
     Gauge(Arc<AtomicU64>),
     Histogram(Arc<Buckets>),

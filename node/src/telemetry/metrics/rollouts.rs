@@ -153,7 +153,8 @@ impl RolloutOutcome {
     }
 }
 
-/// A rollout that a proposed change may supersede. Whether it did is known only after the change is applied.
+/// A rollout that a proposed Raft change may supersede. Whether it was superseded is known only after the change is
+/// applied.
 pub(crate) struct SupersededRollout {
     generation: GenerationId,
     outcome: RolloutOutcome,

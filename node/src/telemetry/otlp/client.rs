@@ -32,7 +32,7 @@ pub(super) enum OtlpRequest {
     Metrics(ExportMetricsServiceRequest),
 }
 
-/// The part of an export request that the collector rejected; usually nothing.
+/// The number of items in an OTLP export request that the collector rejected (usually none), and its error message.
 #[derive(Debug, Default)]
 pub(super) struct PartialSuccess {
     /// Number of rejected spans or data points.

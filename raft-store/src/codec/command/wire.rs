@@ -107,7 +107,8 @@ pub(crate) struct Module {
     pub(crate) change: Option<ModuleChange>,
 }
 
-/// A change to a WebAssembly module. Each `u64` is the log index at which the module's upload started.
+/// A Raft command that changes a stored WebAssembly module. In the variants that hold a `u64`, it is the log index at
+/// which the module's upload started.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ModuleChange {
     #[prost(message, tag = "2")]
@@ -160,7 +161,8 @@ pub(crate) struct InTeam {
     pub(crate) team: String,
     #[prost(uint64, tag = "2")]
     pub(crate) authorized_at: u64,
-    /// The change that is made on behalf of a team. Only changes that can be scoped to a team are decoded.
+    /// The change to the cluster state that this Raft command makes on behalf of a team. Only the kinds of change that
+    /// can be scoped to a team are decoded.
     #[prost(oneof = "Change", tags = "7, 9, 42, 60, 130")]
     pub(crate) change: Option<Change>,
 }

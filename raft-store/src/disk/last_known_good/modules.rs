@@ -25,8 +25,8 @@ const DIGEST_BYTES: usize = 32;
 #[derive(Debug)]
 pub(super) struct ModuleFiles {
     dir: PathBuf,
-    /// The WebAssembly modules that each of the two last known good state files references. A module file is kept while
-    /// either references it.
+    /// The WebAssembly modules referenced by each of the two files that store the last known good cluster state. A
+    /// module's file is kept while either state file references it.
     referenced: [BTreeSet<ModuleDigest>; 2],
 }
 
@@ -35,7 +35,8 @@ impl ModuleFiles {
         Self { dir: dir.join("served.modules"), referenced: Default::default() }
     }
 
-    /// Records which WebAssembly modules the last known good state file with index `slot` references.
+    /// Records which WebAssembly modules a saved copy of the last known good cluster state refers to. `slot` is the
+    /// index of that copy's file.
     pub(super) fn set_referenced(&mut self, slot: usize, fleet: &Fleet) {
         self.referenced[slot] = fleet.modules.keys().copied().collect();
     }

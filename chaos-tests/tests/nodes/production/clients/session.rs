@@ -26,7 +26,7 @@ const PRIVATE_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
 /// The address of the standby load balancer. Nodes accept PROXY protocol headers from it, so test clients use it to
 /// connect to a node directly.
 const STANDBY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 8);
-/// The number of requests, messages or body chunks in a background session.
+/// The number of requests, messages or body chunks in each session of a background test client.
 const ROUNDS: usize = 7;
 
 /// The credentials that test clients get once, after the deployment is set up. They must remain sufficient through
@@ -92,7 +92,7 @@ impl Session {
         }
     }
 
-    /// The address that targets must see as the client's.
+    /// The source IP address that upstream targets are expected to see for this test client.
     pub(super) fn client_address(&self) -> Ipv4Addr {
         match (self.source.0, self.route) {
             (Transport::Tcp, _) => self.frontend().0,

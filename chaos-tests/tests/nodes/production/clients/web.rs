@@ -199,7 +199,8 @@ async fn grpc(http: &mut Http<'_>, count: usize, cookie: &str) -> Result<()> {
     expect_body(&response, 200, &message.repeat(count))
 }
 
-/// A path that no other session requests, so that a response to another request is noticed.
+/// Returns a request path that no other test session uses, so that a response delivered to the wrong request is
+/// detected.
 fn unique_path(session: &Session) -> String {
     format!("/{}/{}", session.id, session.sent)
 }

@@ -51,13 +51,15 @@ pub(super) async fn upgrade(deployment: &mut Deployment) {
     wait_for_old_processes(&deployment.nodes[..3]).await;
 }
 
-/// Two ways to configure the certificate of the app `chat`: as in the shipped spec, and as a file on each node.
+/// Two ways to configure the certificate of the test app `chat`: as a cluster secret, as in the example deployment, and
+/// as a file on each node.
 const CHAT_CERTIFICATE: [&str; 2] =
     ["\"secret:chat\"", "{ cert = \"/run/site/chat.pem\", key = \"/run/site/chat.pem\" }"];
-/// Two ways to configure the client CA of the app `admin`: as in the shipped spec, and without its revocation list.
+/// Two spec fragments that configure the client CA of the test app `admin`: the original one with a revocation list,
+/// and one without it.
 const ADMIN_CLIENTS: [&str; 2] =
     ["\"secret:staff-ca\", client_crl = \"secret:staff-crl\" }", "\"secret:staff-ca\" }"];
-/// The secret reference that the shipped spec of the app `api` uses as a header value.
+/// The reference to the API key secret, as it appears in a header value in the spec of the test app `api`.
 const API_KEY_SECRET: &str = "secret:api-key";
 
 /// Removes the part of a spec file that needs version 0.3.
@@ -66,8 +68,9 @@ fn remove_0_3_settings(file: &str) {
     site::edit(file, &spec[spec.find(site::NEEDS_0_3).unwrap()..], "");
 }
 
-/// Works around what version 0.2 lacks: it cannot read a certificate or header from a secret, does not support
-/// policies on routes, revocation lists or the name `responses`, and gives HAProxy no server for the first ACME challenge.
+/// Adapts the test deployment to Flotilla 0.2. That version cannot read a certificate or header from a secret, does not
+/// support route policies, revocation lists or the spec field `responses`, and gives HAProxy no server for the first
+/// ACME challenge.
 pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);

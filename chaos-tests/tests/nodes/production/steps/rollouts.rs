@@ -109,7 +109,7 @@ async fn promote(deployment: &mut Deployment, flags: &str) {
     deployment.expected.versions.insert("shop", version);
 }
 
-/// Returns the target version that an app currently serves, and the alternative version that the test can switch it to.
+/// Returns the backend version that a test app currently serves, and the other version that the test can switch it to.
 fn versions(deployment: &Deployment, app: &str) -> (u16, u16) {
     let [first, second] = VERSIONS;
     if deployment.expected.versions[app] == first { (first, second) } else { (second, first) }

@@ -37,7 +37,7 @@ fn recv_frame(
     streams.recv_frame(&Frame { kind, flags, stream_id, payload })
 }
 
-/// Reads as much of a response as is available, and returns a summary as text.
+/// Reads as much of an HTTP/2 response as is available, and returns a text summary for test assertions.
 fn read_response(streams: &mut ClientStreams, slot: usize) -> String {
     let (cx, mut head, mut summary) = (Context::from_waker(Waker::noop()), Head::default(), String::new());
     while head.status() < 200 {

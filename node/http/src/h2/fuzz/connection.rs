@@ -40,7 +40,7 @@ const STEPS_MAX: usize = 200;
 /// connection still works.
 const PROBE_BYTES: usize = 100_000;
 
-/// The proxy's end of the connection, as a server or as a client.
+/// The proxy's end of a fuzzed HTTP/2 connection, acting as either the server or the client.
 pub(crate) trait LocalPeer {
     const REMOTE: Peer;
 
@@ -53,7 +53,7 @@ pub(crate) trait LocalPeer {
     /// Sends the response headers if the fuzzed proxy is the HTTP/2 server, or receives them if it is the client.
     /// Returns `false` if the stream's task has nothing more to do.
     fn poll_response(&mut self, task: &Task, remote: &RemotePeer, choices: &mut Choices<'_>) -> Poll<bool>;
-    /// Releases a stream, whether or not it is complete.
+    /// Frees the resources of an HTTP/2 stream in a fuzz run, whether or not its request and response are complete.
     fn close(&mut self, slot: usize);
 }
 
@@ -304,7 +304,7 @@ impl<L: LocalPeer> Connection<L> {
         }
     }
 
-    /// Checks that the connection still carries a large request and its response.
+    /// Checks that the fuzzed HTTP/2 connection can still carry a large request and its response.
     fn probe(&mut self) -> Result<(), Closed> {
         let (stream_id, defaults) = (self.remote.next_stream(), &mut Choices(&[]));
         self.open(PROBE_BYTES, defaults);

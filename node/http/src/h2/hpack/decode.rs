@@ -20,7 +20,7 @@ pub(crate) struct Decoder {
 /// Where the bytes of a decoded HPACK string literal are stored.
 enum StringLiteral<'a> {
     Raw(&'a [u8]),
-    /// The string was Huffman-encoded, and its decoded bytes are in [`Decoder::huffman_buf`].
+    /// The HPACK string literal was Huffman-encoded, and its decoded bytes are in [`Decoder::huffman_buf`].
     Huffman(Range<usize>),
 }
 

@@ -170,7 +170,8 @@ impl Mux {
         !stream.is_recv_closed && !stream.is_reset
     }
 
-    /// Discards the buffered part of the peer's body, and returns the number of bytes; 0 once no more can arrive.
+    /// Discards the buffered body data received on an HTTP/2 stream, and returns the number of bytes discarded; 0 once
+    /// no more data can arrive.
     pub fn poll_discard(&mut self, slot: usize, cx: &Context<'_>) -> Poll<usize> {
         if !self.is_receiving(slot) {
             return Poll::Ready(0);
@@ -259,7 +260,8 @@ impl Mux {
         }
     }
 
-    /// Returns the full size of the connection window: the configured size plus the growth of all stream windows.
+    /// Returns the full size of the HTTP/2 connection's receive window: the configured size plus the growth of all
+    /// stream windows.
     fn connection_window_size(&self) -> i64 {
         let configured = i64::from(self.limits.connection_window_bytes);
         configured.saturating_add_unsigned(self.growth.bytes()).min(WINDOW_MAX)

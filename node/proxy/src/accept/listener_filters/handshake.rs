@@ -184,7 +184,8 @@ struct HandshakeProgress {
 enum HandshakeError {
     Failed(io::Error),
     UnknownName,
-    /// The connection was an ACME challenge, or admission control has already rejected and counted it.
+    /// The TLS connection needs no further handling: it was an ACME challenge, or admission control has already
+    /// rejected and counted it.
     AlreadyHandled,
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn is_unrecognized_name(error: &TransportError) -> bool {
 pub(crate) struct ConfigSelector {
     pub(crate) listener: Arc<ListenerState>,
     pub(crate) split_key: SplitKey,
-    /// The address that the client has sent its packets to.
+    /// The local IP address to which the QUIC client sent its packets.
     pub(crate) local: Option<IpAddr>,
     /// Random bits for choosing between two config generations in a traffic split.
     pub(crate) random: u64,
@@ -45,7 +45,8 @@ pub(crate) struct ConfigSelector {
 }
 
 impl ConfigSelector {
-    /// Starts a TLS session with the settings of the app that serves `name`.
+    /// Starts the TLS session of a QUIC connection, with the settings of the app that serves the server name (SNI)
+    /// `name`.
     fn select_session(
         &self,
         name: Option<&str>,

@@ -7,17 +7,18 @@ use super::forward::may_be_copied;
 /// How a header is added to a message (Envoy's `HeaderAppendAction`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AppendAction {
-    /// Adds the header alongside any with the same name.
+    /// Appends the header from the auth service to the message, and keeps existing headers of the same name.
     Append,
-    /// Adds the header only if none with the same name exists.
+    /// Adds the authorization service's header only if the HTTP message has no header with the same name.
     AddIfAbsent,
-    /// Adds the header, replacing any with the same name.
+    /// Adds the authorization service's header to the HTTP message, replacing any headers with the same name.
     Overwrite,
-    /// Replaces the headers with the same name, but only if there are any.
+    /// The authorization service's header replaces existing headers with the same name, and is not added if there are
+    /// none.
     OverwriteIfExists,
 }
 
-/// Headers to add to a message, in order.
+/// The headers that an authorization service adds to an HTTP message, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct HeaderMutations(Vec<(String, Vec<u8>, AppendAction)>);
 
@@ -53,7 +54,7 @@ impl HeaderMutations {
         }
     }
 
-    /// Serializes the headers as header lines, for a response that has no other headers.
+    /// Serializes the headers from an authorization service as header lines, for a response that has no other headers.
     pub(super) fn to_header_lines(&self) -> Vec<u8> {
         let pieces = self.0.iter().flat_map(|(name, value, _)| [name.as_bytes(), b": ", value, b"\r\n"]);
         pieces.collect::<Vec<_>>().concat()

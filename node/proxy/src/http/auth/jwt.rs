@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use crate::config::{JwtAlgorithm, JwtConfig};
 
-/// Maximum number of keys tried for a token without a key id. The key sets of large providers have about a dozen.
+/// Maximum number of keys that are tried to verify a JWT without a key id. The key sets of large identity providers
+/// have about a dozen.
 const CANDIDATE_KEYS_MAX: usize = 16;
 /// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
@@ -56,7 +57,7 @@ pub(super) enum JwtError {
     /// The token has critical header parameters, which a recipient must understand, and none are supported (RFC 7515
     /// §4.1.11).
     Critical,
-    /// The token's `typ` shows that it is not an access token.
+    /// The JWT's `typ` header shows that it is not an access token.
     Type,
     /// The token's signing key is not in the cached JWKS. A refreshed JWKS may have it.
     UnknownKey,

@@ -34,13 +34,14 @@ pub trait Sign: Send + Sync {
     fn sign(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, String>;
 }
 
-/// The signers that a configuration can refer to by name, see [`crate::config::AccessConfig::signer`].
+/// The registered request signers, which add headers to a request just before it is sent upstream. A configuration
+/// refers to one by name, see [`crate::config::AccessConfig::signer`].
 #[derive(Clone, Default)]
 pub struct Signers(BTreeMap<String, Arc<dyn Sign>>);
 
 impl Signers {
-    /// Adds a signer under a name. If the name is taken, the new signer replaces the old one in config generations that
-    /// are prepared from now on.
+    /// Registers a request signer, which adds headers to upstream requests, under a name. If the name is taken, the new
+    /// signer replaces the old one in config generations that are prepared from now on.
     pub fn register(&mut self, name: impl Into<String>, signer: impl Sign + 'static) {
         self.0.insert(name.into(), Arc::new(signer));
     }

@@ -131,7 +131,7 @@ fn an_oversized_body_fails_in_the_read_that_exceeds_the_limit() {
     }
 }
 
-/// A body and its trailers, available in full from the start.
+/// A test HTTP body whose data and trailers are all available immediately.
 struct FullBody<'a>(&'a [u8], &'a [u8]);
 
 impl BodySource for FullBody<'_> {

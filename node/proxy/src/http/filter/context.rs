@@ -84,8 +84,8 @@ fn pseudo_header_pairs(head: &Head, is_secure: bool) -> Vec<(&'static [u8], Cow<
     ]
 }
 
-/// Whether WebAssembly filters may add and remove this header. Unlike a route's header changes, filters may change the
-/// length of a body.
+/// Whether WebAssembly filters may add and remove this header. They may edit the same headers as a route's header
+/// rules, and also `Content-Length`, because a filter can change the length of a body.
 pub(super) fn is_end_to_end(tag: KnownHeader, name: &[u8]) -> bool {
     tag == KnownHeader::ContentLength || tag.is_editable(name)
 }
@@ -111,7 +111,7 @@ fn parse_length(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
-/// Sets or removes `content-length`, unless it has that value already.
+/// Sets the `content-length` header to `length`, or removes it for `None`. Does nothing if the header already matches.
 pub(super) fn set_content_length(head: &mut Head, length: Option<u64>) {
     if content_length(head) == length {
         return;

@@ -97,7 +97,7 @@ pub(super) fn parse_header_lines(lines: &[u8]) -> Pairs {
     parse_lines(lines).map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect()
 }
 
-/// Serializes headers as header lines.
+/// Serializes a WebAssembly filter's header name-value pairs as HTTP/1.1 header lines.
 pub(super) fn write_header_lines(pairs: &Pairs) -> Vec<u8> {
     let mut lines = Vec::new();
     pairs.iter().for_each(|(name, value)| write_line(name, value, &mut lines));

@@ -96,8 +96,8 @@ impl LocalFilter {
         Some(fresh)
     }
 
-    /// Waits until this worker has an instance of the filter. `None`: the filter fails to start, or keeps failing and
-    /// is fail-open.
+    /// Waits until this worker has a running instance of the WebAssembly filter. Returns `None` if the filter fails to
+    /// start, or keeps failing and is configured to fail open.
     pub(super) async fn wait_for_instance(
         self: &Rc<Self>,
         worker: &Rc<Worker>,

@@ -40,16 +40,18 @@ pub(super) struct ParsedRequest {
     pub(super) body: Framing,
 }
 
-/// Where a request goes if access checks and filters allow it.
+/// The destination of a request that access checks and filters allow: an upstream pool, or a response from the proxy
+/// itself.
 pub(super) enum Destination {
     Upstream(RoutedRequest),
-    /// The proxy responds itself: a `respond` or `redirect` route, no route, or an ambiguous path.
+    /// The proxy responds itself instead of forwarding the request, because it matched a `respond` or `redirect` route,
+    /// matched no route, or has a path that upstream servers could interpret differently.
     Local(ProxyError),
 }
 
 /// A request that has been routed to a pool.
 pub(super) struct RoutedRequest {
-    /// The index of the pool that serves the request.
+    /// The index of the upstream pool to which the request was routed.
     pub(super) pool: usize,
     /// The hash key by which the load balancer picks the endpoint: the request's sticky session key, or the request's
     /// hash if the pool balances by hash.
@@ -67,7 +69,7 @@ pub(super) struct RoutedRequest {
 pub(super) enum PathKind {
     /// The request path has only one interpretation, or the app disables path normalisation with `raw_paths`.
     Plain,
-    /// The path has percent-escapes, or targets may interpret it in several ways.
+    /// The request path contains percent-escapes, or upstream servers may interpret it in several ways.
     Encoded,
 }
 
@@ -244,8 +246,8 @@ pub(super) fn match_route<C: Downstream>(
     }))
 }
 
-/// Applies the address rules and the body size limit of the matched route, and removes the headers that forward auth
-/// sets on other routes.
+/// Enforces the matched route's client IP allow and deny lists and its body size limit. Also removes the request
+/// headers that forward auth sets on other routes, so that a client cannot spoof them.
 pub(super) fn restrict<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
@@ -504,7 +506,8 @@ fn path_consumers(exchange: &Exchange) -> PathConsumers {
     }
 }
 
-/// Wraps a route's direct response or redirect. `None` becomes a 400: the response needs a host, and the request has none.
+/// Converts a route's direct response or redirect into the error value that ends request processing. `None` means that
+/// the response needs a host and the request has none, and results in a 400.
 fn direct_response(response: Option<Arc<LocalResponse>>) -> ProxyError {
     response.map_or(ProxyError::BadRequest(BadRequest::MissingHost), ProxyError::LocalResponse)
 }

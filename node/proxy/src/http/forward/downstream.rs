@@ -23,7 +23,7 @@ pub(super) struct DownstreamBody<'a, C> {
     pub(super) response_writer: &'a mut MessageWriter,
     pub(super) sent: &'a LocalCounter,
     pub(super) is_http10: bool,
-    /// The mirrored copy of the request, if there is one.
+    /// The copy of the request that is sent to a mirror pool; `None` if the request is not mirrored.
     pub(super) mirror: Option<&'a mut MirrorRequest>,
     /// The filter state of the request; `None` if the app has no filters.
     pub(super) filter_chain: Option<&'a mut FilterChain>,

@@ -22,8 +22,8 @@ use crate::{
 /// How long the rest of a request is discarded after its response, before the stream is reset. It is short, because
 /// browsers report the response only once their upload has ended.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of request body bytes to discard after an early response. This exceeds what a client can send before
-/// it receives the response.
+/// Maximum number of request body bytes to discard when an HTTP/2 response was sent before the request ended. This
+/// exceeds what a client can send before it receives the response.
 const DISCARD_BYTES_MAX: u64 = 2 * GROWN_BYTES_MAX;
 
 /// Discards the rest of a request whose response was already sent, up to a time and size limit. RFC 9113 §8.1

@@ -31,8 +31,8 @@ pub(crate) struct QuicShared {
     pub(crate) cid_key: Arc<CidKey>,
     pub(crate) process: u8,
     pub(crate) server: ServerConfig,
-    /// The QUIC transport settings for connections whose stream receive window is [`StreamWindow::Medium`]; the next
-    /// field has those for [`StreamWindow::Large`].
+    /// The QUIC transport settings for connections with a medium stream receive window ([`StreamWindow::Medium`]).
+    /// Connections with a large one ([`StreamWindow::Large`]) have separate settings.
     pub(crate) medium_windows: Arc<TransportConfig>,
     pub(crate) large_windows: Arc<TransportConfig>,
     pub(crate) initial_crypto: Arc<QuicServerConfig>,

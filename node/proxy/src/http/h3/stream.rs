@@ -46,8 +46,8 @@ pub(crate) const TRAILER_BYTES_MAX: usize = 8 * 1024;
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may pause in a request body that is being discarded, before STOP_SENDING is sent.
 const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Largest response, in bytes, for which the proxy does not wait for delivery: such a response is sent at once, and
-/// retransmitted at once if lost.
+/// Largest HTTP/3 response, in bytes, for which the proxy does not wait for the client's acknowledgement: a response
+/// this small is sent at once, and retransmitted at once if lost.
 const SMALL_RESPONSE_BYTES: u64 = 12 * 1024;
 /// How long to wait for an incomplete HTTP/3 response to be delivered before its stream is reset, which discards unsent
 /// data.
@@ -97,7 +97,7 @@ impl From<RequestError> for io::Error {
 enum RecvState {
     Head,
     Body,
-    /// The trailers were read, so only the end of the stream may follow.
+    /// The trailers of the HTTP/3 request were read, so only the end of the stream may follow.
     End,
     Done,
 }
@@ -119,7 +119,7 @@ struct RecvHalf {
     data: Bytes,
     frames: FrameReader,
     state: RecvState,
-    /// The header block that is being received.
+    /// The part of a QPACK-encoded header block received so far on this HTTP/3 stream.
     header_block: Vec<u8>,
     /// Maximum size of a header block, in bytes.
     header_list_max: usize,
@@ -532,7 +532,7 @@ impl SendHalf {
         Poll::Ready(Ok(written))
     }
 
-    /// Resets the stream unless the response is complete.
+    /// Resets the HTTP/3 request stream unless its response is complete.
     fn reset(&mut self, code: VarInt) {
         if self.state != SendState::Done {
             self.state = SendState::Done;

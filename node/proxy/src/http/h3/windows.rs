@@ -60,7 +60,8 @@ impl StreamWindow {
     }
 }
 
-/// Returns the initial receive window of a connection, in which every stream can buffer the configured size.
+/// Returns the initial receive window of an HTTP/3 connection, which is large enough for every stream to fill its
+/// configured stream window.
 pub(crate) fn initial_receive_window(limits: &Http2Limits) -> VarInt {
     let buffered = u64::from(limits.streams) * u64::from(limits.stream_window_bytes);
     let bytes = window_for(buffered).max(limits.connection_window_bytes.into());
@@ -142,7 +143,7 @@ pub(super) struct WindowShare {
     read: u64,
     /// How many bytes of the connection's receive window this stream has reserved; included in [`Windows::claimed`].
     claimed: u64,
-    /// Bytes of the response that had been written at the last send window adjustment.
+    /// Number of response bytes that had been written on this HTTP/3 stream when the send window was last adjusted.
     written: u64,
 }
 

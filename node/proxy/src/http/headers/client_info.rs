@@ -26,11 +26,11 @@ pub(crate) struct ClientInfo {
     pub(crate) tls: Option<TlsVersion>,
     /// Whether the recorded client IP address belongs to an actual client or to a load balancer.
     pub(crate) address_kind: AddressKind,
-    /// The direct peer of the connection.
+    /// The direct peer of the downstream connection: the client itself, or a proxy in front of this one.
     peer: PeerInfo,
     /// Whether the peer is a trusted proxy, whose forwarding headers are passed upstream.
     is_peer_trusted: bool,
-    /// Whether the trusted proxy also reported the client's scheme.
+    /// Whether a trusted downstream proxy reported the scheme (`http` or `https`) that the client used.
     has_forwarded_scheme: bool,
     /// The client's IP address as text. 39 bytes fit every address, because IPv4-mapped addresses are written as IPv4.
     ip_text: [u8; 39],

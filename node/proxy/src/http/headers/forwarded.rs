@@ -18,7 +18,8 @@ pub(super) struct ForwardedInfo {
     pub(super) client: IpAddr,
     /// Whether the address taken from the forwarding headers is that of a client, and not of a proxy.
     pub(super) is_client: bool,
-    /// Whether the client used TLS; `None` if the headers give no scheme.
+    /// Whether the original client used TLS, according to the request's forwarding headers; `None` if they give no
+    /// scheme.
     pub(super) is_secure: Option<bool>,
 }
 
@@ -75,8 +76,9 @@ fn list_members<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = &'
     items.map(<[u8]>::trim_ascii).filter(|item| !item.is_empty())
 }
 
-/// Parses an address as proxies write it: with or without a port, IPv6 with or without brackets, quoted or not. Returns
-/// `None` for `unknown`, for an obfuscated identifier (RFC 7239 §6.3), and for anything else.
+/// Parses an IP address in a forwarding header such as `X-Forwarded-For`: with or without a port, IPv6 with or without
+/// brackets, quoted or not. Returns `None` for `unknown`, for an obfuscated identifier (RFC 7239 §6.3), and for
+/// anything else.
 fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(unquoted(text)).ok()?;
     if let Ok(ip) = text.parse::<IpAddr>() {
@@ -228,8 +230,9 @@ impl ForwardedHeaders {
     }
 }
 
-/// The port that the client connected to. If the trusted proxy sent a scheme but no port, this is the port in `host` or
-/// the scheme's default; the port that the proxy itself connected to is irrelevant then.
+/// Returns the port that the original client connected to. If a trusted proxy forwarded a scheme but no port, this is
+/// the port in the request's host, or else the scheme's default; the port on which that proxy reached this node is
+/// ignored then.
 fn port(request: &Head, client_info: &ClientInfo, host: Option<&[u8]>) -> Vec<u8> {
     let forwarded_port = list_members(request, "x-forwarded-port").last();
     let is_port = |port: &&[u8]| {

@@ -35,8 +35,8 @@ pub(crate) fn is_loop(request: &mut Head) -> bool {
     false
 }
 
-/// Decrements `Max-Forwards`, which applies only to OPTIONS and TRACE. Returns a local response if it is already zero,
-/// so that the request must not be forwarded.
+/// Decrements the `Max-Forwards` header, which applies only to OPTIONS and TRACE. If it is already zero, the request
+/// must not be forwarded, and the proxy's own response is returned.
 pub(crate) fn decrement_max_forwards(request: &mut Head) -> Option<Arc<LocalResponse>> {
     let is_trace = match request.method() {
         b"OPTIONS" => false,

@@ -2,7 +2,8 @@ use super::*;
 
 const MAX: usize = 64 * 1024;
 
-/// Converts a head written with LF line endings to wire format.
+/// Converts an HTTP/1 message head written with LF line endings to wire format: CRLF line endings and a final empty
+/// line.
 fn to_wire_format(text: &str) -> String {
     format!("{}\r\n\r\n", text.replace('\n', "\r\n"))
 }
@@ -42,7 +43,8 @@ fn sorted_headers(head: &Head, without: &[KnownHeader]) -> String {
 
 const CLIENT: &str = "192.0.2.7:4711";
 
-/// The request after `sanitize_request`, without the four `X-Forwarded-*` headers, which are tested separately.
+/// Returns a test request as the proxy would forward it after sanitizing its headers (`sanitize_request`). The four
+/// `X-Forwarded-*` headers are left out, because they are tested separately.
 fn forwarded(text_in: &str) -> String {
     let mut head = request(text_in);
     let body = check_request(&head).unwrap();

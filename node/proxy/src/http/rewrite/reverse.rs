@@ -12,11 +12,11 @@ use crate::{
 /// The host names of a request as the client sent it and as the upstream received it, for rewriting URLs and cookies in
 /// the response.
 struct Hosts<'a> {
-    /// The scheme that the client used.
+    /// The URL scheme of the client's request.
     scheme: &'a str,
     /// The host that the client requested.
     client: &'a str,
-    /// The `Host` that the target received.
+    /// The `Host` header that the proxy sent to the upstream target.
     target: &'a str,
     /// The upstream endpoint as `host:port` in two forms: as written in the configuration, and as its resolved address.
     endpoint: [&'a str; 2],
@@ -90,8 +90,8 @@ impl Rewrite {
         }
     }
 
-    /// Maps the URL in a `Refresh` header such as `0; url=/a`, where `url=` and quotes are optional (HTML standard,
-    /// "shared declarative refresh steps").
+    /// Rewrites the URL in an upstream's `Refresh` response header to the URL that the client uses. The header looks
+    /// like `0; url=/a`, where `url=` and quotes are optional (HTML standard, "shared declarative refresh steps").
     fn reverse_refresh(&self, refresh: &str, hosts: &Hosts<'_>) -> String {
         let Some((_delay, rest)) = refresh.split_once([';', ',']) else { return refresh.to_owned() };
         let named = rest.split_once('=').filter(|(name, _)| name.trim().eq_ignore_ascii_case("url"));

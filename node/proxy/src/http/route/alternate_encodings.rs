@@ -9,10 +9,12 @@ use crate::http::path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spellings {
     None,
-    /// Also match the path as the client sent it, and its other percent-encodings from [`path::alternate_spellings`].
+    /// The route's path condition is also matched against the path as the client sent it, and against its other
+    /// percent-encodings from [`path::alternate_spellings`].
     Encoded,
-    /// Match the path as the client sent it and its other percent-encodings, like `Encoded`, and also each of those
-    /// forms with `~` percent-encoded. This applies even to a path without escapes.
+    /// A route's path condition is also matched against the path as the client sent it and its alternative
+    /// percent-encodings, as with `Encoded`, and against each of those forms with `~` percent-encoded. This applies
+    /// even to a path without escapes.
     EncodedTilde,
 }
 
@@ -25,7 +27,8 @@ impl Spellings {
         }
     }
 
-    /// Whether `matches` is true for any of these encodings of the request path.
+    /// Whether the predicate `matches` is true for any of the alternative percent-encodings of the request path that a
+    /// route condition is matched against.
     pub(crate) fn any(self, request: &RouteRequest<'_>, matches: impl Fn(&str) -> bool) -> bool {
         let with_tilde = |path: &str| {
             self == Spellings::EncodedTilde && path::encode_tildes(path).any(|path| matches(&path))

@@ -7,11 +7,12 @@ use crate::http::{headers::BadRequest, path};
 /// filters and tower layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathConsumers {
-    /// Only routes depend on the request path. They can be matched again for each way in which an upstream server may
-    /// interpret it.
+    /// Only route matching depends on the request path, so it can be repeated for each way in which an upstream server
+    /// may interpret that path.
     Routes,
-    /// An authorization service, a filter or a layer also depends on the request path. These are called once, with the
-    /// normalised path, so every way in which an upstream server may interpret the path must give the same segments.
+    /// Besides routing, an authorization service, a WebAssembly filter or a middleware layer also depends on the
+    /// request path. These see only the normalised path, so every way in which an upstream server may interpret the
+    /// path must give the same segments.
     External,
 }
 
@@ -49,10 +50,10 @@ impl Router {
         Ok((route, if is_sent_safe { SafePath::AsSent } else { SafePath::Normalized }))
     }
 
-    /// For a path with final parameters, such as `/a.css;jsessionid=1`, returns the route that matches it without them
-    /// (`/a.css`), provided that it differs from `route` only by additional response header edits. The response then
-    /// has the headers of both routes. The opposite case stays ambiguous: `/account;x.css` must not get the
-    /// `Cache-Control` of a route for style sheets.
+    /// For a path with trailing parameters, such as `/a.css;jsessionid=1`, returns the route that matches it without
+    /// them (`/a.css`), provided that this route only adds response header edits to `route`, the one that matched the
+    /// full path. The response then has the headers of both routes. A path where only the parameters cause such a match
+    /// stays ambiguous: `/account;x.css` must not get the `Cache-Control` of a route for style sheets.
     fn route_without_parameters(&self, request: &RouteRequest<'_>, route: Route<'_>) -> Option<Route<'_>> {
         let path = path::without_final_parameters(request.path).filter(|_| !self.has_per_route_rate_limit)?;
         let other = self.route(&RouteRequest { path, eval_failures: None, ..*request })?;
@@ -86,8 +87,9 @@ impl Router {
             || path::interpretations(path).is_some_and(|mut candidates| candidates.all(matches_route))
     }
 
-    /// The pool of a route that forwards requests unchanged. Such routes differ at most in their timeout, so a client
-    /// gains nothing by matching one instead of another, unless each has its own rate limit.
+    /// Returns the upstream pool of a route if it forwards requests unchanged. Two such routes to one pool differ at
+    /// most in their timeout, so a client gains nothing from an ambiguous path that could match either, unless each has
+    /// its own rate limit.
     fn plain_pool(&self, route: Option<usize>) -> Option<usize> {
         if self.has_per_route_rate_limit {
             return None;

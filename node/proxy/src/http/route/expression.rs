@@ -33,7 +33,7 @@ thread_local! {
     static CEL_ENV: Arc<Env> = Arc::new(standard_env());
 }
 
-/// The standard CEL environment, without optional values.
+/// Returns the standard CEL environment for route conditions, with CEL's optional types disabled.
 fn standard_env() -> Env {
     Env::default().with_optional_support(false).with_stdlib()
 }

@@ -32,8 +32,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) path: &'a str,
     /// Whether the path may have percent-escapes, which compare equal to the characters that they encode.
     pub(crate) is_encoded: bool,
-    /// The path as the client sent it, for conditions that match a specific encoding. `None` if it needed no
-    /// normalisation, or has dot segments and so may resolve to an entirely different path.
+    /// The request path as the client sent it, for route conditions that match a specific percent-encoding. `None` if
+    /// it needed no normalisation, or has dot segments and so may resolve to an entirely different path.
     pub(crate) sent_path: Option<&'a str>,
     pub(crate) method: &'a Method,
     /// The address of the client, as text.
@@ -87,7 +87,7 @@ impl<'a> RouteRequest<'a> {
         }
     }
 
-    /// The host without its port; empty if it is not UTF-8.
+    /// Returns the request's host without its port; empty if it is not UTF-8.
     pub(super) fn host_name(&self) -> &'a str {
         headers::without_port(std::str::from_utf8(self.host).unwrap_or_default())
     }

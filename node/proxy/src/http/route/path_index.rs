@@ -8,7 +8,7 @@ use super::{PathCondition, PathMatcher, RouteRequest, Rule};
 /// comparing each rule.
 const INDEXED_RULES_MIN: usize = 32;
 
-/// Indexes of routing rules, in file order.
+/// A list of HTTP routing rules, stored as their indexes in the order of the configuration file.
 #[derive(Debug, Default)]
 pub(super) struct RuleList {
     all: Vec<usize>,

@@ -15,7 +15,7 @@ const SUFFIX: &str = "-flotilla-pool";
 /// The affinity cookie for one pool of a traffic split.
 #[derive(Debug)]
 pub(crate) struct PoolCookie {
-    /// The name of the target's session cookie.
+    /// The name of the session cookie that the upstream server sets.
     session: String,
     name: String,
     /// The value of the affinity cookie: a hash of the upstream pool's name, the same on every node and in every config

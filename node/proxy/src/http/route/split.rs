@@ -10,14 +10,14 @@ use crate::{
     upstream::{self, hash_key::mix},
 };
 
-/// Mixed into the hash key, so that the split is independent of load balancers that hash the same key. Otherwise each
-/// pool would receive only part of the key space.
+/// Salt for the hash that splits traffic between pools, which makes the split independent of load balancers that hash
+/// the same key. Otherwise each pool would receive only part of the key space.
 const SALT: u64 = 0x5371_6c69_7421_0001;
 
 /// A weighted traffic split between upstream pools.
 #[derive(Debug)]
 pub(crate) struct Split {
-    /// The cumulative weight and the index of each pool, sorted by pool name.
+    /// The cumulative weight and the index of each upstream pool in a weighted traffic split, sorted by pool name.
     cumulative_weights: Vec<(u64, usize)>,
     /// The part of a request that pins it to one pool, such as a cookie. With `None`, each request is assigned at random.
     pub(crate) sticky: Option<HashOn>,

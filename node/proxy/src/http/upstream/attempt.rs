@@ -114,7 +114,7 @@ pub(super) fn send<'a, F: RequestSource>(
 }
 
 impl<F: RequestSource> Attempt<'_, F> {
-    /// Starts the attempt with another `Host` header.
+    /// Starts an attempt to send a request upstream, with its `Host` header replaced by the given host.
     #[cold]
     fn start_with_host(&mut self, request: &Head, host: &str) -> Result<(), AttemptError> {
         let mut request = request.clone();

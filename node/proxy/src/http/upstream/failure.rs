@@ -24,7 +24,8 @@ pub(super) enum AttemptError {
     Unprocessed,
     /// The endpoint refused the stream without processing the request (RFC 9113 §8.7).
     Refused,
-    /// The endpoint refused the stream on a connection that may merely be at its stream limit.
+    /// The upstream endpoint refused the HTTP/2 stream, possibly only because the connection had reached its limit on
+    /// concurrent streams.
     TooManyStreams,
     /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have processed the
     /// request.

@@ -41,8 +41,8 @@ const IDLE_MAX: usize = 32;
 /// How long a client's dedicated upstream connection may be busy with one request before the client's other requests
 /// stop waiting for it: it may carry a long poll.
 const BUSY_MAX: Duration = Duration::from_secs(1);
-/// How long a request waits for its client's authenticated upstream connection while that is busy. It then uses another
-/// connection, on which the client has to authenticate again.
+/// How long a request waits for the busy upstream connection on which its client has authenticated with NTLM or
+/// Negotiate. It then uses another connection, on which the client has to authenticate again.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The upstream connections dedicated to one client connection for NTLM or Negotiate authentication. Clones share them.
@@ -54,7 +54,7 @@ pub(crate) struct PrivateConnections(OnceCell<Rc<Table>>);
 #[derive(Clone, Copy)]
 pub(crate) struct ConnectionOwner<'a> {
     pub(crate) connections: &'a PrivateConnections,
-    /// The client's address. Separates the clients that a trusted proxy multiplexes over one connection.
+    /// The client's IP address, which distinguishes the clients that a trusted proxy multiplexes over one connection.
     pub(crate) address: &'a IpAddr,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Lease {
 
 #[derive(Default)]
 struct Table {
-    /// Whether the client can send several requests at once.
+    /// Whether the client connection is multiplexed, so that it can carry several requests at once.
     is_multiplexed: bool,
     /// The client's dedicated upstream connections, ordered by the time of their most recent response, oldest first.
     entries: RefCell<Vec<Entry>>,
@@ -149,8 +149,8 @@ impl UpstreamRequest<'_> {
 }
 
 impl Lease {
-    /// Leases an existing or new upstream connection that is dedicated to the client. `None`: the request uses a
-    /// shared, pooled connection.
+    /// Leases an existing or new upstream connection that is dedicated to one client, as NTLM and Negotiate
+    /// authentication require. Returns `None` if the request uses a shared, pooled connection.
     pub(super) async fn acquire(
         worker: &Worker,
         worker_config: &WorkerConfig,
@@ -205,8 +205,8 @@ impl Lease {
         self.is_reused
     }
 
-    /// Returns an open connection to `endpoint` for the next attempt: the client's own, or an idle HTTP/1.1 connection
-    /// that is permanently removed from the pool.
+    /// Returns an open connection to `endpoint` for a client that uses NTLM or Negotiate authentication: the one
+    /// already reserved for that client, or an idle HTTP/1.1 connection that is permanently removed from the pool.
     pub(super) fn checkout(
         &mut self,
         cx: &mut Context<'_>,
@@ -229,7 +229,8 @@ impl Lease {
         }
     }
 
-    /// Keeps an upstream HTTP/2 connection as dedicated to the client, and opens a stream on it.
+    /// Dedicates an upstream HTTP/2 connection to one client, for NTLM or Negotiate authentication, and opens a stream
+    /// on it.
     pub(super) fn open_stream(&mut self, connection: ClientConn) -> UpstreamConn {
         UpstreamConn::http2(self.http2.insert(connection).new_stream())
     }

@@ -18,7 +18,8 @@ pub(super) struct ReplayBody<'a, F> {
     source: &'a mut F,
     /// The request body bytes sent so far, kept for a retry; `None` if nothing is buffered.
     buffer: Option<Box<ReplayBuffer>>,
-    /// Whether bytes were sent without being buffered, so the body cannot be replayed.
+    /// Whether some request body bytes were sent upstream without being buffered, so the body cannot be replayed for a
+    /// retry.
     is_truncated: bool,
 }
 

@@ -34,12 +34,13 @@ impl DeferAccept {
 }
 
 impl PortSockets {
-    /// Allows `TCP_DEFER_ACCEPT`, for a port on which every client sends first.
+    /// Allows `TCP_DEFER_ACCEPT` to be enabled on a port whose clients always send data before the server does.
     pub(crate) fn allow_defer_accept(&self) {
         self.deferral.lock().unwrap_or_else(PoisonError::into_inner).is_allowed = true;
     }
 
-    /// Enables `TCP_DEFER_ACCEPT`, if it is allowed.
+    /// Enables `TCP_DEFER_ACCEPT` on the port's listening sockets if it is allowed there, which requires a protocol in
+    /// which the client sends first.
     pub(crate) fn enable_defer_accept(&self) {
         let mut deferral = self.deferral.lock().unwrap_or_else(PoisonError::into_inner);
         if deferral.is_allowed && !deferral.is_enabled && !self.is_handed_off() {

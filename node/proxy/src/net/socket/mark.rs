@@ -11,11 +11,12 @@ use socket2::SockRef;
 /// The purpose of an outgoing connection, marked on its socket: proxied traffic or node-to-node traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// Marks a connection that carries proxied traffic, whose destination comes from an app's configuration and whose
-    /// payload a client may control. The mark is `IP_MULTICAST_LOOP` set to off.
+    /// Marks an outgoing TCP connection as proxied traffic, so that a server on the same machine can distinguish it
+    /// from the node's own: its destination comes from an app's configuration, and a client may control its payload.
+    /// The mark is the socket option `IP_MULTICAST_LOOP` set to off.
     Proxied,
-    /// Marks a connection that a node opens to another node on its own behalf. The mark is `IP_FREEBIND`, which has no
-    /// effect once the socket is bound.
+    /// Marks a node-to-node connection, so that a server on the same machine can distinguish it from proxied traffic.
+    /// The mark is the socket option `IP_FREEBIND`, which has no effect once the socket is bound.
     Peer,
 }
 

@@ -33,9 +33,9 @@ fn drop_with_bpf(socket: &Socket) -> io::Result<()> {
     ])
 }
 
-/// Makes the listening socket drop every packet with a TTL below 255 (RFC 5082 §3), which covers all SYNs. Packets of a
-/// handshake in progress are matched to that handshake first, so it finishes. The resulting connection inherits the
-/// limit, and needs [`lift_hop_limit`].
+/// Makes the listening socket drop new SYNs, by dropping every packet with a TTL below 255 (RFC 5082 §3). TCP
+/// handshakes in progress still finish, because the kernel matches their packets before applying this check. The
+/// resulting connection inherits the minimum TTL, which [`lift_hop_limit`] must clear.
 fn drop_with_min_ttl(socket: &Socket) -> io::Result<()> {
     set_min_ttl(socket, HOPS_MAX)
 }

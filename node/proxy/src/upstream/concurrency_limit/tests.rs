@@ -15,7 +15,7 @@ impl Wake for WakeCounter {
     }
 }
 
-/// A request that is waiting for a permit.
+/// A test request that is waiting for a permit from a concurrency limit.
 struct QueuedRequest<'a> {
     future: Pin<Box<dyn Future<Output = Result<Permit, ()>> + 'a>>,
     wake_counter: Arc<WakeCounter>,

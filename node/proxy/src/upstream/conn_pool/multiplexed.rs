@@ -50,7 +50,8 @@ impl MultiplexedPool {
         self.conns.borrow_mut().push(conn);
     }
 
-    /// Opens a stream on the oldest connection with free capacity, so that connections opened for a peak become idle.
+    /// Opens a stream on the oldest upstream HTTP/2 connection with free capacity, so that extra connections opened
+    /// during a traffic peak become idle.
     pub(super) fn checkout(&self) -> Option<ClientStreamIo> {
         let mut conns = self.conns.borrow_mut();
         conns.retain(ClientConn::is_open);
@@ -61,8 +62,8 @@ impl MultiplexedPool {
         self.pending_connects.get() > 0
     }
 
-    /// Waits for a pending connect and opens a stream on the connection. Returns `None` if the connect failed or took
-    /// too long, or if the connection has no capacity left.
+    /// Waits for an upstream HTTP/2 connection that is being established, and opens a stream on it. Returns `None` if
+    /// connecting failed or took too long, or if the connection is at its stream limit.
     pub(crate) async fn wait_for_connect(&self) -> Option<ClientStreamIo> {
         let stream = poll_fn(|cx| match self.checkout() {
             None if self.is_connecting() => {

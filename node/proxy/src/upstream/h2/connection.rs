@@ -50,7 +50,7 @@ pub(crate) struct ClientConn {
     state: Rc<RefCell<SharedState>>,
     /// Whether the connection has been used since [`ClientConn::is_idle`] was last called.
     is_used: bool,
-    /// When the connection was last observed in use, in milliseconds.
+    /// When the upstream HTTP/2 connection was last observed in use, as a timestamp in milliseconds.
     last_used_at: u64,
 }
 
@@ -156,12 +156,13 @@ impl ClientConn {
         ClientStreamIo::new(Rc::clone(&self.state))
     }
 
-    /// Whether the connection accepts further requests.
+    /// Whether the upstream HTTP/2 connection accepts further requests.
     pub(crate) fn is_open(&self) -> bool {
         !self.state.borrow().streams.is_closing
     }
 
-    /// Whether the connection has been unused for `timeout` milliseconds. Use is detected only when this is called.
+    /// Whether the upstream HTTP/2 connection has been idle for `timeout` milliseconds. The time of its last use is
+    /// updated only by this call.
     pub(crate) fn is_idle(&mut self, now: u64, timeout: u64) -> bool {
         if std::mem::take(&mut self.is_used) || self.state.borrow().active_requests > 0 {
             self.last_used_at = now;

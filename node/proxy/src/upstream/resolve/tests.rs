@@ -220,7 +220,7 @@ async fn wait_for_state(
     assert!(settled.is_ok(), "timed out waiting for {expected:?}");
 }
 
-/// Returns a query whose answers are cached for only 100 ms, so that changes are picked up quickly.
+/// Returns a DNS query for tests whose answers are cached for only 100 ms, so that changes are picked up quickly.
 fn short_ttl_query() -> Query {
     Query { min_ttl: Duration::ZERO, max_ttl: Duration::ZERO, stale: SECOND / 2, ..query() }
 }

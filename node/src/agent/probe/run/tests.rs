@@ -6,7 +6,7 @@ use tokio::{io::AsyncReadExt, net::TcpListener, task::JoinSet, time::Instant};
 
 use super::*;
 
-/// Runs `probe` against a server that reads once, sends `response` and closes.
+/// Runs a health probe against a test server that reads once, sends `response` and closes the connection.
 async fn check(probe: &Probe, response: &'static str) -> Result<(), String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -57,8 +57,8 @@ fn peer(words: &str) -> PeerState {
     }
 }
 
-/// Builds a test node of a cluster that was split from this one by a recovery. The first word of `words` is that
-/// cluster's id.
+/// Builds a test node of another cluster, which disaster recovery split from this one. `words` is a space-separated
+/// description of the node that starts with its cluster's id.
 fn related_node(words: &str) -> RelatedNode {
     let has = |word| words.split(' ').any(|flag| flag == word);
     RelatedNode {
@@ -80,8 +80,9 @@ fn related_node(words: &str) -> RelatedNode {
     }
 }
 
-/// Checks the decision of one consistency check. Entries of `others` that begin with a digit are peers; the rest are
-/// nodes of clusters that were split off by a recovery.
+/// Asserts the decision that a node takes after comparing its Raft state with other nodes. In `others`, a description
+/// that begins with a digit is a peer in the same cluster; the rest are nodes of clusters that a disaster recovery
+/// split off.
 #[track_caller]
 fn check(local: &str, others: &[&str], expected: &str) {
     let (peers, related): (Vec<&str>, Vec<&str>) =

@@ -19,7 +19,7 @@ pub(super) enum AuthStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Usage {
     Idle,
-    /// The connection is in use by another request, which is expected to finish soon.
+    /// The upstream connection is in use by another request of the same client, which is expected to finish soon.
     Busy,
 }
 

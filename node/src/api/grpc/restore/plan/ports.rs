@@ -61,8 +61,8 @@ impl RestorePlanner<'_> {
     }
 }
 
-/// Lists the differences between an app's ports in the backup and after the restore that its clients would notice, each
-/// as a subject and an explanation.
+/// Lists the client-visible differences between an app's ports in a backup and its ports after the restore. Each entry
+/// names what is affected and explains the difference.
 fn differences(
     app: &AppName,
     saved: &PortsByNode,

@@ -5,7 +5,7 @@ use crate::coordinator::plan::testing::{TestLog, app, member, spec};
 
 const LOCAL_NODE: NodeId = NodeId(1);
 
-/// A cluster with one node, on which all apps are placed.
+/// A test cluster with one node, on which all apps are placed.
 struct TestCluster(TestLog);
 
 impl TestCluster {
@@ -57,7 +57,7 @@ impl TestCluster {
         self.0.fleet.member_named(name).unwrap()
     }
 
-    /// Places an app on a node, and returns its first port there.
+    /// Assigns an app to a node of the test cluster, and returns the app's first listening port on that node.
     fn place(&mut self, name: &str, node: NodeId) -> u16 {
         let generation = self.0.fleet.apps[&app(name)].wanted;
         self.coordinate(Transition::Place { app: app(name), generation, node });
