@@ -202,12 +202,14 @@ impl Exchange {
     }
 
     /// Returns the policy of the matched route, or that of the app if no route has matched.
+    #[inline]
     fn policy(&self) -> &Policy {
         self.worker_config.local.generation.policies.of(self.route)
     }
 
     /// Whether the request passes through auth providers, WebAssembly filters or tower layers, any of which may check
     /// its credentials.
+    #[inline]
     fn checks_credentials(&self) -> bool {
         let policy = self.policy();
         !policy.auth.is_empty() || !policy.filters.is_empty() || self.worker_config.local.layers.is_some()

@@ -358,8 +358,14 @@ impl Rule {
         })
     }
 
+    #[inline]
     fn matches(&self, request: &RouteRequest<'_>) -> bool {
-        (self.paths.is_empty() || self.paths.iter().any(|path| path.matches(request)))
+        let matches_path = match &*self.paths {
+            [] => true,
+            [path] => path.matches(request),
+            paths => paths.iter().any(|path| path.matches(request)),
+        };
+        matches_path
             && (self.methods.is_empty() || self.methods.contains(request.method))
             && (self.accepts_connect || !request.is_connect())
             && self.matchers.as_ref().is_none_or(|matchers| matchers.matches(request))

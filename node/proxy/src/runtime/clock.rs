@@ -268,7 +268,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(NEVER)
 }
 
-/// Returns the number of the first clock tick at or after the time `at`, in milliseconds.
+/// Rounds a deadline, given in milliseconds of the worker's clock, up to the index of a timer wheel tick.
 fn tick_of(at: u64) -> u64 {
     at.div_ceil(millis(TICK))
 }

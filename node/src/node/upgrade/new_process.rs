@@ -159,8 +159,8 @@ impl OldProcess {
     }
 }
 
-/// Prepares the config generations that the old process of a binary upgrade serves, using a temporary agent that
-/// prepares them all and serves no traffic.
+/// Compiles and health-checks the app configurations that the old process of a binary upgrade serves, so that the new
+/// process is ready before it takes over the traffic.
 async fn warm_up(
     me: NodeId,
     fleet: &Fleet,

@@ -239,8 +239,8 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     }
 }
 
-/// Converts a consistency check response from a node that now belongs to another cluster, because a disaster recovery
-/// split the two. Returns `None` if the node has since joined this cluster.
+/// Describes how a polled node relates to this cluster after a disaster recovery has split the two into different
+/// clusters. Returns `None` if the node has since rejoined this cluster, so that nothing needs to be reported.
 fn related_node(
     replica: &Replica,
     fleet: &Fleet,

@@ -35,10 +35,14 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
 /// Waits until every node serves the reissued certificates: the first leader that runs version 0.3 re-signs the
 /// internal certificates issued by version 0.2.
 pub(super) async fn expect_reissued_certificates(deployment: &mut Deployment) {
-    for (app, name) in ISSUED_CERTIFICATES.into_iter().filter(|(_, name)| name.ends_with(".internal")) {
-        deployment.expected.certificates.insert(app, issued_certificate(name).await);
-    }
-    wait_for_reload(deployment).await;
+    // A leader may be elected and sign them at any time, so they are read again for each probe.
+    wait_until("all nodes serve the stored certificates", async || {
+        for (app, name) in ISSUED_CERTIFICATES.into_iter().filter(|(_, name)| name.ends_with(".internal")) {
+            deployment.expected.certificates.insert(app, issued_certificate(name).await);
+        }
+        probe_certificates(deployment).await
+    })
+    .await;
 }
 
 pub(super) async fn change_secrets(deployment: &mut Deployment) {
@@ -66,9 +70,14 @@ pub(super) async fn rotate_ca(deployment: &mut Deployment) {
 /// Waits until all nodes have loaded a changed certificate or secret, which happens shortly after the CLI command
 /// returns. Until then they must keep serving with the previous one.
 async fn wait_for_reload(deployment: &Deployment) {
-    wait_until("all nodes have loaded the change", async || match oracle::probe_all(deployment).await {
+    wait_until("all nodes have loaded the change", async || probe_certificates(deployment).await).await;
+}
+
+/// Probes all nodes. Returns an error if one presents another certificate or key than expected, and panics on any other
+/// failure.
+async fn probe_certificates(deployment: &Deployment) -> anyhow::Result<()> {
+    match oracle::probe_all(deployment).await {
         Err(error) if !error.is::<oracle::WrongKey>() => panic!("{error:#}"),
         result => result,
-    })
-    .await;
+    }
 }

@@ -123,6 +123,7 @@ impl<F: RequestSource> Attempt<'_, F> {
         self.start(&request)
     }
 
+    #[inline]
     fn start(&mut self, request: &Head) -> Result<(), AttemptError> {
         if let Some(sent) = self.conn.send_http2_head(request, &self.metrics.sent_upstream) {
             sent.map_err(AttemptError::from)?;
