@@ -360,12 +360,7 @@ impl Rule {
 
     #[inline]
     fn matches(&self, request: &RouteRequest<'_>) -> bool {
-        let matches_path = match &*self.paths {
-            [] => true,
-            [path] => path.matches(request),
-            paths => paths.iter().any(|path| path.matches(request)),
-        };
-        matches_path
+        (self.paths.is_empty() || self.paths.iter().any(|path| path.matches(request)))
             && (self.methods.is_empty() || self.methods.contains(request.method))
             && (self.accepts_connect || !request.is_connect())
             && self.matchers.as_ref().is_none_or(|matchers| matchers.matches(request))
@@ -396,10 +391,16 @@ impl PathCondition {
         Ok(Self { path, has_escapes, spellings: Spellings::for_condition(text, form) })
     }
 
+    #[inline]
     fn matches(&self, request: &RouteRequest<'_>) -> bool {
-        if !request.is_encoded && !self.has_escapes {
-            return self.path.matches(request.path, |path, prefix| path.strip_prefix(prefix));
+        match request.is_encoded || self.has_escapes {
+            true => self.matches_encoded(request),
+            false => self.path.matches(request.path, |path, prefix| path.strip_prefix(prefix)),
         }
+    }
+
+    #[cold]
+    fn matches_encoded(&self, request: &RouteRequest<'_>) -> bool {
         let matches = |path: &str| self.path.matches(path, path::strip_prefix);
         matches(request.path) || self.spellings.any(request, matches)
     }

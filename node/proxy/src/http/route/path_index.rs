@@ -6,7 +6,7 @@ use super::{PathCondition, PathMatcher, RouteRequest, Rule};
 
 /// Minimum number of routing rules for which a path index is built. From this size on, hash lookups cost less than
 /// comparing each rule.
-const INDEXED_RULES_MIN: usize = 32;
+const INDEXED_RULES_MIN: usize = 16;
 
 /// A list of HTTP routing rules, stored as their indexes in the order of the configuration file.
 #[derive(Debug, Default)]
