@@ -28,7 +28,8 @@ use report::LoadStats;
 pub struct Load(load::Load);
 
 impl Load {
-    /// A load that connects, sends 64 bytes, reads them back and closes, for echo servers.
+    /// Creates a load test for TCP echo servers, in which each operation connects, sends 64 bytes, reads them back and
+    /// closes.
     pub fn tcp(targets: impl IntoIterator<Item = SocketAddr>) -> Self {
         let addresses: Vec<_> = targets.into_iter().collect();
         assert!(!addresses.is_empty(), "a load needs a target");
@@ -45,8 +46,8 @@ impl Load {
         })
     }
 
-    /// A load with a new connection per HTTP request, for servers that return the header `x-token`, such as
-    /// [`crate::origin::Http`].
+    /// Creates a load test that opens a new connection for each HTTP request. The server must echo the request header
+    /// `x-token`, as [`crate::origin::Http`] does.
     pub fn http(targets: impl IntoIterator<Item = SocketAddr>, path: &str) -> Self {
         let Self(load) = Self::tcp(targets);
         let http = Http {

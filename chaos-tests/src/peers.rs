@@ -29,7 +29,8 @@ pub fn python_with(name: &str) -> Option<PathBuf> {
     None
 }
 
-/// Whether the test runs as root. If not, it is skipped as with [`program`].
+/// Whether the test runs as root. If not, the test is reported as skipped, as [`program`] does when an external program
+/// is missing.
 pub fn is_root() -> bool {
     let is_root = fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
     if !is_root {

@@ -138,7 +138,7 @@ impl TestFleet {
         self.nodes.iter().filter(|node| node.is_running()).map(|node| node.port(port)).collect()
     }
 
-    /// Returns the index of the leader, once the running nodes agree on it.
+    /// Returns the index of the Raft leader among the test's nodes, once the running nodes agree on it.
     pub async fn leader(&self) -> usize {
         eventually("the running nodes agree on a leader", SOON, async || {
             let mut names = Vec::new();

@@ -15,7 +15,7 @@ use crate::{
     output::{Format, json_line},
 };
 
-/// Delay before an interrupted watch stream is reopened.
+/// Delay before the CLI reopens an interrupted stream of audit log records.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Show the audit log: who changed what, from where, and with what result

@@ -227,7 +227,7 @@ impl ConnectArgs {
 }
 
 impl Protocol {
-    /// Returns this benchmark protocol with the request body removed, so that an HTTP request is a GET.
+    /// Returns a copy of the load test's protocol settings without a request body, so that an HTTP request is a GET.
     fn without_body(mut self) -> Self {
         if let Self::Http(http) = &mut self {
             http.body_bytes = 0;

@@ -182,7 +182,7 @@ fn startup_failure(message: &str) -> Failure {
     Failure::new(Exit::Failed, message).code(STARTUP_FAILED)
 }
 
-/// The directory for the nodes' data. It is either deleted on exit or kept for the next run.
+/// The data directory of the local development cluster. It is either deleted on exit or kept for the next run.
 enum DataDir {
     Temporary(TempDir),
     Persistent(PathBuf),

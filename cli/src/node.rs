@@ -209,7 +209,7 @@ fn check_reachable(member: &str) -> Check {
     }
 }
 
-/// Runs a node, and blocks until it shuts down. The node creates its own runtimes.
+/// Runs a cluster node, and blocks until it shuts down. The node creates its own tokio runtimes.
 fn run_node(args: RunArgs) -> Result<Exit, Failure> {
     let invalid = |err: anyhow::Error| {
         Failure::usage(format!("{err:#}")).help("`flotilla node run --help` lists the settings")

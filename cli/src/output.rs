@@ -32,7 +32,7 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Values of `-o`. YAML and TOML are for app specs only.
+/// The output formats that the CLI flag `-o` accepts. YAML and TOML are for app specs only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum OutputArg {
     #[default]
@@ -59,8 +59,8 @@ pub(crate) enum OutputTarget {
     File(PathBuf),
 }
 
-/// Parses the value of `-o`. A value that contains `.` or `/`, or is `-`, is a file. Help and completion list only the
-/// formats.
+/// Parses the CLI flag `-o`, which takes an output format or a file. A value that contains `.` or `/`, or is `-`, is a
+/// file. Help and completion list only the formats.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OutputTargetParser;
 
@@ -89,7 +89,7 @@ impl TypedValueParser for OutputTargetParser {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Style {
     pub(crate) color: bool,
-    /// Whether progress is redrawn in place: the stream is a terminal that can move its cursor back.
+    /// Whether the CLI redraws progress output in place, which requires a terminal that can move its cursor back.
     pub(crate) animate: bool,
 }
 
@@ -155,7 +155,8 @@ impl Output {
         self.write_stdout(&sanitize::text(text, self.stdout))
     }
 
-    /// Prints the content of a file, such as a spec, to stdout. It is unchanged unless stdout is a terminal.
+    /// Prints the content of a file, such as a spec, to stdout. Unsafe control characters are replaced only if stdout
+    /// is a terminal.
     pub(crate) fn print_file(&self, content: &str) -> Result<(), Failure> {
         if io::stdout().is_terminal() { self.print(content) } else { self.write_stdout(content) }
     }
@@ -220,8 +221,8 @@ impl Style {
     }
 }
 
-/// Chooses the style of a stream. `NO_COLOR` (no-color.org) and `TERM=dumb` disable colour on a terminal; `--color`
-/// overrides both. A stream that is not a terminal is never animated.
+/// Chooses whether CLI output on stdout or stderr uses colour and animation. `NO_COLOR` (no-color.org) and `TERM=dumb`
+/// disable colour on a terminal; `--color` overrides both. Output that does not go to a terminal is never animated.
 fn choose_style(choice: ColorChoice, terminal: bool, no_color: bool, dumb: bool) -> Style {
     let color = match choice {
         ColorChoice::Always => true,

@@ -71,8 +71,8 @@ pub(crate) struct Args {
     zone: Option<String>,
 }
 
-/// The listeners given as flags. Each `--listen` starts a listener, and every `--to`, `--cert` and `--key` up to the
-/// next `--listen` belongs to it.
+/// The listeners given as command-line flags to `flotilla proxy`. Each `--listen` begins a listener, and every `--to`
+/// (upstream target), `--cert` and `--key` up to the next `--listen` belongs to it.
 #[derive(Debug, Default)]
 struct Listeners(Vec<Listener>);
 

@@ -118,7 +118,7 @@ fn write_argument_table(arguments: &[&Arg], text: &mut String) {
     text.push('\n');
 }
 
-/// Formats an argument as it is written on the command line: `-f, --file <FILE>`.
+/// Formats a CLI argument for the reference manual, such as `-f, --file <FILE>`.
 fn argument_syntax(argument: &Arg) -> String {
     let short = argument.get_short().map(|short| format!("-{short}"));
     let long = argument.get_long().map(|long| format!("--{long}"));

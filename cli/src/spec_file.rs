@@ -71,7 +71,8 @@ pub(crate) fn read(inputs: &[String], output: &Output) -> Result<Vec<AppSpec>, F
     read_all(inputs, output).map(|specs| specs.apps)
 }
 
-/// Reads the apps from spec files like [`read`], and also returns the region-wide settings in those files.
+/// Reads the apps from spec files like [`read`], and also returns the cluster-wide settings in those files, such as
+/// those for ACME.
 pub(crate) fn read_all(inputs: &[String], output: &Output) -> Result<Specs, Failure> {
     SpecFiles::new(inputs.to_vec()).read_all(output)
 }
@@ -92,8 +93,8 @@ impl SpecFiles {
         Self { inputs, stdin: None, included: Vec::new() }
     }
 
-    /// Reads the apps and region-wide settings from the spec files, like the function [`read_all`], but can be called
-    /// again after the files have changed.
+    /// Reads the apps and cluster-wide settings, such as those for ACME, from the spec files. Unlike the function
+    /// [`read_all`], it can be called again after the files have changed.
     pub(crate) fn read_all(&mut self, output: &Output) -> Result<Specs, Failure> {
         let documents = self.documents()?;
         self.parse(&documents).map_err(|errors| {
@@ -315,7 +316,7 @@ impl SpecError<'_> {
 }
 
 impl SpecError<'_> {
-    /// Returns the byte offset and the text of the line on which the error starts.
+    /// Returns the byte offset and the text of the spec file line on which the error starts.
     fn first_line(&self) -> Option<(usize, &str)> {
         let text = &self.document.text;
         let at = self.diagnostic.span.as_ref()?.start;

@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// ECMA-48 escape sequences that move the cursor home and erase to the end of the screen.
 pub(crate) const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
-/// The result of a command, rendered both as JSON and as text.
+/// The result of a CLI command, rendered both as JSON and as text.
 pub(crate) struct CommandOutput {
     pub(crate) kind: &'static str,
     pub(crate) json: Value,

@@ -45,7 +45,8 @@ pub(crate) use state::Balancers;
 use status::{Health, SyncOutcome};
 use sync::SyncError;
 
-/// How often node liveness is checked, since a node that stops reporting raises no event.
+/// How often the task that updates external load balancers checks node liveness. It must poll, because a node that
+/// stops sending status reports to the leader triggers no event.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How often an external load balancer's state is polled while its desired state is unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,8 +59,8 @@ const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for confirming this node's leadership with a quorum.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Keeps the external load balancers in sync with the cluster. Runs on every node, but acts only while the node is the
-/// leader.
+/// Keeps the backend lists of external load balancers up to date with the nodes that serve each app. Runs on every
+/// node, but acts only while the node is the leader.
 pub(crate) async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
     let mut fleet = state.replica.fleet.clone();
     let mut reports = state.reports.changes();
@@ -293,8 +294,8 @@ impl BalancerSync {
         }
     }
 
-    /// Tracks HAProxy agent checks: external load balancers poll the nodes, and each node reports to the leader which
-    /// of its `drain` responses they have received.
+    /// Tracks which nodes the external load balancer still routes to, when it polls them with HAProxy agent checks.
+    /// Each node reports to the leader which of its `drain` responses the load balancer has received.
     async fn watch_agent_checks(mut self) {
         let mut reports = self.state.reports.changes();
         loop {

@@ -153,8 +153,8 @@ struct Coordinator {
     /// The check for moving apps between nodes to balance the load, while it runs on the blocking pool. With 10,000
     /// apps it is slow, so planning rounds do not wait for it.
     rebalance_task: Option<JoinHandle<(RebalanceInputs, Vec<Transition>)>>,
-    /// The inputs of the last check for uneven load across nodes that found no app to move. The check is skipped until
-    /// these inputs change.
+    /// The inputs of the last load rebalancing check that found no app to move between nodes. That check is skipped
+    /// until its inputs change.
     last_balanced: Option<RebalanceInputs>,
     sampled_at: Instant,
     demands: autoscale::DemandHistory,
@@ -259,8 +259,9 @@ impl Coordinator {
         self.propose(replica, changes).await
     }
 
-    /// Returns the Raft command that makes this leader the rollout coordinator, or that updates the offset between the
-    /// cluster's monotonic clock and the wall clock after the system clock was adjusted; `None` if neither is due.
+    /// Returns the Raft command that records this leader as the node that controls rollouts, or that updates the stored
+    /// offset between the cluster's monotonic clock and the wall clock after the system clock was adjusted; `None` if
+    /// neither is due.
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
         // Members older than 0.2 ignore the offset. While there are any, all nodes display the fleet's clock without an
         // offset.
@@ -351,8 +352,8 @@ impl Coordinator {
         }
     }
 
-    /// Proposes the changes concurrently, so that the proposer can batch them into few log entries. Returns false if
-    /// the outcome of any of them is unknown.
+    /// Proposes the cluster state changes to Raft concurrently, so that they can be batched into few log entries.
+    /// Returns false if the outcome of any of them is unknown.
     async fn propose(&self, replica: &Replica, changes: impl IntoIterator<Item = Change>) -> bool {
         let fleet = replica.fleet();
         let propose = |change| {
@@ -376,7 +377,8 @@ impl Coordinator {
     }
 }
 
-/// Whether a planned state transition must be proposed to Raft immediately. Only cleanup transitions can be deferred.
+/// Whether a state change planned by the rollout coordinator must be proposed to Raft immediately. Only cleanup, such
+/// as removing old config generations, can be deferred.
 fn is_urgent(transition: &Transition) -> bool {
     match transition {
         Transition::Advance { .. }

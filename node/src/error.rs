@@ -90,7 +90,7 @@ pub(crate) enum ApiError {
 }
 
 impl ApiError {
-    /// Returns the gRPC status code and the stable error code.
+    /// Returns the gRPC status code of this API error and its stable Flotilla error code, such as `E0502`.
     fn code(&self) -> (Code, &'static str) {
         match self {
             Self::NoCluster => (Code::FailedPrecondition, "E0502"),
@@ -131,7 +131,7 @@ impl ApiError {
         }
     }
 
-    /// Returns a hint on how to resolve the error.
+    /// Returns a hint that tells the user how to resolve this API error.
     fn help(&self) -> &'static str {
         match self {
             Self::NoCluster => {

@@ -12,8 +12,8 @@ pub enum Failpoint {
     Compile,
     /// Failpoint reached when a config generation is about to take traffic.
     Serve,
-    /// Failpoint reached when this process has just received the old process's sockets in a hot restart. The failpoint
-    /// callback gets no spec labels.
+    /// Failpoint reached when this process has just received the old process's sockets in a hot restart. It concerns no
+    /// app, so the failpoint callback receives no app labels.
     TakeOver,
 }
 

@@ -44,7 +44,7 @@ pub fn decode_batch(bytes: &[u8]) -> Result<Batch, DecodeError> {
     decode_message::<command::wire::Batch>(bytes)?.try_into()
 }
 
-/// Encodes the results of a batch: one per command, in command order.
+/// Encodes the results of a batch of Raft commands: one per command, in command order.
 pub fn encode_results(results: &[ApplyResult]) -> Vec<u8> {
     let results = results.iter().map(reply::wire::Answer::from).collect();
     encode_message(&reply::wire::Answers { answers: results })

@@ -72,7 +72,8 @@ impl LogStore {
         }
     }
 
-    /// Waits until an entry at index `first` may be written. Fails if the entry would leave a gap in the log.
+    /// Waits until a Raft log entry may be appended at index `first`: if it directly follows purged entries, a snapshot
+    /// on disk must cover those first. Fails if the entry would leave a gap in the log.
     async fn wait_until_appendable(&self, first: u64) -> Result<(), StorageError> {
         let LogView { purged, last, .. } = self.view();
         if last.is_some_and(|last| last.index + 1 == first) || (last, purged) == (None, None) {

@@ -187,7 +187,7 @@ impl Clients {
         self.result
     }
 
-    /// Handles a readiness event for one client.
+    /// Handles a socket readiness event for one client of the load generator.
     pub(crate) fn handle_event(&mut self, token: usize, event: &Event, registry: &Registry) {
         let id = token - self.first_token;
         if self.clients.get(id).is_none_or(|client| client.stream.is_none()) {

@@ -36,7 +36,7 @@ const CLIENTS: usize = 64;
 /// of apps. Each has one replica, so that a node opens only a third of the ports, each of which costs two file
 /// descriptors per worker.
 const APPS: usize = 9_999;
-/// The run fails unless all apps are serving within this time.
+/// The benchmark fails unless all apps are serving within this time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Nice value of the load generator, which competes with the nodes' threads: nearly the highest priority.
 const LOAD_NICENESS: i32 = -15;

@@ -86,8 +86,8 @@ pub(crate) fn handshakes(harness: &mut Harness, port: u16, duration: Duration) -
     }
 }
 
-/// Runs the HTTP load generator `hey` with a fixed number of requests and connections, for the benchmark with three
-/// upstream targets (named `thesis`).
+/// Runs the HTTP load generator `hey` against `url`, with a fixed number of requests and connections. Used by the
+/// `thesis` benchmark case, which has three upstream targets.
 pub(crate) fn hey(harness: &mut Harness, url: &str, requests: u64, connections: usize) -> LoadResult {
     let mut command = Command::new("hey");
     command.args(["-n", &requests.to_string(), "-c", &connections.to_string(), url]);

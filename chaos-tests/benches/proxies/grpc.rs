@@ -140,7 +140,8 @@ async fn repeat(client: SendRequest<Bytes>, workload: Workload, deadline: Instan
     operations
 }
 
-/// Returns the proxy's memory per client connection, after each stream has exchanged one message.
+/// Returns the proxy's memory use per idle HTTP/2 client connection in KiB, after each of the connection's gRPC streams
+/// has exchanged one message.
 async fn idle_kib(running: &RunningProxy) -> f64 {
     let hold = async || {
         let (client, mut streams) = (connect(running).await, Vec::new());

@@ -305,7 +305,8 @@ impl Connection {
     }
 }
 
-/// A response with [`LARGE`] bytes of real text: the beginning of the project's own manual.
+/// Returns an HTTP response for benchmarks whose body is [`LARGE`] bytes of real text: the beginning of the project's
+/// own manual.
 fn page() -> Rc<[u8]> {
     let read = |name| std::fs::read(format!("{}/../docs/{name}.md", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let text = ["app-spec", "cli", "metrics", "security", "migrate"].map(read).concat();

@@ -34,7 +34,7 @@ use crate::{
     ratio::median,
 };
 
-/// Number of concurrent connections, and of concurrent requests on each open connection.
+/// Number of concurrent connections in the HTTP/3 benchmark, and of concurrent requests on each open connection.
 const CONNECTIONS: usize = 16;
 const REQUESTS: usize = 8;
 
@@ -172,7 +172,7 @@ async fn get(client: &Client) {
     while stream.recv_data().await.unwrap().is_some() {}
 }
 
-/// Waits until the proxy responds.
+/// Waits until the proxy being benchmarked responds to an HTTP/3 request.
 async fn wait_until_ready(endpoint: &Endpoint, address: SocketAddr, name: &str) {
     let start = Instant::now();
     loop {

@@ -26,7 +26,8 @@ impl NoiseMonitor {
         NoiseMonitor { since: Instant::now(), busy: busy_seconds(), own: own_seconds() }
     }
 
-    /// Average number of CPUs used since the start, excluding this process and the proxies that it has stopped.
+    /// Average number of CPUs that other processes have used since this measurement began, excluding the benchmark
+    /// process and the benchmarked proxies that it has stopped.
     pub(crate) fn cpus(&self) -> f64 {
         let others =
             (busy_seconds() - self.busy) - (own_seconds() - self.own) - *WORKER_SECONDS.lock().unwrap();

@@ -72,8 +72,8 @@ impl Results {
         }
     }
 
-    /// Returns the ratio of Flotilla's result to another proxy's, for a name of the form `row/proxy`, where `row` is
-    /// the benchmark case.
+    /// Returns the ratio of Flotilla's benchmark result to another proxy's. `name` has the form `row/proxy`: the
+    /// benchmark case, then the other proxy's name.
     pub(crate) fn ratio(&self, name: &str) -> Option<Estimate> {
         let (row, proxy) = name.split_once('/')?;
         let proxy = self.proxies.iter().position(|known| *known == proxy)?;

@@ -39,7 +39,8 @@ pub(crate) struct Row {
 enum Workload {
     /// Measures the proxy's CPU seconds per 100,000 operations, at maximum throughput.
     Operations(Exchange, usize),
-    /// Measures the proxy's CPU seconds per 100,000 operations, with clients that send one request per second.
+    /// A benchmark that measures the proxy's CPU seconds per 100,000 operations, with clients that each send one
+    /// request per second.
     Slow(Exchange),
     /// Measures the proxy's CPU seconds per GiB transferred.
     Bytes(Exchange, usize),

@@ -22,7 +22,7 @@ struct System;
 
 impl Context for System {}
 
-/// Writes to file descriptor 1 (stdout) or 2 (stderr).
+/// Writes `text` from the test WebAssembly filter to file descriptor 1 (stdout) or 2 (stderr), with WASI's `fd_write`.
 fn print(file: u32, text: &str) -> (u32, u32) {
     let piece = [text.as_ptr() as u32, text.len() as u32];
     let mut written = 0;

@@ -11,7 +11,7 @@ pub enum Outcome {
     Ok,
     /// The load generator's connection attempt was refused.
     Refused,
-    /// The connection was reset.
+    /// The load generator's operation failed because the connection was reset.
     Reset,
     /// The connection was closed before the response was complete.
     Eof,
@@ -20,8 +20,8 @@ pub enum Outcome {
     BadStatus,
     /// The load test operation failed because its response belongs to another request, or is not HTTP.
     Mismatch,
-    /// The operation failed with an unclassified error, usually on the client's machine, such as running out of ports
-    /// or file descriptors.
+    /// The load test operation failed with an unclassified error, usually on the client's machine, such as running out
+    /// of ports or file descriptors.
     Other,
 }
 
@@ -128,7 +128,7 @@ impl Report {
         self.stats.reconnects
     }
 
-    /// Successful operations per second.
+    /// Returns the number of successful operations per second in a load test.
     pub fn throughput(&self) -> f64 {
         self.ok() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }

@@ -11,7 +11,8 @@ use socket2::SockRef;
 use super::*;
 use crate::origin;
 
-/// Serves connections sequentially until the test process exits.
+/// Starts a test server that handles TCP connections one at a time until the test process exits, and returns its
+/// address.
 fn server(session: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

@@ -21,7 +21,7 @@ pub struct AddressBlock {
 }
 
 impl AddressBlock {
-    /// Reserves a free block of loopback addresses until the returned value is dropped.
+    /// Reserves a /24 of loopback addresses for one test, until the returned value is dropped.
     pub fn reserve() -> Self {
         for _ in 0..10_000 {
             // 127.16.0.0 to 127.215.255.0 avoids the commonly used 127.0.0.x and the source addresses of `load`.

@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-/// A skewed wall clock for one or more nodes.
+/// A wall clock with an artificial offset, which a test gives to one or more nodes.
 #[derive(Clone, Debug)]
 pub struct SkewedClock {
     library: PathBuf,

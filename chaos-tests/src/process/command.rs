@@ -46,7 +46,7 @@ impl fmt::Display for Output {
     }
 }
 
-/// A `flotilla` binary, and the nodes that it connects to.
+/// A test handle for running the `flotilla` CLI: the binary, and the addresses of the nodes that it connects to.
 #[derive(Clone, Debug)]
 pub struct Cli {
     pub(super) program: PathBuf,

@@ -300,7 +300,7 @@ format = "text"
         self.wait_for_exit().await
     }
 
-    /// Changes the node's address for its next start.
+    /// Changes the IP address that the test node uses from its next start.
     pub fn move_to(&mut self, address: Ipv4Addr) {
         assert!(self.process.is_none(), "{} is still running", self.name);
         self.address = address;

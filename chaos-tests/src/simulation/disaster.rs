@@ -19,18 +19,20 @@ use super::{
 };
 
 const STEP: Duration = Duration::from_millis(100);
-/// How long running, connected replicas may diverge before one of them must raise an alarm.
+/// How long running, connected Raft replicas in the simulation may have diverged state before one of them must raise an
+/// alarm.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the cluster may take to converge once all machines are running and connected.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The state of a simulated machine apart from its current Raft store: its disk snapshot, archived stores and pending
-/// rejoin.
+/// The state of a simulated machine apart from its current Raft store: a snapshot of its disk, the earlier Raft stores
+/// that it has archived, and any pending attempt to rejoin the cluster.
 #[derive(Default)]
 struct MachineRecords {
     /// A snapshot of the simulated machine's disk, with the cluster id and node id that the node had when it was taken.
     snapshot: Option<(DurableState, ClusterId, NodeId)>,
-    /// Raft stores that the node has archived before rejoining the cluster; the first is named `lost-1`.
+    /// The old Raft stores that the simulated node has archived each time it rejoined the cluster; the first is named
+    /// `lost-1`.
     archived: Vec<DurableState>,
     /// The cluster that the simulated node is waiting to rejoin, and the state of that rejoin.
     rejoining: Option<(ClusterId, Rejoining)>,

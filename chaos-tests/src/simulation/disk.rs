@@ -52,7 +52,7 @@ impl State {
     }
 }
 
-/// The contents of a disk that survive a power failure.
+/// The Raft state on a simulated disk that survives a power failure.
 #[derive(Clone, Debug, Default)]
 pub struct DurableState {
     vote: Option<Vote>,
@@ -83,7 +83,7 @@ impl DurableState {
         self.replay(u64::MAX).fleet
     }
 
-    /// Returns the Raft store that the `cluster recover` command would create from this store.
+    /// Returns the Raft store that disaster recovery (`cluster recover`) would create from this simulated store.
     pub fn recovered(&self, identity: &Identity, time: Timestamp) -> Self {
         let index = self.last_index() + 1 + RECOVERY_INDEX_GAP;
         let fleet = self.latest_fleet().recovered(index, time, identity);
@@ -162,7 +162,7 @@ impl Disk {
         (log, machine, fleet)
     }
 
-    /// Simulates a power failure: a random prefix of the unsynced entries is persisted.
+    /// Simulates a power failure: only a random prefix of the unsynced Raft log entries is persisted.
     pub fn lose_power(&self) {
         let mut state = self.state();
         state.epoch += 1;

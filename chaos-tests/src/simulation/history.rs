@@ -33,7 +33,7 @@ struct HistoryState {
     /// For each Raft log index, the log id and checksum of the entry that the first simulated node to reach that index
     /// applied.
     entries: BTreeMap<u64, (LogId, u32)>,
-    /// The node that acted as the leader of each term.
+    /// The simulated node that acted as the Raft leader in each term.
     leaders: BTreeMap<u64, NodeId>,
     /// For each simulated client, the sequence number of its last acknowledged write, and a Raft log index at which the
     /// fleet state contains that write.
@@ -66,8 +66,8 @@ impl History {
         })))
     }
 
-    /// Creates the event history of a simulation run in which the Raft log may diverge between nodes. It checks only
-    /// the invariants that apply to each cluster state on its own.
+    /// Creates the event recorder and invariant checker for a simulation run in which the nodes' Raft logs may diverge.
+    /// It checks only the invariants that concern a single cluster state.
     pub fn forking(verbose: bool) -> Self {
         let history = Self::new(verbose);
         history.lock().may_fork = true;

@@ -118,8 +118,8 @@ impl Machine {
         }
     }
 
-    /// Starts the simulated node. At startup the node compares its Raft store with those of its peers; if the result
-    /// prevents the start, that result is returned.
+    /// Starts the simulated node, which first compares its Raft store with those of its peers to detect lost or
+    /// divergent data. Returns the outcome of that comparison if it prevents the start.
     pub(super) async fn start(&mut self, env: &Environment, start: StartMode) -> Option<Verdict> {
         env.history.log(&format!("{} starts as node {} of {}", self.name, self.node, self.cluster));
         self.disk.update(|stored| stored.resign(self.node));

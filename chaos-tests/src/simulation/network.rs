@@ -47,7 +47,7 @@ struct State {
     /// start.
     running: BTreeMap<Host, (u64, Arc<Member>)>,
     incarnations: u64,
-    /// Machines that are partitioned from the rest and reach only each other.
+    /// The simulated machines that are partitioned from the rest of the network and reach only each other.
     isolated: BTreeSet<Host>,
     /// The percentage of messages that the simulated network drops.
     loss_percent: u64,
@@ -182,7 +182,7 @@ impl Transport {
         tokio::time::timeout(timeout, exchange).await.map_err(|_| MessageLost)
     }
 
-    /// Waits for the transit time of a message, or forever if the message is dropped.
+    /// Waits for the transit time of a message on the simulated network, or forever if the message is dropped.
     async fn transmit(&self, from: Host, to: Host) {
         let network = &self.network;
         // One message in twenty is delayed enough to be reordered.
@@ -209,7 +209,8 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// Sends a Raft RPC. It is lost unless both nodes keep running until the response arrives.
+    /// Sends a Raft RPC over the simulated network. It is lost unless both nodes keep running until the response
+    /// arrives.
     async fn call<T, F: Future<Output = T>>(
         &self,
         timeout: Duration,

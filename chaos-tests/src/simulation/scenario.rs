@@ -28,10 +28,11 @@ const FAULT_FREE_DURATION: Duration = Duration::from_secs(40);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the simulated fleet may take to converge: several times the sum of all of an app's deadlines.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(900);
-/// Time after the last fault by which all nodes have found the leader and unhealthy replicas have been replaced.
+/// Time after the simulation's last injected fault by which all nodes have found the leader and unhealthy app replicas
+/// have been replaced.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
-/// Time after the last fault by which the leader knows the state of each node.
+/// Time after the last injected fault in a simulation by which the leader must know the state of each node.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
 struct Simulation {
@@ -87,7 +88,7 @@ pub async fn run(seed: u64, verbose: bool) -> RunSummary {
 }
 
 impl Simulation {
-    /// Bootstraps the cluster on the first machine, and joins the others.
+    /// Bootstraps the simulated cluster on its first machine, and joins the other machines to it.
     async fn form_cluster(&mut self) {
         let mut first = Machine::new(&self.env, "n1".to_owned(), 1, FIRST_NODE);
         first.start(&self.env, StartMode::Unchecked).await;
@@ -173,7 +174,7 @@ impl Simulation {
         self.publish();
     }
 
-    /// Starts the node if it is stopped.
+    /// Starts the simulated node if it is stopped.
     async fn restart(&mut self, index: usize) {
         if self.machines[index].process.is_none() {
             self.machines[index].start(&self.env, StartMode::Unchecked).await;

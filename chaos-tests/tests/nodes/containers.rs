@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// A node whose container engine is a mock.
+/// A test fixture with a Flotilla node that discovers containers through a mock Docker Engine API.
 struct Fixture {
     fleet: TestFleet,
     /// The mock Docker Engine API's details of each running container, by id. If a container's details are null, a

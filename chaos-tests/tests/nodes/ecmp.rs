@@ -108,7 +108,7 @@ impl Network {
         ))
     }
 
-    /// Runs `ip` with these arguments, through `sh -c` so that quotes work.
+    /// Runs the Linux `ip` command with these arguments, through `sh -c` so that quotes work.
     fn run(&self, args: &str) -> Result<(), String> {
         let command = format!("{} {args}", self.ip.display());
         let output = Command::new("sh").args(["-c", &command]).output().map_err(|err| err.to_string())?;

@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// A running `flotilla events -f` that is connected to some of the nodes.
+/// A running `flotilla events -f` process, which streams cluster events to a test from some of the nodes.
 struct EventStream {
     _process: Child,
     lines: Lines<BufReader<ChildStdout>>,

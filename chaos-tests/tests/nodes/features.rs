@@ -46,8 +46,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::PROGRAM;
 
-/// The listening port that both test apps share. The next constant, `DEDICATED_PORT`, is a port that only the app
-/// `shop` listens on.
+/// The listening port that both test apps share, unlike `DEDICATED_PORT`, on which only the app `shop` listens.
 const SHARED_PORT: u16 = 8443;
 const DEDICATED_PORT: u16 = 8080;
 const SECRET: &[u8] = b"a key that tokens are signed with";
@@ -368,8 +367,7 @@ struct Fixture {
     ca: TestCa,
     h1: TlsConnector,
     h2: TlsConnector,
-    /// The `Authorization` header value that the test client sends for Basic auth. The `bearer` field holds the value
-    /// that it sends for JWT auth.
+    /// The `Authorization` header values that the test client sends: `basic` for Basic auth, and `bearer` for JWT auth.
     basic: String,
     bearer: String,
     unix_origin: UnixOrigin,

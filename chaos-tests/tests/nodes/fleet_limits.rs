@@ -155,7 +155,7 @@ async fn a_dry_run_only_logs_and_an_enforced_limit_bans_on_every_node() {
     assert_eq!(get(fleet.node(2).port(8080), "ann").await, "");
 }
 
-/// A target that records the largest number of requests that it had at once. Each takes 30 ms.
+/// A test upstream server that records its peak number of concurrent requests. Each request takes 30 ms.
 struct CountingTarget {
     address: SocketAddr,
     peak: Arc<AtomicUsize>,

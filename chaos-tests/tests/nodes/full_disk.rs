@@ -57,7 +57,8 @@ async fn wait_for_origin(fleet: &TestFleet, node: usize, name: &str) {
     .await;
 }
 
-/// Checks that the cluster status, `flotilla check` and the node's admin endpoints report the disk failure.
+/// Checks that a node's disk failure is reported by the cluster status, `flotilla check` and that node's admin
+/// endpoints.
 async fn assert_disk_failure_reported(fleet: &TestFleet) {
     eventually("the status reports the disk failure", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;

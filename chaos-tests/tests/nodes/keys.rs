@@ -136,7 +136,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Fragments of the secrets that must not appear in any output.
+/// Substrings of the test's secrets. The test checks that none of them appears in any output.
 #[derive(Default)]
 struct Secrets(HashSet<[u8; LEAK_WINDOW]>);
 
@@ -148,7 +148,8 @@ impl Secrets {
             .extend(secret.windows(LEAK_WINDOW).map(|window| <[u8; LEAK_WINDOW]>::try_from(window).unwrap()));
     }
 
-    /// Adds a PEM private key to the secrets that must not appear in output, both as base64 text and as DER bytes.
+    /// Adds a PEM private key, both as base64 text and as DER bytes, to the secrets that a test checks never appear in
+    /// output.
     fn add_key(&mut self, pem: &str) {
         let lines = pem.lines().skip_while(|line| !line.contains("PRIVATE KEY")).skip(1);
         let text: String = lines.take_while(|line| !line.starts_with('-')).collect();
@@ -159,7 +160,8 @@ impl Secrets {
         self.add(&der[der.len() / 4..]);
     }
 
-    /// Asserts that `bytes` contains no secret, not even as a list of decimal numbers as `{:?}` prints it.
+    /// Asserts that `bytes` contains none of the test's private keys or other secrets, not even as a list of decimal
+    /// numbers as `{:?}` prints it.
     fn assert_not_in(&self, what: &str, bytes: &[u8]) {
         let found = |bytes: &[u8]| {
             bytes

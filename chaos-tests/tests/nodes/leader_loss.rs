@@ -21,7 +21,8 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// How long a rollout may take: the spec's `progress_deadline`, plus two elections and a margin for a slow machine.
+/// How long the test waits for a rollout to finish: the app's own rollout timeout (`progress_deadline`), plus two
+/// leader elections and a margin for a slow machine.
 const DEADLINE: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

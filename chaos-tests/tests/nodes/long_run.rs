@@ -45,8 +45,9 @@ impl fmt::Display for Totals {
     }
 }
 
-/// Opens TCP and HTTP connections in equal parts, as fast as the machine can, while both apps are repeatedly switched
-/// between two sets of targets. `totals` holds the counts to resume from, and is saved to `file` after each switch.
+/// Runs the soak test: opens TCP and HTTP connections in equal parts, as fast as the machine can, while a TCP app and
+/// an HTTP app are repeatedly switched between two sets of targets. `totals` holds the counts to resume from, and is
+/// saved to `file` after each switch.
 async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echoes = NAMES.map(origin::Echo::start);

@@ -95,8 +95,8 @@ impl Site {
         String::from_utf8_lossy(&curl.args(options).output().await.unwrap().stdout).to_lowercase()
     }
 
-    /// Sends a request, and checks the response in lower case. It must contain each text of `expected`, except those
-    /// with a leading `!`, which it must not contain.
+    /// Sends a request, and checks that the lower-cased response contains each string in `expected`. A string with a
+    /// leading `!` must not occur in it.
     async fn check(&self, path: &str, options: &[&str], status: u16, expected: &[&str]) {
         let response = self.send(self.fleet.node(0).port(8080), path, options).await;
         assert_eq!(response.split(' ').nth(1), Some(&*status.to_string()), "{path} {options:?}: {response}");

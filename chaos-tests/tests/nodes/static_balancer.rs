@@ -40,7 +40,7 @@ fn config(name: &str, fleet: &TestFleet) -> (String, SocketAddr) {
 struct Balancer(Child);
 
 impl Balancer {
-    /// Starts the load balancer, with its output in `balancer.log`.
+    /// Starts the test's external load balancer process, with its output in `balancer.log`.
     fn start(command: &mut Command, fleet: &TestFleet) -> Self {
         let log = File::create(fleet.directory().join("balancer.log")).unwrap();
         let process = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn();
@@ -146,8 +146,8 @@ async fn restart_every_node_under_load(fleet: &mut TestFleet, frontend: SocketAd
     report.assert_clean();
 }
 
-/// Waits until the load generator has run a few seconds' worth of operations, because the load balancer health-checks
-/// its servers once per second.
+/// Waits until the load generator has run a few seconds' worth of operations, so that the external load balancer, which
+/// health-checks its servers once per second, has time to notice a change.
 async fn wait_for_operations(load: &flotilla_chaos_tests::load::RunningLoad, baseline: u64) {
     eventually("the load continues", Duration::from_secs(60), async || match load.finished() - baseline {
         900.. => Ok(()),

@@ -84,7 +84,8 @@ async fn download(node: &Node, bytes: u64) -> u64 {
     receive_and_verify(&mut stream, bytes, node).await
 }
 
-/// Uploads over HTTP to the origin, which verifies the bytes. Returns the node's peak resident memory.
+/// Uploads data over HTTP through a node to the test origin, which verifies the bytes. Returns the node's peak resident
+/// memory.
 async fn upload(node: &Node, bytes: u64) -> u64 {
     let mut stream = TcpStream::connect(node.port(8080)).await.unwrap();
     let head =
@@ -124,8 +125,7 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: u64, node: &Node) -
     memory.peak
 }
 
-/// Reads a test transfer until EOF, and verifies that it matches the generated test pattern and has the expected
-/// length.
+/// Reads a stream until EOF, and verifies that its bytes match the generated test data and have the expected length.
 async fn receive_and_verify(stream: &mut (impl AsyncRead + Unpin), bytes: u64, node: &Node) -> u64 {
     let mut pattern = Pattern::default();
     let mut memory = PeakMemory::new(node);

@@ -7,7 +7,8 @@ use crate::{
     output::Output,
 };
 
-/// The app's version, as `12`, or as `11 (12 failed)` if the last apply failed and version 11 is serving.
+/// Formats an app's version for display: `12`, or `11 (12 failed)` if applying version 12 failed and version 11 is
+/// serving.
 pub(super) fn format_version(app: &App) -> String {
     match (&app.failed_apply, app.serving_version) {
         (None, _) => app.version.to_string(),
@@ -31,10 +32,10 @@ pub(super) fn failure_message(app: &App) -> Option<String> {
     Some(printable(&with_versions(&app.failed_apply.as_ref()?.message, version)))
 }
 
-/// Returns the serving version and an explanatory note if the newest version failed or was rolled back. Returns `None`
-/// if the newest version is serving or still rolling out.
+/// Returns an app's serving version and an explanatory note if its newest version failed or was rolled back. Returns
+/// `None` if the newest version is serving or still rolling out.
 ///
-/// This is for nodes older than 0.3, which describe an app by its newest spec even if that failed.
+/// The CLI needs this for nodes older than 0.3, which report an app's newest spec even if its rollout failed.
 pub(super) fn serving_fallback(description: &AppDescription) -> Option<(&HistoryEntry, String)> {
     let app = description.app.as_ref()?;
     // Versions restored from a backup have no generation.

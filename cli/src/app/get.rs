@@ -82,7 +82,7 @@ async fn print_all(globals: &GlobalArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Prints specs as one file that `app apply` accepts.
+/// Prints app specs as one file that `flotilla app apply` accepts.
 pub(crate) fn print_file(specs: &[AppSpec], globals: &GlobalArgs) -> Result<(), Failure> {
     globals.output.print_file(&match globals.output_arg {
         OutputArg::Json => file_to_json(specs),
@@ -91,7 +91,8 @@ pub(crate) fn print_file(specs: &[AppSpec], globals: &GlobalArgs) -> Result<(), 
     })
 }
 
-/// Returns the newest spec. If the last apply failed, prints a warning and returns the serving spec instead.
+/// Returns an app's newest spec. If applying that spec failed, prints a warning and returns the spec that is serving
+/// instead.
 pub(super) fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescription) -> &'a [u8] {
     if let Some(app) = description.app.as_ref().filter(|app| app.failed_apply.is_some()) {
         failed_apply::warn_of_failed_applies(&globals.output, [app]);

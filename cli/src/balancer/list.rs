@@ -44,7 +44,7 @@ pub(super) async fn fetch_balancers(client: &Client) -> Result<Vec<BalancerStatu
     Ok(client.read(call).await?.balancers)
 }
 
-/// Formats the kind and location of a balancer, such as `haproxy 10.0.0.9:9999`.
+/// Formats the kind and location of an external load balancer, such as `haproxy 10.0.0.9:9999`.
 pub(super) fn format_kind(kind: Option<&Kind>) -> String {
     match kind {
         Some(Kind::Haproxy(haproxy)) => format!("haproxy {}", haproxy.address),

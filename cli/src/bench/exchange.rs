@@ -105,9 +105,9 @@ impl Connection {
         }
     }
 
-    /// Asks the benchmark's echo server for its name (a `whoami` request) before the first payload, so that this round
-    /// trip does not count towards the measured latency. Does nothing if the benchmark has no payload, because it then
-    /// measures the name request itself.
+    /// Requests the name of the benchmark's echo server (with a `whoami` line) before the first payload, so that this
+    /// round trip does not count towards the measured latency. Does nothing if the benchmark has no payload, because it
+    /// then measures the name request itself.
     pub(super) async fn identify_target(&mut self) -> Result<(), ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 1.., is_identifying: true, target } => {

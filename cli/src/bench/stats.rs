@@ -18,8 +18,8 @@ pub(super) struct LoadStats {
     pub(super) succeeded: u64,
     /// Histogram of the time that the load test's clients took to establish a connection.
     pub(super) connect_latency: Histogram,
-    /// Exchange latency, from the first byte sent to the last byte received. With a fixed rate, it is measured from the
-    /// scheduled start.
+    /// Histogram of request-response latency in a load test, from the first byte sent to the last byte received. At a
+    /// fixed request rate, it is measured from the request's scheduled start.
     pub(super) exchange_latency: Histogram,
     /// Number of request-response exchanges in the load test per upstream target, keyed by the name with which the
     /// target identifies itself, such as in an `x-target` header. Exchanges with a target that sends no name are not

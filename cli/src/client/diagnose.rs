@@ -14,7 +14,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of response bytes to read; more than a node's `/livez` response.
 const RESPONSE_BYTES_MAX: u64 = 4 << 10;
 
-/// The service that is listening at an address instead of a node's gRPC API.
+/// The kind of service that the CLI found at an address where it expected a node's gRPC API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WrongService {
     /// The admin port of a node, for health and metrics.

@@ -78,7 +78,8 @@ fn read_limited(reader: impl io::Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Summarizes a backup: `fra at index 18442, taken 2026-12-18 16:55:03 by n2: 15 apps, 1 balancer`.
+/// Formats a one-line summary of a cluster backup, such as `fra at index 18442, taken 2026-12-18 16:55:03 by n2: 15
+/// apps, 1 balancer` for the cluster `fra` and the node `n2`.
 pub(super) fn describe(head: &BackupHead) -> String {
     let balancers = match head.balancers.len() {
         0 => String::new(),

@@ -35,7 +35,8 @@ use crate::{
 
 pub(super) const APP: &str = "hello";
 const TARGET_COUNT: usize = 3;
-/// Maximum number of concurrent connections per target. Further connections wait in the listen backlog.
+/// Maximum number of concurrent connections to each of the demo app's HTTP servers. Further connections wait in the
+/// listen backlog.
 const CONNECTIONS_MAX: usize = 4096;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -135,7 +136,8 @@ fn handle_request(request: &Request<Incoming>, name: &str) -> Response<Full<Byte
     response.body(Full::from(body)).expect("target names are valid header values")
 }
 
-/// Returns the first version of the demo spec. It has no previous version, so its rollout completes without waiting.
+/// Returns the first version of the demo app's spec. There is no previous version to compare it with, so its rollout
+/// completes without waiting.
 fn spec(port: u16, targets: &[SocketAddr]) -> String {
     spec_toml("Three targets that respond with their names.", port, targets)
 }

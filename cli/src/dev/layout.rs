@@ -76,7 +76,8 @@ impl Layout {
         if self.has_distinct_addresses { requested } else { 0 }
     }
 
-    /// Checks that all ports are free before anything is started. The error names the process that holds a port, if known.
+    /// Checks that all ports that `flotilla dev` needs are free before it starts any node. The error names the process
+    /// that holds a port, if known.
     pub(super) fn check_free(&self, demo_port: Option<u16>) -> Result<(), Failure> {
         for node in &self.nodes {
             for (address, help) in [

@@ -48,7 +48,8 @@ impl StreamType {
 /// A header map of the HTTP request or response that a filter can access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Map {
-    /// The request headers, including `:method`, `:scheme`, `:authority` and `:path`.
+    /// The header map with the request headers, including `:method`, `:scheme`, `:authority` and `:path`, as a
+    /// WebAssembly filter accesses it.
     RequestHeaders,
     RequestTrailers,
     /// The header map with the response headers, including `:status`, as a WebAssembly filter accesses it.

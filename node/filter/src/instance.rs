@@ -186,7 +186,7 @@ impl<S: HttpContext> Instance<S> {
         self.exports.body[direction as usize].is_some() || self.exports.trailers[direction as usize].is_some()
     }
 
-    /// Creates an HTTP context in the filter for a new request, and returns the context id.
+    /// Creates a Proxy-Wasm HTTP context in the WebAssembly filter for a new request, and returns the context id.
     pub fn open(&mut self, http_context: Arc<S>) -> Result<i32, Crash> {
         let id = loop {
             self.last_context = self.last_context.checked_add(1).unwrap_or(ROOT + 1);

@@ -207,7 +207,7 @@ impl Shared {
         u32::try_from(inner.metrics.len() - 1).map_err(|_| Status::InternalFailure)
     }
 
-    /// Adds an amount to a counter or gauge that a filter has defined.
+    /// Adds an amount to a counter or gauge that a WebAssembly filter has defined.
     pub(crate) fn increment(&self, metric: u32, by: i64) -> Result<(), Status> {
         let mut inner = self.inner();
         let Some(metric) = inner.metric(metric)? else { return Ok(()) };

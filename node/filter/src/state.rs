@@ -104,7 +104,7 @@ pub struct LocalReply {
 pub struct Call {
     pub id: u32,
     pub pool: String,
-    /// The request headers of a filter's outbound call, including `:method`, `:authority` and `:path`.
+    /// The request headers of a WebAssembly filter's outbound call, including `:method`, `:authority` and `:path`.
     pub fields: Pairs,
     pub body: Vec<u8>,
     pub timeout: Duration,
@@ -165,7 +165,7 @@ pub(crate) struct HostState<S> {
     pub(crate) is_starting: bool,
     /// The last warning or error that the filter logged during startup.
     pub(crate) startup_error: Option<String>,
-    /// Contexts for which the filter has called `proxy_done`, and which can now be deleted.
+    /// The Proxy-Wasm contexts for which the WebAssembly filter has called `proxy_done`, and which can now be deleted.
     pub(crate) done_contexts: Vec<i32>,
     /// The Proxy-Wasm contexts of finished requests that wait for the filter to call `proxy_done`, oldest first.
     pub(crate) awaiting_done: VecDeque<i32>,

@@ -33,7 +33,7 @@ pub enum Framing {
 pub enum BodyError {
     /// The sender closed or reset the connection in the middle of the body.
     Incomplete,
-    /// The framing of the body is malformed.
+    /// The framing of the HTTP/1 body, such as its chunked encoding, is malformed.
     Framing,
     /// The body is larger than the app allows.
     TooLarge,
@@ -53,7 +53,7 @@ pub struct Decoder {
     protected: Option<ProtectedNames>,
     /// Number of bytes of the HTTP message body read so far.
     bytes: u64,
-    /// Maximum allowed size of the body, in bytes.
+    /// Maximum allowed size of the HTTP message body, in bytes.
     bytes_max: u64,
 }
 
@@ -103,7 +103,8 @@ impl Decoder {
             Decoder { state, bytes_max, trailers: take_cleared(&mut self.trailers), ..Decoder::default() };
     }
 
-    /// Starts decoding a response body. Unlike with [`Decoder::begin`], its chunk lines may end with a bare LF.
+    /// Starts decoding an HTTP/1 response body. Unlike with [`Decoder::begin`], the lines of its chunked encoding may
+    /// end with a bare LF.
     #[inline]
     pub fn begin_response(&mut self, framing: Framing, bytes_max: u64) {
         self.begin(framing, bytes_max);
@@ -184,7 +185,8 @@ impl Decoder {
         self.state == DecodeState::UntilClose
     }
 
-    /// Ends a close-delimited body. `read_trailers` appends its trailers as header lines.
+    /// Marks the end of an HTTP body that is delimited by the end of its stream or connection. The callback
+    /// `read_trailers` appends the body's trailers, as header lines, to the buffer that it is given.
     pub fn finish(&mut self, read_trailers: impl FnOnce(&mut Vec<u8>)) {
         self.state = DecodeState::Done;
         read_trailers(&mut self.trailers);

@@ -1,6 +1,6 @@
 //! Decodes the Huffman code of HPACK and QPACK (RFC 7541 §5.2 and appendix B). Pure.
 
-/// The length of each octet's Huffman code, in bits. The code is canonical, so the lengths define it.
+/// The length in bits of each octet's Huffman code in HPACK and QPACK. The code is canonical, so the lengths define it.
 #[rustfmt::skip]
 pub(crate) const LENGTHS: [u8; 256] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28,
@@ -20,7 +20,7 @@ const CODE_BITS_MAX: usize = 30;
 struct DecodeTable {
     /// All 256 octet values, sorted by their HPACK Huffman codes, for decoding.
     octets: [u8; 256],
-    /// The first Huffman code of each code length.
+    /// The first HPACK Huffman code of each code length, for decoding.
     first: [u32; CODE_BITS_MAX + 2],
     /// For each Huffman code length, the index of the first octet with a code of that length in the list of octets
     /// sorted by code.

@@ -57,7 +57,7 @@ pub(crate) enum WorkerCommand {
     Preconnect { pool: sync::Weak<RunningPool> },
     /// Command for a worker thread to reply with the ids of the listeners on which it accepts connections.
     ListListeners { reply: oneshot::Sender<Vec<u64>> },
-    /// Reply with the number of an app's HTTP requests that are in flight on this worker.
+    /// Command for a worker thread to reply with the number of an app's HTTP requests that it has in flight.
     CountRequests { app: Box<str>, reply: oneshot::Sender<u64> },
     /// Blocks the worker thread for the given time, to test the watchdog.
     #[cfg(feature = "test-hooks")]

@@ -134,7 +134,8 @@ pub(crate) fn entry(path: &Path) -> Option<Entry> {
     Some(file.map_or(Entry::Missing, |file| Entry::File { version: file.version }))
 }
 
-/// The content of an in-memory file; `None` if there is no such file.
+/// Returns the content of a file, such as a certificate, that is provided to the proxy from memory instead of from
+/// disk; `None` if there is no such file.
 pub(crate) fn content(path: &Path) -> Option<Vec<u8>> {
     let directories = DIRECTORIES.read().unwrap_or_else(PoisonError::into_inner);
     Some(directories.get(path.parent()?)?.files.get(path.file_name()?)?.content.reveal().clone())

@@ -125,8 +125,8 @@ pub(crate) struct PortBinding {
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Open connections of the app on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
-    /// Tracks the client addresses and connections that carry too much traffic to count as one client in a canary
-    /// traffic split, such as those of load balancers. Unset until traffic is first split between two config
+    /// Tracks the client addresses and connections, such as those of load balancers, that carry too much traffic to be
+    /// assigned as a whole to one side of a canary traffic split. Unset until traffic is first split between two config
     /// generations.
     heavy_hitters: OnceLock<Box<HeavyHitters>>,
     /// Whether the app was removed from the port, so that no new client is routed to it.
@@ -141,7 +141,8 @@ pub(crate) struct PortBindings {
     /// Any one of the apps that share the port, used to read the settings that all of them have in common.
     pub(crate) first: Arc<PortBinding>,
     pub(crate) hosts: HostTable,
-    /// The app that receives all host names that no other app has claimed.
+    /// The catch-all app of a shared port, which receives the traffic for all host names that no other app on the port
+    /// serves.
     pub(crate) catch_all: Option<Arc<PortBinding>>,
     /// The app that handles the TLS handshake of clients without SNI, if the port has no catch-all app for unclaimed
     /// host names.
@@ -216,8 +217,8 @@ impl PortBindings {
 pub(crate) struct LocalPort {
     pub(crate) listener: Arc<ListenerState>,
     bindings: RefCell<Cache<Arc<BindingsCell>, Option<Arc<PortBindings>>>>,
-    /// This worker's cached state for the only app on a port, with the shared table of the port's apps from which it
-    /// was read. Unused if several apps share the port.
+    /// This worker's cached state for the only app on a port, and the version of the port's app table from which it was
+    /// read. Unused if several apps share the port.
     exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
     /// This worker thread's state for each app that it has served on the port, keyed by the id of the app's binding to
     /// that port.
@@ -225,7 +226,7 @@ pub(crate) struct LocalPort {
     all_known: Rc<KnownBindings>,
     /// Number of connections that closed after a single request, since the accept loop last reset this counter.
     pub(crate) single_request_connections: Cell<u16>,
-    /// For tests: makes the accept task panic.
+    /// A test hook that makes the task that accepts this port's connections panic.
     #[cfg(feature = "test-hooks")]
     pub(crate) inject_panic: Cell<bool>,
 }

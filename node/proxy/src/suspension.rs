@@ -43,7 +43,7 @@ pub struct Maintenance {
     pub allow: Vec<IpNet>,
     /// The body of the maintenance response, unless the app has an error page for 503; empty = a default text.
     pub message: String,
-    /// The value of the `Retry-After` header; zero omits the header.
+    /// The `Retry-After` header of the response that an app sends in maintenance mode; zero omits the header.
     pub retry_after: Duration,
 }
 
@@ -54,7 +54,7 @@ pub struct Activity {
     pub requests: u64,
     /// Number of open TCP and UDP sessions, WebSockets and other tunnels.
     pub sessions: u64,
-    /// Number of requests and TCP sessions that wait for the app to resume.
+    /// Number of requests and TCP sessions that are queued until the paused app resumes.
     pub held: u64,
 }
 
@@ -117,7 +117,7 @@ impl Suspensions {
         self.apps.load().contains_key(app)
     }
 
-    /// Returns the number of requests and TCP sessions that wait for an app to resume.
+    /// Returns the number of requests and TCP sessions that are queued until a paused app resumes.
     pub(crate) fn held(&self, app: &str) -> usize {
         self.apps.load().get(app).map_or(0, |app| app.held.count())
     }

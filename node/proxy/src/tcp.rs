@@ -574,7 +574,8 @@ struct Direction<'a> {
     /// are held back while data is unacknowledged. It can stay on at first: it does not delay the first write, and many
     /// TCP sessions write only once.
     is_nagle_enabled: bool,
-    /// Whether the last write found the send buffer full. Write readiness is polled only in that case.
+    /// Whether the last write in this direction of a TCP session found the socket's send buffer full. Write readiness
+    /// is polled only in that case.
     is_blocked: bool,
     state: DirectionState,
     bytes_written: u64,

@@ -48,8 +48,8 @@ pub(crate) struct Tls {
     current: ArcSwap<Settings>,
     /// The id of the current client certificate policy, which is checked on every request.
     policy_id: AtomicU64,
-    /// The state of the port's TLS files at the last load, used to detect changes. `None` once the client certificate
-    /// policy comes from another process instead.
+    /// The state of the port's TLS files at the last load, used to detect changes. `None` once they are no longer
+    /// reloaded, because the new process of a hot restart supplies the client certificate policy.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
 }
 

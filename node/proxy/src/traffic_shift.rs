@@ -22,8 +22,9 @@ pub enum ShiftError {
 }
 
 impl Proxy {
-    /// Prepares a generation, waits until it can serve, routes the traffic of its ports to it, and removes the other
-    /// generations of the app. No connection is interrupted: running sessions continue on their generation.
+    /// Switches an app to a new version (generation) of its configuration: prepares it, waits until it can serve,
+    /// routes the traffic of its ports to it, and removes the app's other generations. No connection is interrupted:
+    /// running sessions continue on their generation.
     ///
     /// A generation can serve when each pool has an available endpoint, or when all of the pool's DNS lookups and
     /// health checks have finished without finding one, since waiting longer would not help. The wait is therefore

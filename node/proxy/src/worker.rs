@@ -222,8 +222,8 @@ impl Worker {
         }
     }
 
-    /// Creates the worker-local state of a port, and registers it for maintenance, so that an unused port does not keep
-    /// an old config generation alive.
+    /// Creates a worker thread's local state for a port, and registers it for periodic cleanup, so that an unused port
+    /// does not keep an old config generation alive.
     pub(crate) fn port(&self, listener: Arc<ListenerState>) -> Rc<LocalPort> {
         let port = Rc::new(LocalPort::new(listener, Rc::clone(&self.sweep_lists.bindings)));
         self.sweep_lists.ports.push(Rc::downgrade(&port));

@@ -311,7 +311,7 @@ async fn every_limit_is_counted_when_it_is_reached() {
     }
 }
 
-/// Sends `frames` followed by a PING, and returns whether the connection is still alive.
+/// Sends the HTTP/2 frames in `frames` followed by a PING, and returns whether the connection is still alive.
 async fn send_and_ping(raw: &mut RawH2Conn, frames: Vec<u8>) -> Outcome {
     raw.send(&[frames, frame(6, 0, 0, b"abcdefgh")].concat()).await;
     loop {

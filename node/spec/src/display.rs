@@ -18,8 +18,8 @@ impl AppSpec {
             .any(|claim| !crate::split_claim(claim).1.is_empty())
     }
 
-    /// Returns each listener that names an upstream pool, paired with each target of that pool. This includes the
-    /// targets that the port wildcard `HOST:*` expands to.
+    /// Returns each listener that names an upstream pool, paired with each target of that pool. This includes targets
+    /// written as `HOST:*`, where `*` stands for the listener's own port.
     pub fn listener_targets(&self) -> impl Iterator<Item = (&Listen, &Target)> {
         let pools =
             self.listen.iter().filter_map(|listen| Some((listen, self.pool.get(listen.pool.as_ref()?)?)));

@@ -13,7 +13,8 @@ use crate::{
     is_claim_prefix, port_sharing::DEFAULT_POOL, split_claim, validate::is_host,
 };
 
-/// Normalizes a whole spec. For example, `müller.example` becomes `xn--mller-kva.example`, and `get` becomes `GET`.
+/// Normalizes the host names, addresses and HTTP methods in an app spec. For example, `müller.example` becomes
+/// `xn--mller-kva.example`, and `get` becomes `GET`.
 pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     apply_listener_defaults(spec);
     let is_udp = spec.is_udp();
@@ -52,8 +53,8 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
 }
 
 /// Expands targets of the form `HOST:*` (the same port as the listener) into one pool per listen port, so that each
-/// port of a target is health checked separately. If the app cannot have such targets, they are kept for validation to
-/// report.
+/// port of a target is health checked separately. If such targets are not allowed for the app, they stay unexpanded so
+/// that validation reports them.
 fn expand_same_port_targets(spec: &mut AppSpec) {
     // An invalid address is not expanded, so that `validate` reports it as it is written.
     let host_of = |target: &Target| {

@@ -52,7 +52,7 @@ enum Shape {
     /// The document is a single app spec without the enclosing file structure, as the cluster stores it and `flotilla
     /// app get -o json` prints it.
     App,
-    /// The document is a bare list of app specs, without the enclosing file structure.
+    /// The spec file is a bare list of app specs at its top level, rather than a table that contains the list.
     List,
 }
 
@@ -82,8 +82,8 @@ pub fn parse(text: &str, format: Format) -> Result<Vec<AppSpec>, Vec<Diagnostic>
     parse_all(&[Source { name: "", text, format }]).map_err(|errors| errors.into_iter().flatten().collect())
 }
 
-/// Parses the apps of several sources that will be applied together, in order. On failure, returns a list of
-/// diagnostics for each source.
+/// Parses the app specs in several source files that will be applied together, in order. On failure, returns a list of
+/// diagnostics for each file.
 pub fn parse_all(sources: &[Source<'_>]) -> Result<Vec<AppSpec>, Vec<Vec<Diagnostic>>> {
     parse_specs(sources).map(|specs| specs.apps)
 }

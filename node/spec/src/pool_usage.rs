@@ -27,7 +27,7 @@ impl AppSpec {
 }
 
 impl Route {
-    /// Returns the names of the pools of the route's split that have a weight above 0.
+    /// Returns the names of the upstream pools that have a weight above 0 in the route's traffic split.
     pub(crate) fn weighted_pools(&self) -> impl Iterator<Item = &str> {
         self.split.iter().filter(|(_, weight)| **weight > 0).map(|(pool, _)| pool.as_str())
     }

@@ -87,7 +87,8 @@ pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     (!is_same).then_some("their TLS settings differ in more than the certificates")
 }
 
-/// Returns the reason why two apps cannot share a port, regardless of the hosts they claim; `None` if they can.
+/// Returns the reason why the listener settings of two apps prevent them from sharing a port, regardless of their host
+/// names; `None` if they can share it.
 pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     if let Some(reason) = conflict(one, other) {
         return Some(reason);

@@ -35,8 +35,8 @@ const FOREIGN_FIELDS: [(&str, &[&str], &str); 6] = [
     ("listen", &["http", "https", "tcp", "tls"], "write `\"http:8080\"`, without a space after the colon"),
 ];
 
-/// Error hints for users who write another proxy's config keyword in an app spec. Each entry holds the other proxies'
-/// keywords, a keyword that the spec field must accept for the hint to apply, and the hint text.
+/// Error hints for users who write another proxy's config keyword, such as `ip_hash`, in an app spec. Each entry holds
+/// such keywords, the Flotilla equivalent (the hint applies only to fields that accept it), and the hint text.
 const FOREIGN_KEYWORDS: [(&[&str], &str, &str); 14] = [
     (
         &["source", "ip_hash", "ip-hash", "source_ip", "src", "client_ip"],
@@ -82,7 +82,7 @@ const FOREIGN_KEYWORDS: [(&[&str], &str, &str); 14] = [
     ),
 ];
 
-/// Returns a hint for an unknown field in a table of the spec.
+/// Returns a hint, such as a spelling suggestion, for an unknown field in a table of an app spec.
 pub(crate) fn for_unknown_field(table: &str, field: &str, expected: &[&str]) -> String {
     let known = without_aliases(expected);
     if let Some(known) = closest(field, &known) {
@@ -101,7 +101,8 @@ pub(crate) fn for_unknown_field(table: &str, field: &str, expected: &[&str]) -> 
     format!("expected {}", one_of(&known))
 }
 
-/// Returns a hint for a keyword that is not one of the expected ones.
+/// Returns an error hint, such as the correct spelling, for a keyword in an app spec that is not one of the expected
+/// ones.
 pub(crate) fn for_unknown_keyword(word: &str, expected: &[&str]) -> String {
     let (expected, lower) = (&*without_aliases(expected), word.to_lowercase());
     if let Some(same) = expected.iter().find(|known| **known == lower) {
@@ -124,7 +125,8 @@ pub(crate) fn for_unknown_keyword(word: &str, expected: &[&str]) -> String {
     }
 }
 
-/// Returns a hint for a value of the wrong type. `text` is the source text of the value.
+/// Returns a hint for the error message about an app spec value of the wrong type. `text` is the source text of the
+/// value.
 pub(crate) fn for_wrong_type(text: &str, found: &str, expected: &str) -> Option<String> {
     let header =
         text.strip_prefix('[').map(|rest| rest.trim_start_matches('[').split(']').next().unwrap_or(rest));
@@ -155,7 +157,7 @@ pub(crate) fn for_wrong_type(text: &str, found: &str, expected: &str) -> Option<
     }
 }
 
-/// Returns a hint for a syntax error at byte offset `at`.
+/// Returns a hint on how to fix a syntax error at byte offset `at` of a spec file.
 pub(crate) fn for_syntax_error(text: &str, at: usize, message: &str, format: Format) -> Option<String> {
     let line_start = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
     let line =
@@ -210,8 +212,9 @@ pub(crate) fn for_syntax_error(text: &str, at: usize, message: &str, format: For
     Some(hint.to_owned())
 }
 
-/// Removes aliases from the names suggested for a misspelled word in a spec. Aliases start with a capital letter; they
-/// are the keys of another proxy's config format (fproxy) and the registered names of JWT algorithms.
+/// Removes aliases from the names suggested for a misspelled word in an app spec. Aliases are recognized by their
+/// initial capital letter; they let a spec use the config keys of another proxy (fproxy) and the registered names of
+/// JWT algorithms.
 fn without_aliases<'a>(words: &[&'a str]) -> Vec<&'a str> {
     words.iter().copied().filter(|word| !word.starts_with(char::is_uppercase)).collect()
 }

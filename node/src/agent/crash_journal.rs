@@ -38,7 +38,8 @@ const FILE_NAME: &str = "trials";
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// Prefix of the crash journal line that holds the kernel's boot id. Older versions skip this line.
 const BOOT_PREFIX: &str = "boot ";
-/// Backoff before a config generation is retried after its second crash; doubles with each further crash.
+/// Backoff before a node retries a config generation whose activation has crashed the node twice; doubles with each
+/// further crash.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
@@ -74,8 +75,8 @@ pub(crate) struct CrashJournal {
 #[derive(Debug)]
 struct JournalWriter {
     file: File,
-    /// Tasks that sync the journal used for crash-loop protection to disk in the background, so that serving traffic
-    /// never waits for the disk.
+    /// Background tasks that fsync the journal in which the node records config activations to detect crash loops, so
+    /// that serving traffic never waits for the disk.
     syncing: JoinSet<()>,
 }
 
@@ -85,8 +86,8 @@ enum JournalRecord {
     /// The record `activating` in the node's crash-loop protection journal: the node is about to prepare the config
     /// generation.
     Activating,
-    /// The record `survived` in the node's on-disk journal for crash-loop protection: the config generation served for
-    /// the minimum healthy time (`rollout.min_healthy`) without crashing the node.
+    /// A record, written as `survived`, in the on-disk journal that protects a node from crash loops. It means that the
+    /// config generation served for the minimum healthy time (`rollout.min_healthy`) without crashing the node.
     Survived,
     /// The record `stopped` in the journal used for crash-loop protection: the node shut down cleanly while the config
     /// generation was activating.
@@ -94,8 +95,9 @@ enum JournalRecord {
     /// The record `crashed n` in the on-disk journal used for crash-loop protection: how many times the config
     /// generation had crashed the node when the journal was last compacted.
     Crashed(u32),
-    /// The record `spared` in the node's on-disk journal for crash-loop protection: the host rebooted while the config
-    /// generation was activating, which does not count as a crash.
+    /// A record, written as `spared`, in the on-disk journal that protects a node from crash loops. It means that the
+    /// host rebooted while a config generation was being activated, which does not count as a crash caused by that
+    /// generation.
     Rebooted,
 }
 
@@ -213,8 +215,8 @@ impl CrashJournal {
     }
 }
 
-/// Records a clean stop in the on-disk crash journal for each config generation that is still being activated, so that
-/// this shutdown of the node or its agent is not mistaken for a crash.
+/// Records a clean stop for each config generation that is still being activated, in the on-disk journal used to detect
+/// crash loops, so that this shutdown is not mistaken for a crash caused by that generation.
 impl Drop for CrashJournal {
     fn drop(&mut self) {
         if std::thread::panicking() {

@@ -20,7 +20,7 @@ const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// of frequently changing apps do not keep the disk busy.
 const WRITE_INTERVAL_FACTOR: u32 = 20;
 
-/// The desired state of this node, and what is running on it. Cheap to clone.
+/// The cluster state that this node should serve, and what its proxy is actually running. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ServingState {
     pub(crate) desired: watch::Sender<LastKnownGood>,
@@ -53,8 +53,8 @@ impl ServingState {
     }
 }
 
-/// Whether the cluster state applied from the Raft log is recent enough to replace the last known good state that the
-/// node is serving. Performs no I/O.
+/// Whether the cluster state applied from the Raft log is recent enough to replace the saved copy that the node is
+/// serving from (its last known good state). Performs no I/O.
 fn supersedes(served: &LastKnownGood, identity: &Identity, applied: &Fleet) -> bool {
     // The log is replayed entry by entry. After a change of node id, its indexes may belong to a different history, so
     // it counts as current from the entry that admitted the node.

@@ -50,9 +50,9 @@ fn has_path_prefix(fleet: &Fleet, app: &App) -> bool {
     fleet.specs_in_use(app).any(|spec| spec.has_path_prefix())
 }
 
-/// Returns the URL path prefixes that a node must not route to another app: those of this app's last completely rolled
-/// out version. If the node already serves a newer version, prefixes that the newer one drops are omitted, so that they
-/// can move to another app without a failed request.
+/// Returns the URL path prefixes that a node reserves for this app and must not route to another: those of the app's
+/// last completely rolled out version. If the node already serves a newer version, prefixes that the newer one drops
+/// are omitted, so that they can move to another app without a failed request.
 fn reserved_by(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) -> Prefixes {
     let name = &app.spec.name;
     let prefixes_of =

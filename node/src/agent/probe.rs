@@ -40,7 +40,7 @@ pub(crate) struct ProbeSettings {
     pub(crate) node: String,
 }
 
-/// The consecutive passes and failures of one probe, and the resulting state.
+/// The consecutive passes and failures of one readiness or liveness probe, and the resulting state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ProbeHistory {
     rise: u32,

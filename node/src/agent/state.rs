@@ -16,7 +16,8 @@ use super::{GenerationKey, plan::CompiledDigests};
 #[derive(Default)]
 pub(super) struct GenerationRecords(BTreeMap<GenerationKey, GenerationRecord>);
 
-/// The state that the node agent, which applies assigned configurations to the proxy, keeps for one config generation.
+/// The local state, such as the reason for a rejection, that a node keeps for one config generation of an app while
+/// applying it to its proxy.
 #[derive(Default)]
 pub(super) struct GenerationRecord {
     pub(super) runtime: RuntimeInfo,

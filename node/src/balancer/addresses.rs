@@ -15,7 +15,8 @@ use tokio::{
 
 use super::Balancers;
 
-/// How often host names are resolved again and the source addresses of agent checks are refreshed.
+/// How often the set of external load balancer addresses is refreshed, from their host names and from the source
+/// addresses of HAProxy agent checks.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for resolving one host name. A name that times out is skipped until the next refresh.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -87,7 +87,8 @@ fn is_draining(fleet: &Fleet, node: NodeId) -> bool {
     })
 }
 
-/// Whether any target is available. Targets whose first health check is still pending count as available.
+/// Whether any upstream target of the config generation is available. Targets whose first health check is still pending
+/// count as available.
 fn has_available_target(generation: &GenerationStatus) -> bool {
     let mut endpoints = generation.targets.iter().flat_map(|target| &target.endpoints).peekable();
     endpoints.peek().is_none() || endpoints.any(|endpoint| endpoint.available != Some(false))

@@ -32,7 +32,8 @@ use crate::{config::Config, host::sockets};
 
 /// Delay before retrying to open a health check port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the health of all apps is recomputed, rather than only that of changed apps.
+/// How often a node recomputes the health that it reports to external load balancers for all apps, rather than only for
+/// changed ones.
 const FULL_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent load balancer health checks on one port; further ones wait. HAProxy runs one at a time
 /// per server and thread.

@@ -21,7 +21,7 @@ use crate::{
 /// Maximum endpoint weight that is sent to external load balancers. It is the highest that HAProxy accepts.
 const WEIGHT_MAX: u32 = 256;
 
-/// The desired services and endpoints for all external load balancers.
+/// The desired state of all external load balancers: for each app listener, the nodes that should receive its traffic.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Services {
     /// Raft log index of the cluster state from which the load balancer services were computed; 0 before the first
@@ -70,9 +70,10 @@ pub(crate) struct Endpoint {
 pub(crate) enum EndpointState {
     /// The load balancer may send new sessions to the endpoint.
     Ready,
-    /// The endpoint keeps its sessions but should receive no new ones.
+    /// The external load balancer should keep the endpoint's existing sessions but send it no new ones.
     Drain,
-    /// The endpoint is unusable: its node has stopped reporting, or none of the app's targets is available from it.
+    /// The external load balancer must not use this endpoint (an app's port on one node): the node has stopped sending
+    /// status reports to the leader, or none of the app's upstream targets is available from it.
     Down,
     /// The endpoint's state is unknown because its node has not yet sent its status to the newly elected leader, so the
     /// external load balancer keeps the endpoint's current state.
@@ -84,7 +85,8 @@ impl Service {
         self.protocol == Protocol::Udp
     }
 
-    /// Whether a balancer should send PROXY protocol headers, which carry the client address.
+    /// Whether an external load balancer should send PROXY protocol headers, which carry the client address, to this
+    /// listener of an app.
     pub(crate) fn accepts_proxy_protocol(&self) -> bool {
         match self.proxy_protocol {
             ProxyMode::Accept | ProxyMode::Require => true,
@@ -94,7 +96,8 @@ impl Service {
 }
 
 impl Services {
-    /// Returns the load balancer services of the given apps, or all services if `apps` is empty.
+    /// Returns the external load balancer's services (one per app listener) for the given apps, or for all apps if
+    /// `apps` is empty.
     pub(crate) fn for_apps(&self, apps: &BTreeSet<AppName>) -> Vec<Service> {
         let is_included = |service: &&Service| apps.is_empty() || apps.contains(&service.app);
         self.services.iter().filter(is_included).cloned().collect()
@@ -158,8 +161,8 @@ fn challenge_endpoints<'a>(
     endpoints
 }
 
-/// Returns the load balancer service name for one of an app's listeners. The first listener always has the app's name,
-/// so that adding a port to an app does not rename its service. Listeners without a fixed port are numbered.
+/// Returns the name under which external load balancers know one of an app's listeners. The first listener always has
+/// the app's name, so that adding a port to the app does not rename it. Listeners without a fixed port are numbered.
 fn service_name(app: &AppName, entry: usize, listen: &Listen, entries: usize) -> String {
     debug_assert!(entry < entries);
     match (entry, listen.port) {
@@ -227,7 +230,8 @@ struct AppOnNode<'a> {
     state: EndpointState,
 }
 
-/// Returns the state of an app on a node; `None` if it is not assigned to the node or has not started serving there.
+/// Returns the state that external load balancers should see for an app on a node; `None` if the app is not assigned to
+/// the node or has not started serving there.
 fn app_on_node<'a>(
     fleet: &'a Fleet,
     observed: &ObservedState,
@@ -315,8 +319,8 @@ fn fail_open(endpoints: &mut [Endpoint]) {
     }
 }
 
-/// Returns the PROXY protocol mode that all nodes support. A node with PROXY protocol off would treat the header as
-/// client data, so no header is sent until all nodes accept it.
+/// Returns the PROXY protocol mode that an external load balancer can use with all nodes. A node with PROXY protocol
+/// off would treat the header as client data, so the load balancer sends none until all nodes accept it.
 fn common_proxy_mode(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode> {
     modes.reduce(|one, other| match (one, other) {
         (ProxyMode::Off, _) | (_, ProxyMode::Off) => ProxyMode::Off,
@@ -326,8 +330,8 @@ fn common_proxy_mode(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode
 }
 
 impl AppOnNode<'_> {
-    /// Returns the app's listener at index `entry`, and its port on the node. The index refers to the app's newest
-    /// spec; an older config generation may not have that listener.
+    /// Returns the listener at position `entry` in an app's list of listeners, and its port on the node. The position
+    /// refers to the app's newest spec, so an older config generation may not have that listener.
     fn listen<'a>(&self, fleet: &'a Fleet, app: &AppName, entry: usize) -> Option<(&'a Listen, u16)> {
         let spec = &fleet.generations.get(&(app.clone(), self.generation))?.spec;
         spec.listen.iter().zip(self.assignment.ports.iter().copied()).nth(entry)

@@ -41,7 +41,8 @@ impl StaticBackends {
     }
 }
 
-/// Syncs HAProxy to `services` once, and returns its observed state.
+/// Updates HAProxy's backend servers once through its runtime API to match the desired endpoints in `services`, and
+/// returns its observed state.
 pub(crate) async fn reconcile(
     settings: &Haproxy,
     static_backends: &mut StaticBackends,

@@ -36,7 +36,7 @@ pub(crate) struct Balancers {
     /// Updates the configuration of the external load balancers that this node connects to directly, so that it matches
     /// the desired state.
     pub(crate) local_syncer: LocalSyncer,
-    /// The xDS streams that this leader serves.
+    /// The xDS streams over which this leader sends endpoint updates to Envoy load balancers.
     pub(super) xds_subscribers: XdsSubscribers,
     /// The health of each app on this node, as reported to the health checks of external load balancers.
     pub(crate) app_health: watch::Sender<Arc<AppHealthMap>>,

@@ -18,7 +18,8 @@ use crate::cluster::observed::ObservedBalancer;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Status {
     pub(crate) health: Health,
-    /// Why the external load balancer is not in the desired state.
+    /// The reasons why an external load balancer's configuration differs from the one that the cluster wants it to
+    /// have.
     pub(crate) problems: Vec<String>,
     pub(crate) pushes: u64,
     pub(crate) pushed_at: Option<Instant>,

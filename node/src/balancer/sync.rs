@@ -15,8 +15,8 @@ use crate::{config::NginxConfig, raft::replica::Replica};
 /// Why an update of an external load balancer's backends did not start or did not finish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SyncError {
-    /// The load balancer was not changed, because the node that requested the sync could not be confirmed as the
-    /// leader.
+    /// The external load balancer was not updated, because the node that requested the update could not be confirmed as
+    /// the Raft leader.
     Fenced(String),
     /// Updating the external load balancer to match the cluster failed, and may have left it partly updated.
     Failed(String),

@@ -92,8 +92,9 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
     by_address.into_values().map(settings).collect()
 }
 
-/// Returns the listener for an ACME challenge port that no app listens on. A load balancer that sends PROXY protocol
-/// headers to an app's HTTPS port may send them to this port too, so they are accepted from it but not required.
+/// Returns the listener for an ACME challenge port that no app listens on. It accepts but does not require PROXY
+/// protocol headers from load balancers that send them to an app's HTTPS port, because those may send them to this port
+/// too.
 fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     let behind_balancers =
         listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);

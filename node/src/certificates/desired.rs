@@ -15,7 +15,7 @@ use crate::security::app_certificates::{INTERNAL_SUFFIX, host_groups, kind_of, r
 /// Lower-case hosts, each with the kind of certificate that an app requests for it.
 pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
 
-/// Returns the certificates needed by all apps, for both the serving and the desired specs.
+/// Returns the certificates that all apps need, covering both the spec that each app is serving and its latest spec.
 pub(super) fn for_fleet(fleet: &Fleet) -> DesiredCertificates {
     let apps = fleet.apps.values().filter(|app| !app.deleted);
     apps.flat_map(|app| fleet.specs_in_use(app)).flat_map(|spec| required_hosts(spec)).collect()
@@ -102,9 +102,9 @@ pub(crate) fn blocking_host(
     if has_served && can_resume(fleet, spec) { None } else { first_missing(fleet, spec) }
 }
 
-/// Whether each TLS listener of an app has a certificate from any issuer. That is enough to restart an app version that
-/// has already served traffic, because Flotilla 0.2 did not require a particular issuer. Hosts that lack a certificate
-/// from the app's configured issuer wait for one, while its other hosts and ports serve.
+/// Whether each TLS listener of an app has at least one certificate, from any issuer. That is enough to restart an app
+/// version that has already served traffic, because Flotilla 0.2 did not require a particular issuer. Hosts that lack a
+/// certificate from the configured issuer wait for one, while the app's other hosts and ports are served.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))

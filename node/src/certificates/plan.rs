@@ -13,11 +13,12 @@ use super::{
 use crate::security::app_certificates::INTERNAL_SUFFIX;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Minimum time between the issuance of a certificate and its renewal, indexed by the number of consecutive early
-/// renewals. Let's Encrypt issues five certificates per name and week.
+/// Minimum time between the issuance of a certificate and its renewal, indexed by how many of its predecessors in a row
+/// were replaced in the first third of their lifetime. The delay grows because Let's Encrypt issues only five
+/// certificates per name and week.
 const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
-/// An imported or wildcard certificate stops counting as covering a host in the last tenth of its lifetime, but at most
-/// this long before it expires. The host then gets its own certificate.
+/// Maximum time before an imported or wildcard certificate expires at which the hosts that it covers get their own
+/// certificates. That happens in the last tenth of its lifetime, but no earlier than this.
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Retry delay after an ACME order failure that did not count against the CA's limit on failed validations.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -31,14 +32,15 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 pub(super) struct CertificateValidity {
     pub(super) not_before: Timestamp,
     pub(super) not_after: Timestamp,
-    /// Whether the certificate is valid for the host that it is named after.
+    /// Whether the certificate is valid for the host name under which it is stored.
     pub(super) covers_name: bool,
     /// Whether the certificate has no Authority Key Identifier, like those that the cluster's internal CA issued in
     /// Flotilla 0.2.
     pub(super) lacks_authority_key_id: bool,
     /// The CA's suggested renewal window (RFC 9773), or `None` if it has not provided one.
     pub(super) renewal_window: Option<(Timestamp, Timestamp)>,
-    /// Number of consecutive earlier certificates that were replaced in the first third of their lifetime.
+    /// Number of consecutive earlier certificates for this host that were renewed early, in the first third of their
+    /// lifetime.
     pub(super) early_renewals: usize,
 }
 
@@ -65,7 +67,7 @@ pub(super) enum Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SigningJob {
     pub(super) host: String,
-    /// The name under which the certificate is stored.
+    /// The name under which the cluster stores the certificate once it is signed.
     pub(super) name: String,
 }
 
@@ -139,8 +141,8 @@ impl PlanInputs<'_> {
         self.desired.contains(&(host.to_owned(), origin))
     }
 
-    /// Returns the name under which a host's own certificate is stored: the host name, with a suffix for a certificate
-    /// from the internal CA if an ACME or imported certificate needs the plain name.
+    /// Returns the name under which the certificate issued for a host is stored. This is the host name, except that a
+    /// certificate from the internal CA gets a suffix if an ACME or imported certificate needs the plain name.
     fn storage_name(&self, host: &str, origin: Origin) -> String {
         let suffixed = format!("{host}{INTERNAL_SUFFIX}");
         let is_taken = || {

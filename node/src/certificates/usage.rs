@@ -50,8 +50,8 @@ impl<'a> Catalog<'a> {
         Self { fleet, store, now }
     }
 
-    /// Returns the result of certificate selection for every host of every app, for both the serving and the desired
-    /// specs.
+    /// Returns the certificates selected for each host name of each app, covering both the spec that the app is serving
+    /// and its latest spec.
     pub(super) fn hosts(&self) -> Vec<HostSelection<'a>> {
         let mut all: Vec<HostSelection<'_>> = self.specs().flat_map(|spec| self.hosts_of(spec)).collect();
         all.sort_by(|one, other| one.key().cmp(&other.key()));
@@ -230,7 +230,7 @@ fn accepts_any_certificate(listen: &Listen) -> bool {
         && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
 }
 
-/// Returns the certificate names referenced anywhere in a spec, given as JSON.
+/// Returns the names of all certificates that an app spec, given as JSON, refers to.
 fn certificate_names(value: &Value) -> Vec<String> {
     match value {
         Value::Array(items) => items.iter().flat_map(certificate_names).collect(),

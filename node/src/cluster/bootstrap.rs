@@ -40,7 +40,8 @@ const TICKET_TTL: Duration = Duration::from_secs(12);
 /// How long after deciding to create the cluster a node keeps reporting that decision to other nodes, if the `cluster
 /// init` client has disconnected. The Raft store of the new cluster is created within this time.
 const DECISION_TTL: Duration = Duration::from_secs(10);
-/// How long after `cluster init` on another node the same command on this node still counts as concurrent.
+/// Maximum time between `cluster init` on another node and on this node for both to be treated as concurrent attempts
+/// to create the same cluster.
 const CONCURRENT_INIT_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of other candidates that a node records in the bootstrap election, which picks the node that creates
 /// the cluster. Further candidates get a reply, but are not recorded.
@@ -58,18 +59,18 @@ pub(crate) struct BootstrapTicket {
     /// A random number that decides which node creates the cluster when several nodes try to bootstrap it at once: the
     /// lowest number wins.
     pub(crate) number: u64,
-    /// The advertised address of the node's cluster port.
+    /// The `host:port` that the node advertises to other nodes for cluster traffic.
     pub(crate) address: String,
 }
 
-/// A node's reply to a bootstrap election query from another node that wants to create a cluster.
+/// A node's reply to another node that wants to create a cluster, in the election that decides which node creates it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapReply {
     /// Whether the replying node's cluster has the same name as the one that the querying node wants to create; `None`
     /// if the replying node belongs to no cluster.
     pub(crate) name_matches: Option<bool>,
-    /// Whether the replying node has already decided to create a cluster, regardless of other candidates in the
-    /// bootstrap election.
+    /// Whether the node that sent this reply has already decided to create the cluster, regardless of other nodes that
+    /// are trying to create it at the same time.
     pub(crate) decided: bool,
     /// The random numbers drawn by all nodes that want to create the cluster, as far as the replying node knows them,
     /// including its own. The node with the lowest number creates the cluster.
@@ -207,8 +208,8 @@ impl Drop for TicketGuard<'_> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// This node creates the cluster. `unreachable` has the addresses of the nodes that did not reply during the
-    /// bootstrap election.
+    /// This node has won the election that decides which node creates the cluster. `unreachable` has the addresses of
+    /// the nodes that did not reply during that election.
     Create {
         unreachable: Vec<String>,
     },

@@ -20,9 +20,9 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 const DUPLICATE_GRACE_HEARTBEATS: u32 = 20;
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Sends this node's current details to the cluster whenever its member record is out of date. `seeds` are fallback
-/// addresses for reaching a member when all recorded addresses are out of date. `traffic_address` is the current address
-/// of the node's apps.
+/// Sends this node's address, version and labels to the cluster whenever its entry in the member list is out of date.
+/// `seeds` are fallback addresses for reaching a member when all recorded addresses are out of date. `traffic_address`
+/// is the address at which the node's apps are currently reached.
 pub(crate) async fn run(
     replica: Arc<Replica>,
     seeds: Vec<String>,

@@ -13,7 +13,7 @@ use tracing::{debug, info};
 
 use crate::config::Config;
 
-/// Time between two lookups of the advertised host name.
+/// Time between two DNS lookups of the host name that this node advertises as its address.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps `address`, at which load balancers reach this node's apps, up to date. While the name does not resolve, the

@@ -15,7 +15,8 @@ const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OtlpSection {
-    /// `http://HOST:PORT` or `https://HOST:PORT` of the collector. Default: none, which disables the export.
+    /// `http://HOST:PORT` or `https://HOST:PORT` of the OTLP collector. Default: none, which disables the export of
+    /// traces and metrics.
     pub endpoint: Option<String>,
     pub protocol: Option<OtlpProtocol>,
     /// Headers added to every export request, such as an authorization token.

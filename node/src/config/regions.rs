@@ -11,12 +11,13 @@ use super::Remote;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RegionSection {
-    /// `http://HOST:PORT` or `https://HOST:PORT` of the region's dashboard.
+    /// URL of the dashboard of another cluster (region): `http://HOST:PORT` or `https://HOST:PORT`.
     pub url: String,
     /// File with a viewer token for the region. It is read on each use, so the token can be rotated. Default: no token
     /// is sent.
     pub token_file: Option<PathBuf>,
-    /// PEM file with the CA certificates used to verify the region's dashboard. Default: the system roots.
+    /// PEM file with the CA certificates used to verify the dashboard server of another cluster (region). Default: the
+    /// system roots.
     pub ca: Option<PathBuf>,
 }
 

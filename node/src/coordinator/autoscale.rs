@@ -17,7 +17,8 @@ use crate::cluster::observed::ObservedState;
 
 /// How far an app's load may exceed its autoscaling targets before replicas are added, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
-/// Headroom that must remain after scaling down, in percent, so that the next spike does not scale the app up again.
+/// Headroom below the autoscaling targets that must remain after an app is scaled down, in percent, so that the next
+/// load spike does not scale it up again.
 const HEADROOM_PERCENT: u64 = 20;
 /// Number of intervals into which the autoscaling cooldown is divided. An app's load history keeps one sample for each.
 const INTERVALS: u128 = 1_000;
@@ -87,8 +88,8 @@ struct Requirement {
 }
 
 impl Requirement {
-    /// Finds the autoscaling target that requires the most replicas, with each replica loaded to `utilization_percent`
-    /// of the target.
+    /// Finds the autoscaling metric (connections, request rate or CPU) that requires the most replicas, with each
+    /// replica loaded to `utilization_percent` of that metric's target value.
     fn of(rules: &Autoscale, demand: Demand, utilization_percent: u64) -> Self {
         let kinds = [
             (rules.target_connections, demand.connections, "connections"),
@@ -174,7 +175,8 @@ fn demand(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Demand {
     total
 }
 
-/// Returns a `Scale` transition for each autoscaled app whose replica count or capacity shortfall has changed.
+/// Returns a cluster state change (`Scale`) for each autoscaled app whose desired replica count, or number of replicas
+/// that no node has capacity for, has changed.
 pub(crate) fn scale(
     fleet: &Fleet,
     observed: &ObservedState,

@@ -17,7 +17,7 @@ pub(crate) enum ChangeClass {
     InPlace,
     /// The node applies the app change by setting options on sockets that are already open.
     Socket,
-    /// The change makes the app listen on a different address on the node.
+    /// The change to the app's spec makes the app listen on a different address on the node.
     Address,
     OpenPorts,
     ClosePorts,

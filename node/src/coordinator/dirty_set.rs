@@ -85,7 +85,8 @@ impl DirtySet {
         names
     }
 
-    /// Records the apps that the next rollout planning round must plan again even if nothing about them changes.
+    /// Records the apps whose rollouts the leader must re-evaluate on its next planning pass, even if their state does
+    /// not change.
     pub(crate) fn set_active(&mut self, active: BTreeSet<AppName>) {
         if let Some(round) = &mut self.previous {
             round.active = active;

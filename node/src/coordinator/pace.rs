@@ -44,8 +44,9 @@ pub(crate) fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId
     is_requested || from.is_some_and(|from| digest(from) == digest(generation))
 }
 
-/// Whether the rollout to `generation` waits only for readiness, without canary steps, observation periods or manual
-/// promotion. That holds for a rollback, and after an operator has requested a full promotion, which skips them.
+/// Whether the rollout to `generation` waits only for readiness, and skips canary traffic percentages, observation
+/// periods and manual approval. That holds for a rollback, and after an operator has requested that they be skipped (a
+/// full promotion).
 pub(crate) fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
     let rollout = fleet.rollouts.get(&(app.clone(), generation));
     rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)

@@ -162,8 +162,9 @@ impl NodeRanker<'_> {
         chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
     }
 
-    /// Returns the cost of placing the app on a node. Load is measured in ports; for a node that is not chosen yet, the
-    /// app's ports are added, so that it is comparable with the nodes that already run the app.
+    /// Returns the cost of placing an app on a node. A node's load is its number of listening ports. If the node is not
+    /// yet chosen for the app, the app's ports are added, to make it comparable with the nodes that already run the
+    /// app.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
         let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);

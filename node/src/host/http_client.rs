@@ -21,7 +21,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
-/// An HTTP server outside the cluster.
+/// The address, path prefix and TLS settings of an HTTP server outside the cluster that this node sends requests to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
     pub host: String,

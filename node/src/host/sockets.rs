@@ -15,7 +15,7 @@ use std::{
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 
-/// Listening sockets, keyed by the address passed to `listen`.
+/// The node's own listening sockets, such as the cluster and admin ports, keyed by bind address.
 #[derive(Default)]
 struct Sockets {
     /// Duplicated file descriptors of the listening sockets in use, kept for a hot restart.
@@ -75,7 +75,7 @@ pub(crate) fn inherit(from: Vec<(SocketAddr, OwnedFd)>) {
     sockets().inherited = from.into_iter().collect();
 }
 
-/// Closes the inherited sockets that no listener has claimed.
+/// Closes the sockets inherited from the previous process in a hot restart that no listener uses.
 pub(crate) fn close_inherited() {
     let unclaimed = std::mem::take(&mut sockets().inherited);
     drop(unclaimed);

@@ -23,9 +23,9 @@ mod rates;
 use leases::{Conditions, Leases};
 pub(super) use rates::{Forward, Rates};
 
-/// How long after its last usage report a node counts as out of contact with the node that aggregates fleet-wide
-/// limits. Its unused concurrency permits then return to the other nodes, but its share of the rate limits stays
-/// reserved for it.
+/// How long a node may go without reporting its usage of cluster-wide limits before the node that coordinates those
+/// limits treats it as unreachable. Its unused concurrency permits then go to the other nodes, but its fraction of each
+/// rate limit stays reserved for it.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long the permits of a fleet-wide concurrency limit that a node was using stay reserved after it has lost contact
 /// with the node that allocates them, unless it is known to be dead. The sessions of a node that has only stalled are
@@ -42,18 +42,18 @@ pub(super) struct Aggregator {
     pub(super) rates: Rates,
     leases: Leases,
     contacts: BTreeMap<Process, Contact>,
-    /// The nodes that are known to be reachable from a peer but have not yet sent their usage to this node, which
-    /// aggregates fleet-wide limits; each with its deadline for doing so. They count as reachable, and may still hold
-    /// concurrency permits allocated by the previous aggregating node.
+    /// The nodes that a peer can reach but that have not yet reported their usage of fleet-wide limits to this
+    /// coordinating node, each with its deadline for doing so. They count as reachable, and may still hold concurrency
+    /// permits from the previous coordinating node.
     expected: BTreeMap<NodeId, Duration>,
-    /// When this node, which aggregates the usage of fleet-wide limits, received its first usage report from a node
-    /// after a period without any.
+    /// When this node, which sums all nodes' usage of cluster-wide rate and concurrency limits, began receiving usage
+    /// reports after a period without any.
     active_since: Duration,
     /// The proxy processes that have stopped reporting their usage of cluster-wide concurrency limits, each with the
     /// time until which the permits that it was using stay reserved.
     silent: BTreeMap<Process, Duration>,
-    /// The process that currently aggregates fleet-wide limits, and the concurrency permits in use on its node.
-    /// Recorded by the standby that takes over if that process fails.
+    /// The process that currently sums all nodes' usage of fleet-wide limits, and the concurrency permits in use on its
+    /// node. Recorded by the standby node, which takes over if that process fails.
     pub(super) predecessor: Option<(Process, Vec<LeaseReport>)>,
 }
 
@@ -127,8 +127,8 @@ impl Aggregator {
         self.rates.expire(now);
     }
 
-    /// Releases the permits of cluster-wide concurrency limits that are reserved for a node. Called when the node
-    /// refuses connections, which shows that its process is not running.
+    /// Frees the permits of cluster-wide concurrency limits that were being kept for an unresponsive node. Called when
+    /// the node refuses connections, which shows that its process is not running.
     pub(super) fn mark_dead(&mut self, node: NodeId) {
         self.predecessor.take_if(|(process, _)| process.node == node);
         self.release_reserved(|process, _| process.node == node);

@@ -48,8 +48,8 @@ struct LocalState {
 }
 
 impl LocalState {
-    /// Reads the node's local state from the data directory without changing it. `handed_over` is the last known good
-    /// state from the old process of a binary upgrade, which is newer than the one on disk.
+    /// Reads the node's local state from the data directory without changing it. `handed_over` is the cluster state
+    /// that the old process of a binary upgrade last served, which is newer than the copy on disk.
     fn read(config: &Config, handed_over: Option<LastKnownGood>) -> anyhow::Result<Self> {
         let (last_known_good_file, stored) = LastKnownGoodFile::open(&config.data_dir);
         let last_known_good = handed_over.or(stored);

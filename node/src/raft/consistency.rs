@@ -37,9 +37,9 @@ const VOTER_INTERVAL_HEARTBEATS: u32 = 4;
 /// Interval at which a Raft learner compares its state with the voters to detect lost or divergent data, in heartbeats.
 /// It is longer than on a voter because there may be many learners, and each calls every voter.
 const LEARNER_INTERVAL_HEARTBEATS: u32 = 20;
-/// For how many heartbeat intervals after startup the leader's record of another process with this node's id is
-/// attributed to this node's previous run. If that process still sends status reports afterwards, it counts as a
-/// duplicate node.
+/// Grace period after startup, in heartbeat intervals, during which another process that the leader lists under this
+/// node's id is assumed to be this node's previous run. If that process still sends status reports afterwards, it
+/// counts as a duplicate node.
 const DUPLICATE_HEARTBEATS: u32 = 20;
 /// The pause before the next digest of the cluster state is computed, as a multiple of the time that the last digest
 /// took.
@@ -62,8 +62,8 @@ struct State {
     differences: BTreeMap<NodeId, Difference>,
     digest: Option<v1::StateDigest>,
     next_digest: Option<Instant>,
-    /// Whether this node has known a Raft leader during any of the periodic comparisons of its Raft state with its
-    /// peers.
+    /// Whether the cluster had a Raft leader, as seen by this node, during any of its periodic checks that compare its
+    /// Raft state with that of its peers.
     had_leader: bool,
     /// The action decided on when this node last compared its Raft state with its peers to detect lost or divergent
     /// data; `None` before the first comparison.
@@ -92,8 +92,8 @@ impl Consistency {
         is_recent_enough && state.differences.get(&candidate) != Some(&Difference::History)
     }
 
-    /// Rejects user changes while this cluster is read-only. That is the case when a split has left two copies of the
-    /// cluster, and the other one accepts writes.
+    /// Rejects user changes while this cluster is read-only. That is the case when the cluster has split into two
+    /// independent copies, for example in a disaster recovery, and the other copy accepts writes.
     pub(crate) fn check_writable(&self, change: &Change) -> Result<(), ApiError> {
         let is_internal = change.joining_member().is_some()
             || matches!(

@@ -136,7 +136,7 @@ impl Replica {
     }
 
     /// Whether this node is the leader and a quorum has acknowledged it within the maximum election timeout
-    /// (`election_max`), which other voters wait out in any case.
+    /// (`election_max`), during which those voters reject other candidates.
     pub(crate) fn leads_with_quorum(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();

@@ -14,7 +14,7 @@ use crate::raft::replica::Replica;
 /// A node's current leader, if any, and when that last changed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaderStatus {
-    /// The leader that responds to this node and has a quorum, which may be the node itself; `None` if there is none.
+    /// The Raft leader, if it responds to this node and has a quorum; `None` otherwise. It may be this node itself.
     pub(crate) leader: Option<NodeId>,
     /// When this node last observed a change of leader, or when it started if there has been none.
     pub(crate) since: Instant,
@@ -37,7 +37,7 @@ impl LeaderStatus {
 }
 
 impl Replica {
-    /// Returns this node's current leader status, and logs it if it has changed.
+    /// Returns which Raft leader this node currently knows, if any, and since when. Logs a change of leader.
     pub(crate) fn leader_status(&self) -> LeaderStatus {
         let leader = self.leader().filter(|_| self.has_live_leader());
         let mut status = self.leader_status.lock().unwrap_or_else(PoisonError::into_inner);
@@ -52,7 +52,8 @@ impl Replica {
     }
 }
 
-/// Polls the leader status at every heartbeat, so that changes are recorded even if nothing else reads it.
+/// Checks at every heartbeat interval which node is the Raft leader, so that leader changes are recorded even if
+/// nothing else queries them.
 pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
     loop {
         replica.leader_status();

@@ -23,7 +23,7 @@ pub(crate) struct Heartbeat {
     pub(crate) is_disk_degraded: bool,
 }
 
-/// The last heartbeat of each member.
+/// The leader's record of the last heartbeat that it received from each cluster member.
 pub(crate) struct Liveness {
     /// How long a node may go without sending a status report to the leader before it counts as down.
     pub(crate) timeout: Duration,
@@ -70,7 +70,7 @@ impl Liveness {
         self.current(node).is_some()
     }
 
-    /// Whether `node` is live and its disk is writable.
+    /// Whether `node` has recently sent a status report to the leader, and its disk is writable.
     pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
         self.current(node).is_some_and(|heartbeat| !heartbeat.is_disk_unwritable)
     }

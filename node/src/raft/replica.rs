@@ -41,8 +41,8 @@ const QUORUM_TIMEOUT_HEARTBEATS: u32 = 10;
 /// How long the Raft store may take to flush and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The handle with which control plane tasks read the replicated state and propose changes. Each controller owns its
-/// other state.
+/// This node's Raft replica: the handle with which control plane tasks read the replicated state and propose changes.
+/// Each task owns any other state that it needs.
 pub(crate) struct Replica {
     pub(crate) identity: Identity,
     pub(crate) raft: Raft<TypeConfig>,

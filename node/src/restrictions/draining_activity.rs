@@ -19,8 +19,8 @@ use tracing::{debug, warn};
 
 use crate::host::local_socket::{address, check_peer_uid, listen};
 
-/// Maximum number of old processes, still draining after binary upgrades, whose open requests are waited for when an
-/// app is paused. Further processes log a warning.
+/// Maximum number of old processes, still draining after binary upgrades, whose in-flight requests `app pause` waits
+/// for. Any further process is not waited for, and logs a warning.
 const PROCESSES_MAX: usize = 16;
 const MESSAGE_BYTES_MAX: u64 = 4_096;
 /// Timeout for the old process of a binary upgrade to respond to one query about the sessions that it is still

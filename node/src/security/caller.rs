@@ -37,7 +37,7 @@ pub(crate) enum ClientCredentials {
     /// The client presented a certificate, and proved possession of its key.
     Certificate {
         key: KeyDigest,
-        /// Whether this is an unexpired node certificate signed by a cluster CA.
+        /// Whether the client's certificate is an unexpired node certificate signed by a cluster CA.
         is_node: bool,
         not_after: Timestamp,
     },
@@ -120,7 +120,7 @@ impl Caller {
 /// with an unknown variant as a call of the forwarding node itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AuthError {
-    /// The caller presented no certificate.
+    /// Authentication failed because the caller presented no client certificate.
     Certificate,
     /// The caller presented no certificate, and is the local user with this uid: neither root nor the node's user.
     Ownership(u32),
@@ -129,7 +129,8 @@ pub(crate) enum AuthError {
     KnownKey,
     /// The caller's certificate has expired.
     Time,
-    /// This node has not loaded the cluster's keys and users yet, so the caller's credentials may be valid.
+    /// The caller cannot be authenticated yet, although its credentials may be valid, because this node has not loaded
+    /// the cluster's keys and users.
     Fleet,
     /// The caller sent an HTTP request without a token.
     Token,

@@ -57,8 +57,8 @@ pub(crate) struct Certificates {
 pub(crate) struct Identity {
     pub(crate) secret: Arc<NodeSecret>,
     pub(crate) certificates: Certificates,
-    /// TLS configuration of the cluster port. It accepts every client, so that the authorization layer can return a
-    /// helpful error.
+    /// TLS server configuration of the port for cluster RPCs. The handshake accepts every client, so that the
+    /// authorization layer can return a helpful error.
     pub(crate) server: Arc<ServerConfig>,
     /// TLS configuration for connections to other nodes. It accepts only members.
     pub(crate) client: Arc<ClientConfig>,

@@ -13,8 +13,8 @@ use nix::{
     sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket},
 };
 
-/// Length in bytes of a netlink message header. The next constant is the length of a request that looks up one socket,
-/// including that header (sock_diag(7)).
+/// Length in bytes of a netlink message header. `REQUEST_LEN` is the length of a whole request that looks up one
+/// socket, including this header (sock_diag(7)).
 const HEADER_LEN: usize = 16;
 const REQUEST_LEN: usize = HEADER_LEN + 56;
 /// The netlink message type of sock_diag requests and responses, which look up a socket in the kernel.

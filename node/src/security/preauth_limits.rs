@@ -9,8 +9,8 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Maximum number of connections per address whose callers are not identified yet. Further ones are closed, so that one
-/// client cannot lock out others.
+/// Maximum number of connections to the cluster port per source address that are still in their handshake, and so not
+/// yet authenticated. Further ones are closed, so that one client cannot lock out others.
 const HANDSHAKES_PER_SOURCE_MAX: usize = 32;
 /// Maximum number of unauthenticated connections per address after the handshake. Further ones are closed.
 const UNAUTHENTICATED_PER_SOURCE_MAX: usize = 32;

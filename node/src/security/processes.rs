@@ -32,8 +32,8 @@ struct Processes {
     control_planes: BTreeMap<u32, Option<u64>>,
 }
 
-/// Whether a node process, or a program that a node has started, holds the socket with this owner uid and inode. The
-/// caller must treat an error as "yes".
+/// Whether a local Flotilla node process, or a program that it has started, holds the socket with this owner uid and
+/// inode. The caller must treat an error as "yes".
 pub(super) fn is_held_by_node(uid: u32, inode: u32) -> io::Result<bool> {
     let own_uid = rustix::process::geteuid().as_raw();
     if own_uid != 0 && own_uid != uid {

@@ -35,7 +35,8 @@ impl DataKey {
         self.former.len()
     }
 
-    /// Generates the next data key. Also returns the current key encrypted with the new one, for the cluster to store.
+    /// Generates the cluster's next data encryption key. Also returns the current key encrypted with the new one, for
+    /// the cluster to store.
     pub(crate) fn rotate(&self) -> (Self, Blob) {
         let former = std::iter::once(&self.newest).chain(&self.former).copied().collect();
         let next = Self { newest: rand::random(), former };
@@ -55,7 +56,7 @@ impl DataKey {
         Self::with_former(key_from_bytes(secret.unseal(&wrapped.0).map_err(|_| DecryptError)?)?, former)
     }
 
-    /// The current data encryption key, from which [`Self::with_former`] derives all earlier ones.
+    /// The cluster's current data encryption key, with which [`Self::with_former`] can decrypt all earlier ones.
     pub(super) fn newest(&self) -> [u8; 32] {
         self.newest
     }

@@ -26,8 +26,8 @@ use crate::host::clock;
 /// directory of decrypted secrets, so a spec cannot name a real file with it.
 pub(crate) const PREFIX: &str = "secret:";
 
-/// The cluster's secrets and certificates in the form in which the data plane reads them. This lives as long as the
-/// proxy, and so outlives the agent and the Raft store.
+/// The cluster's secrets and certificates, decrypted for the data plane. They live as long as the proxy, and so survive
+/// a restart of the node's control plane or Raft store.
 pub(crate) struct DecryptedSecrets {
     credentials: Arc<Credentials>,
     state: Mutex<DecryptedState>,
@@ -86,9 +86,9 @@ impl DecryptedSecrets {
         self.lock().secrets.files.path().to_owned()
     }
 
-    /// Makes the secrets and certificates of the cluster available to the data plane. The agent calls this before it
-    /// acts on the cluster state. A file that cannot be decrypted keeps its previous content and does not affect the
-    /// others.
+    /// Makes the secrets and certificates of the cluster available to the data plane. This is called before the node
+    /// applies the cluster state to its proxy. A file that cannot be decrypted keeps its previous content and does not
+    /// affect the others.
     pub(crate) fn update(&self, fleet: &Fleet) {
         let Some(trust) = &fleet.trust else {
             // An insecure cluster has no data key. Its id is random, and clients of the apps never see it.
@@ -194,7 +194,8 @@ impl Directory {
         Self { files, sources: BTreeMap::new() }
     }
 
-    /// Makes the in-memory secrets directory hold exactly the files in `desired`, and decrypts those that have changed.
+    /// Makes the in-memory directory of decrypted secrets hold exactly the files in `desired`, and decrypts those that
+    /// have changed.
     fn update(
         &mut self,
         desired: BTreeMap<String, &Blob>,

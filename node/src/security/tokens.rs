@@ -76,8 +76,8 @@ pub(crate) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Ite
     trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
 }
 
-/// Whether any valid invitation token, with which a node or user joins the cluster, may pin the fingerprint of an older
-/// cluster CA instead of the newest.
+/// Whether any valid token for joining the cluster as a node or user may pin the fingerprint of an older cluster CA
+/// instead of the newest.
 pub(crate) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {

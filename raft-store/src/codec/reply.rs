@@ -85,8 +85,8 @@ pub(super) mod wire {
         NoRoomForModule(Fields),
     }
 
-    /// The protobuf payload shared by the errors with which a Raft command is rejected: an app name, a string, two
-    /// numbers and, rarely, more strings.
+    /// The generic protobuf message that encodes the details of a rejected Raft command, shared by the different kinds
+    /// of rejection. It holds an app name, a string, two numbers and, rarely, more strings.
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct Fields {
         #[prost(string, tag = "1")]
@@ -227,7 +227,8 @@ impl From<&ApplyResult> for wire::Answer {
 }
 
 impl wire::Answer {
-    /// Converts to an `ApplyResult`. The outer `Result` reports decode errors; the inner one is the command's result.
+    /// Converts the protobuf form of a Raft command's result to an `ApplyResult`. The outer `Result` reports decode
+    /// errors; the inner one is the command's result.
     pub(super) fn into_result(self) -> Result<ApplyResult, DecodeError> {
         use wire::Kind;
         let rejection = match required(self.kind, "unknown command result")? {

@@ -109,7 +109,7 @@ impl<R: Message + Default> AbFile<R> {
         self.write(self.write_slot, record)
     }
 
-    /// Fsyncs the record that was last written to the page cache with `put`, making it durable.
+    /// Fsyncs the file that holds the most recently written Raft metadata record, which makes that record durable.
     pub(super) fn sync(&mut self) -> Result<(), SlotError> {
         self.files[self.write_slot].sync_data()?;
         self.write_slot = 1 - self.write_slot;

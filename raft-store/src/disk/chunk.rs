@@ -10,7 +10,8 @@ pub(super) const CHUNK_BYTES_MAX: usize = 4_096;
 /// First byte of the key of every Raft log entry. No other key in the sled tree starts with it.
 const ENTRY_PREFIX: u8 = b'e';
 const FORMAT: u8 = 1;
-/// Size in bytes of the header of a log entry chunk: format byte, CRC, number of parts.
+/// Size in bytes of the header of each chunk in which a Raft log entry is stored: format byte, CRC, and the entry's
+/// number of chunks.
 const HEADER_BYTES: usize = 1 + 4 + 2;
 const KEY_BYTES: usize = 1 + 8 + 2;
 

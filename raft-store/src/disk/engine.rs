@@ -135,8 +135,8 @@ impl EngineWriter {
         self.delete_purged(upto)
     }
 
-    /// Deletes the entries up to `upto` without syncing. Any that reappear after a crash are deleted again when the log
-    /// is opened.
+    /// Deletes the Raft log entries up to `upto` without an fsync. Any that reappear after a crash are deleted again
+    /// when the log is opened.
     fn delete_purged(&self, upto: &LogId) -> Result<(), EngineError> {
         let db = &self.engine.db;
         delete(db, db.range(chunk::keys(0..upto.index + 1)).keys())

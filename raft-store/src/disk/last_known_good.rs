@@ -62,8 +62,8 @@ struct Record {
 }
 
 impl LastKnownGoodFile {
-    /// Loads the newest valid copy of the last known good state from `dir`. Writes nothing and never fails: an
-    /// unreadable file is treated as missing.
+    /// Loads from `dir` the newest valid copy of the cluster state that this node last served (its last known good
+    /// state). Writes nothing and never fails: an unreadable file is treated as missing.
     pub fn open(dir: &Path) -> (Self, Option<LastKnownGood>) {
         let paths = ["served.a", "served.b"].map(|name| dir.join(name));
         let mut newest: Option<(u64, usize, LastKnownGood)> = None;

@@ -41,7 +41,7 @@ impl DirLock {
     }
 }
 
-/// Fails if another process has the store open. Writes nothing, so it also works on a full or read-only disk.
+/// Fails if another process has the Raft store open. Writes nothing, so it also works on a full or read-only disk.
 pub(super) fn ensure_unlocked(dir: &Path) -> Result<(), OpenError> {
     // A missing or unreadable lock file counts as unlocked.
     let Ok(file) = File::open(dir.join("lock")) else { return Ok(()) };

@@ -81,7 +81,7 @@ pub enum OpenError {
     Absent { dir: PathBuf },
     #[error("{} already holds node {} of cluster {}: choose another directory", dir.display(), identity.node, identity.cluster)]
     Exists { dir: PathBuf, identity: Box<Identity> },
-    /// The store is corrupt or incomplete. The node may have lost data that it acknowledged, so it must never vote
+    /// The Raft store is corrupt or incomplete. The node may have lost data that it acknowledged, so it must never vote
     /// under its old id again.
     #[error(
         "the store is lost: {why}. The node rejoins automatically if its cluster has a leader; otherwise move the \
@@ -131,7 +131,7 @@ impl Store {
         run_on_thread(options.open_deadline, move || create(&dir, &identity, options)).await
     }
 
-    /// Whether a running node has this directory locked.
+    /// Whether a running node has locked this Raft store directory.
     pub fn is_open(dir: &Path) -> bool {
         Self::ensure_unlocked(dir).is_err()
     }

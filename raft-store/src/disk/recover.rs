@@ -35,8 +35,8 @@ const COMMITTED_DIR: &str = "recovered";
 /// The files and directories of a Raft store, in the order in which disaster recovery moves them. The node's identity
 /// files come last: without them the data directory counts as empty.
 const STORE_FILES: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
-/// Number of log indexes that a recovery skips. Indexes are used as ids, and the lost members may have assigned higher
-/// ones than this node has seen.
+/// Number of Raft log indexes that a disaster recovery skips. Log indexes are also used as ids, and the lost members
+/// may have assigned higher ones than this node has seen.
 pub const RECOVERY_INDEX_GAP: u64 = 1_000_000;
 
 impl Store {
@@ -68,8 +68,8 @@ impl Store {
         Ok(identity)
     }
 
-    /// Finishes a disaster recovery that was committed but interrupted, if there is one. Must be called before any
-    /// other use of a data directory.
+    /// Finishes switching a data directory to the new Raft store, if a disaster recovery was committed but then
+    /// interrupted. Must be called before any other use of a data directory.
     pub fn finish_recovery(dir: &Path) -> Result<(), OpenError> {
         let committed = dir.join(COMMITTED_DIR);
         if !committed.is_dir() {

@@ -12,7 +12,8 @@ use crate::Fleet;
 const PREFIX: &str = "lost-";
 
 impl Store {
-    /// Moves the store in `dir` to a new `lost-N` subdirectory, leaving `dir` without a store. Returns the new path.
+    /// Moves the Raft store in `dir` to a new numbered subdirectory, `lost-N`, leaving `dir` without a store. Returns
+    /// the new path.
     pub fn set_aside(dir: &Path) -> Result<PathBuf, OpenError> {
         let (_lock, _closed) = DirLock::acquire(dir)?;
         Ok(move_store_aside(dir)?)

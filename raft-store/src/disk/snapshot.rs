@@ -127,7 +127,7 @@ impl Snapshots {
         Ok(file)
     }
 
-    /// Deletes all but the newest `RETAINED_MAX` snapshots.
+    /// Deletes old Raft snapshot files, keeping the newest `RETAINED_MAX`.
     pub(crate) fn prune_old(&self) -> io::Result<()> {
         self.prune_all_but(RETAINED_MAX)
     }

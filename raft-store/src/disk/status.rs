@@ -93,8 +93,8 @@ impl StoreStatus {
         self.free_bytes().map_or(true, |free| free >= needed)
     }
 
-    /// Marks the store as closing. Call it before dropping the store; otherwise a snapshot that is waiting for disk
-    /// space keeps the store open.
+    /// Marks the Raft store as closing. Call it before dropping the store; otherwise a snapshot that is waiting for
+    /// disk space keeps the store open.
     pub fn close(&self) {
         self.shared.closing.store(true, Ordering::Relaxed);
     }
@@ -116,7 +116,8 @@ impl StoreStatus {
         self.shared.poisoned.subscribe()
     }
 
-    /// Waits until the directory is unlocked, which happens after all parts of the store have been flushed and dropped.
+    /// Waits until the Raft store's directory is unlocked, which happens after all parts of the store have been flushed
+    /// and dropped.
     pub async fn closed(&self) {
         let mut closed = self.closed.clone();
         while closed.changed().await.is_ok() {}
@@ -154,7 +155,8 @@ impl StoreStatus {
         self.shared.log_bytes.load(Ordering::Relaxed)
     }
 
-    /// Subtracts `bytes` that a new snapshot covers from the count of bytes appended since the last snapshot.
+    /// Subtracts `bytes` that a new snapshot covers from the count of bytes appended to the Raft log since the last
+    /// snapshot.
     pub(crate) fn subtract_log_bytes(&self, bytes: u64) {
         self.shared.log_bytes.fetch_sub(bytes.min(self.log_bytes()), Ordering::Relaxed);
     }

@@ -45,7 +45,8 @@ const MARK_ENTRIES_MAX: u64 = 256;
 const MARK_AGE_MAX: Duration = Duration::from_millis(200);
 const MARK_IDLE: Duration = Duration::from_millis(5);
 
-/// The store is poisoned by an earlier failure, whose message this holds. Raft stops, and the store must be reopened.
+/// The Raft store rejects all operations because of an earlier failure, whose message this error holds. Raft stops, and
+/// the store must be reopened.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the store failed and rejects all further operations: {0}")]
 pub(crate) struct PoisonedError(pub(crate) Arc<str>);
@@ -404,8 +405,8 @@ impl WriterThread {
         Ok(())
     }
 
-    /// Updates the record of the highest acknowledged log index, and fsyncs it when due. Runs after appends are
-    /// acknowledged, so it does not delay them.
+    /// Updates the on-disk record of the highest acknowledged Raft log index, and fsyncs it when due. Runs after
+    /// appends are acknowledged, so it does not delay them.
     fn update_mark(&mut self) -> Result<(), WriteError> {
         let committed = self.state.view().committed;
         let before = self.resources.mark_record.committed.clone();

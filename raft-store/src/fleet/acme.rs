@@ -92,8 +92,8 @@ pub enum OrderChange {
         not_before: Timestamp,
         ends: bool,
     },
-    /// Records a failed ACME order attempt like the `Fail` variant, and also sets [`Order::first_failed_at`], the time
-    /// of the first failure.
+    /// Records a failed ACME order attempt, and also sets [`Order::first_failed_at`], the time of the first failure,
+    /// which the otherwise identical `Fail` change does not.
     RecordFailure {
         host: String,
         problem: String,

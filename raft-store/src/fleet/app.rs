@@ -21,14 +21,14 @@ use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
 /// history.
 #[derive(Clone, Debug, PartialEq)]
 pub struct App {
-    /// The most recently applied spec, whether or not it is serving yet.
+    /// The app's most recently applied spec, whether or not it is serving traffic yet.
     pub spec: Arc<AppSpec>,
     /// The app's version: the number of accepted changes to it, starting at 1. The CLI flag `--if-version` makes a
     /// change conditional on this number.
     pub version: u64,
     /// The app's latest generation, created from its most recently applied spec.
     pub wanted: GenerationId,
-    /// The generation that last completed a rollout; `None` until the first one has.
+    /// The app's config generation that last completed a rollout; `None` until the first one has.
     pub serving: Option<GenerationId>,
     /// Version history, oldest first, including the latest version. At most `HISTORY_MAX` entries.
     pub history: VecDeque<HistoryEntry>,
@@ -79,7 +79,7 @@ pub enum GenerationState {
     /// The config generation's rollout has not completed. If a newer generation has superseded it, it may still serve
     /// on the nodes that had already shifted traffic to it.
     Staged,
-    /// The app serves this config generation.
+    /// This config generation is the one that serves the app's traffic.
     Serving,
     /// The config generation is being drained from its nodes.
     Draining,
@@ -100,8 +100,8 @@ struct Proposal {
     version: u64,
     /// The app's initial version history, oldest first, used if the app does not exist yet.
     past: Vec<HistoryEntry>,
-    /// Whether the app's spec is restored from a backup, in which case the ports reserved by the restore take
-    /// precedence over the app's current ports.
+    /// Whether the app's spec is restored from a backup, in which case the app gets the automatically allocated ports
+    /// recorded in the backup in preference to its current ones.
     is_restored: bool,
 }
 
@@ -111,7 +111,7 @@ impl Fleet {
         found.ok_or_else(|| stale("the app has no such generation"))
     }
 
-    /// All generations of an app, oldest first.
+    /// All versions (generations) of an app's configuration, oldest first.
     pub fn generations_of<'a>(
         &'a self,
         app: &AppName,
@@ -468,8 +468,8 @@ impl App {
         }
     }
 
-    /// The app's newest version before the latest whose rollout completed. If there is none, falls back to the newest
-    /// version that was superseded during its rollout, since it may also have been good.
+    /// The app's newest successfully rolled out version, not counting its latest version. If there is none, falls back
+    /// to the newest version that was superseded during its rollout, since it may also have been good.
     pub fn last_completed(&self) -> Option<&HistoryEntry> {
         let ended =
             |outcome| self.history.iter().rev().skip(1).find(move |entry| entry.outcome == Some(outcome));

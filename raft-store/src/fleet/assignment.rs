@@ -38,8 +38,8 @@ pub enum Desired {
 /// The desired state, traffic share and ports of one config generation on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// The desired state of a config generation on a node. It only advances (prepare, serve, drain, remove), unless the
-    /// generation is placed on the node again.
+    /// The desired state of a config generation on a node. It only moves forward through prepare, serve, drain and
+    /// remove, unless the generation is deployed to that node anew.
     pub desired: Desired,
     /// The percentage of the app's traffic on the node that this config generation receives once it serves, 1 to 100.
     /// It only increases.
@@ -191,9 +191,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Places an app's currently serving config generation on an additional node. No canary analysis applies, so the
-    /// node serves as soon as it is ready. A node that is still draining that generation keeps it, along with its
-    /// ports.
+    /// Deploys an app's currently serving config generation to an additional node. No canary analysis applies, so the
+    /// node serves as soon as it is ready. If the node is still draining that generation, it reuses the generation and
+    /// its ports.
     pub(super) fn place(
         &mut self,
         at: LogPosition,
@@ -262,8 +262,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns the ports that a generation would get on a node if those in `taken`, which other processes use, were
-    /// reallocated. Only ports that the cluster allocated (`port = 0`) can change.
+    /// Returns the listening ports that an app's config generation would get on a node if those in `taken`, which other
+    /// processes use, were replaced. Only ports that the cluster allocated automatically (`port = 0`) can change.
     pub fn replacement_ports(
         &self,
         node: NodeId,

@@ -21,8 +21,8 @@ pub struct Balancer {
     /// The apps for which an external load balancer is kept up to date with the nodes that serve them; empty means all
     /// apps.
     pub apps: BTreeSet<AppName>,
-    /// Minimum time between two updates of the load balancer; zero means the shortest interval that this kind of
-    /// balancer tolerates.
+    /// Minimum time between two updates that the cluster sends to an external load balancer; zero means the shortest
+    /// interval that this kind of load balancer tolerates.
     pub min_interval: Duration,
     pub kind: BalancerKind,
 }

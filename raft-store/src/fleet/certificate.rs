@@ -73,7 +73,8 @@ pub enum CertificateChange {
     },
     /// Changes the ACME issuer, account or orders.
     Order(OrderChange),
-    /// Creates the internal CA. It can never be replaced, because clients trust it.
+    /// Creates the cluster's internal CA, which issues certificates for apps' host names. It can never be replaced,
+    /// because clients trust it.
     Found(Root),
 }
 

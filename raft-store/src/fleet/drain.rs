@@ -92,8 +92,8 @@ impl Member {
 
 impl Fleet {
     /// Starts draining a node. Repeating the command updates the deadline and how long the node must receive no new
-    /// session before it closes connections, but does not restart the drain. `cut` ends the drain immediately, for a
-    /// node that is permanently down.
+    /// session before it closes connections, but does not restart the drain. If `cut` is set, the drain ends
+    /// immediately, for a node that is permanently down.
     pub(super) fn drain_node(
         &mut self,
         at: LogPosition,

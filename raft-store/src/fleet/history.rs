@@ -64,7 +64,8 @@ impl Fleet {
         !is_too_old && !self.events.iter().rev().any(|event| event.id() == id)
     }
 
-    /// SHA-256 of the state that nodes act on; equal on all replicas of one version at one index.
+    /// SHA-256 of the cluster state that nodes act on; equal on all Raft replicas that run the same software version
+    /// and are at the same log index.
     ///
     /// Unlike [`Self::digest`], it excludes human-readable text. That text depends on the version that applied a
     /// command, so it differs between a replica that replayed its log after an upgrade and one that loaded a snapshot.
@@ -91,8 +92,8 @@ impl Fleet {
         state.digest()
     }
 
-    /// The changes in this copy of the cluster state that `current` lacks. If the two diverged before the oldest event
-    /// that both retain, every app that differs is listed.
+    /// Returns the changes in this copy of the cluster state that a diverged copy, `current`, lacks. If their event
+    /// logs no longer reach back to the point where they diverged, every app that differs is listed.
     pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
         let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);

@@ -30,8 +30,8 @@ pub struct Module {
     pub is_whole: bool,
     /// Raft log index at which the first chunk of the WebAssembly module was uploaded.
     pub begun: u64,
-    /// When a chunk of the WebAssembly module was last uploaded or the module was last requested, on the cluster's
-    /// monotonic clock.
+    /// When a chunk of the WebAssembly module was last uploaded, or a client last announced that it is about to use the
+    /// module, on the cluster's monotonic clock.
     pub since: Timestamp,
 }
 
@@ -52,7 +52,8 @@ pub enum ModuleChange {
     /// Marks the WebAssembly module whose upload started at log index `begun` as complete and verified against its
     /// digest.
     Complete { begun: u64 },
-    /// Restarts the WebAssembly module's retention period, because a client is about to apply an app that uses it.
+    /// Restarts the timer after which an unused WebAssembly module is deleted from the cluster state, because a client
+    /// is about to apply an app that uses it.
     Hold,
     /// Removes the fully uploaded WebAssembly module whose upload started at log index `begun`, because it does not
     /// match its digest.

@@ -90,7 +90,8 @@ impl Fleet {
         completed
     }
 
-    /// The generations that serve or are being rolled out: those that a node would have to prepare after a restart.
+    /// Returns the config generations (versions of app configurations) that are serving or being rolled out: those that
+    /// a node would have to load after a restart.
     pub fn live_generations(&self) -> impl Iterator<Item = (&AppName, &Generation)> {
         let assigned = self.assignments.values().flatten();
         let assigned: BTreeSet<_> = assigned

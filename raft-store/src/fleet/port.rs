@@ -43,7 +43,7 @@ impl PortId {
     }
 }
 
-/// A host name, and the app that owns it.
+/// A host name on a shared port, and the app that receives its traffic.
 type OwnedHost = (String, AppName);
 
 /// The apps that share a port of a node.
@@ -69,8 +69,8 @@ impl PortOwners {
         self.apps.iter().find(|holder| *holder != app)
     }
 
-    /// Assigns a host name to the app with the newest config generation in `claims`, which must list every generation
-    /// that is configured to serve that name.
+    /// Makes the app with the newest config generation in the list `claims` the owner of a host name on a shared port.
+    /// The list must have every generation that is configured to serve that name.
     fn assign_host(&mut self, host: &str, mut claims: Vec<(GenerationId, AppName)>) {
         claims.sort_unstable();
         match claims.last() {
@@ -326,8 +326,8 @@ impl Fleet {
         held.chain(for_datagrams).chain(for_http3)
     }
 
-    /// Whether an app's new spec stops serving a host name on a port. If so, the name stays reserved for the app only
-    /// until the new config generation takes over the app's traffic.
+    /// Whether an app's new spec stops serving a host name on a port. If so, other apps are barred from using that name
+    /// on the port only until the new spec's config generation takes over the app's traffic.
     fn releases_host(&self, claims: &PortClaims, key: PortKey, app: &AppName, host: &str) -> bool {
         if let Some((spec, placed)) = claims.changed.get(app) {
             let entries = spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == key.1);
@@ -357,9 +357,9 @@ impl Fleet {
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
-    /// Returns the apps that will take over host names from `app`, each with one such name. These are names that `app`
-    /// still serves but has dropped from its latest config generation. The rollout of `app` can wait for the returned
-    /// apps without a deadlock, because none of them waits for it.
+    /// Returns the apps that will take over host names which `app` still serves but has dropped from its latest config
+    /// generation, each with one such name. The rollout of `app` can wait for the returned apps without a deadlock,
+    /// because none of them waits for it.
     pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
         let mut next_owners = self.all_next_host_owners(app);

@@ -40,7 +40,8 @@ pub struct Recovery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryPoint {
-    /// The last log index of the original cluster that the recovered cluster has applied.
+    /// The last Raft log index of the original cluster that is included in the cluster created from it by disaster
+    /// recovery.
     pub index: u64,
     /// Wall-clock time of the cluster's disaster recovery.
     pub time: Timestamp,
@@ -77,7 +78,7 @@ pub struct ReplaceMember {
     /// after a disaster recovery.
     pub former: NodeId,
     pub member: Member,
-    /// The keys of the node; `None` in a cluster without mTLS.
+    /// The key record of the node that is rejoining the cluster; `None` in a cluster without mTLS.
     pub key: Option<NodeKey>,
     /// Name of the invitation (a stored permission to join, such as a join token) that authorized the node to rejoin
     /// the cluster; `None` if the node needs no invitation.
@@ -143,8 +144,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Marks a rejoining node's old member id, `former`, as having left the cluster, and returns the settings that an
-    /// operator made for that member. The config generations assigned to it are not removed.
+    /// Marks a rejoining node's old member id, `former`, as having left the cluster, and returns that member's operator
+    /// settings, such as a drain. The config generations assigned to it are not removed.
     fn retire_member(&mut self, at: LogPosition, former: NodeId) -> Result<MemberSettings, crate::Rejection> {
         if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
             let drain = (expected.availability == Availability::Draining).then_some(Drain {

@@ -7,8 +7,8 @@ use super::Fleet;
 use crate::{Rejection, SchemaVersion};
 
 const RULES: &str = include_str!("released_wording.txt");
-/// Maximum nesting depth when the text of an event or audit entry is rewritten to match what older Flotilla versions in
-/// the cluster store. It bounds the work for user-supplied text.
+/// Maximum recursion depth when nested messages in an event or audit entry are reworded to match the text that older
+/// Flotilla versions in the cluster store. It bounds the work for user-supplied text.
 const DEPTH_MAX: u8 = 6;
 
 impl Fleet {
@@ -58,7 +58,8 @@ fn translate(text: &str, depth: u8) -> String {
     text.to_owned()
 }
 
-/// Returns what each `*` of `pattern` stands for in `text`; `None` if the text does not match.
+/// Matches `text` against the wildcard `pattern`, and returns the substring that each `*` matched; `None` if the text
+/// does not match.
 fn wildcard_values<'a>(pattern: &str, text: &'a str) -> Option<Vec<&'a str>> {
     let Some((first, pattern)) = pattern.split_once('*') else { return (pattern == text).then(Vec::new) };
     let mut literals = pattern.split('*');

@@ -18,8 +18,8 @@ use crate::{Rejection, Reply};
 /// the app spec's `listen`, and 0 where the spec sets a fixed port.
 pub type PortsByNode = BTreeMap<String, Vec<u16>>;
 
-/// A cluster state change that is needed only when restoring a backup: reserving the ports that apps had before, or
-/// storing an external load balancer's settings until the node that they refer to joins.
+/// A cluster state change that is needed only when restoring a backup. It either reserves the ports that apps had
+/// before, or stores an external load balancer's settings until the node that updates that load balancer has joined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreChange {
     /// Reserves the ports that apps in a backup had been allocated dynamically (`port = 0`), so that they get them back
@@ -30,13 +30,14 @@ pub enum RestoreChange {
     DeferBalancer { name: String, deferred: DeferredBalancer },
 }
 
-/// A load balancer from a backup that is bound to a node which has not joined the cluster yet.
+/// The settings of an external load balancer, restored from a backup, that refer to a node which has not joined the
+/// cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredBalancer {
-    /// Name of the node that must join before the restored load balancer is added.
+    /// Name of the node that must join the cluster before an external load balancer restored from a backup is added.
     pub node: String,
-    /// The settings of an external load balancer from a backup. They refer to a cluster node by id, which is replaced
-    /// with the node's new id when it joins the restored cluster.
+    /// The settings of an external load balancer, restored from a backup. They refer to a cluster node by its old id,
+    /// which is replaced with the new id when that node joins the restored cluster.
     pub balancer: Balancer,
 }
 
@@ -88,8 +89,8 @@ impl PortReservations {
         !self.by_port.is_empty() && self.first_node_from(port, "").is_some()
     }
 
-    /// The first node name, in sort order and starting at `node`, on which the port is reserved for an app restored
-    /// from a backup.
+    /// Returns the first node name, in sort order and not before `node`, on which the port is reserved for an app
+    /// restored from a backup.
     fn first_node_from(&self, port: u16, node: &str) -> Option<&str> {
         let next = self.by_port.range((port, node.to_owned(), String::new())..).next();
         next.filter(|(found, ..)| *found == port).map(|(_, node, _)| node.as_str())
@@ -103,7 +104,7 @@ fn index_entries(app: &AppName, by_node: &PortsByNode) -> impl Iterator<Item = (
 }
 
 impl Balancer {
-    /// Returns the node that is configured to update the external load balancer, if its settings name one.
+    /// Returns the node that must apply updates to this external load balancer, if the balancer's settings name one.
     pub fn bound_node(&self) -> Option<NodeId> {
         match &self.kind {
             BalancerKind::Haproxy(haproxy) => haproxy.node,
@@ -114,8 +115,8 @@ impl Balancer {
         }
     }
 
-    /// Returns a copy of an external load balancer's settings in which `node` replaces the cluster node that they refer
-    /// to. Settings that refer to no node are returned unchanged.
+    /// Returns a copy of an external load balancer's settings with `node` as the cluster node that updates the load
+    /// balancer. Settings that name no such node are returned unchanged.
     pub fn bound_to(&self, node: NodeId) -> Self {
         let mut balancer = self.clone();
         match &mut balancer.kind {

@@ -20,8 +20,8 @@ pub const INVITATIONS_MAX: usize = 256;
 pub const SECRETS_MAX: usize = 1_024;
 /// Maximum number of cluster CAs: the old and the new one during a rotation.
 const CAS_MAX: usize = 2;
-/// Maximum number of earlier clusters and retired CAs whose certificate chains are sent in every TLS handshake. The
-/// oldest are dropped.
+/// Maximum number of extra certificate chains that a node sends in every TLS handshake for clients that still trust a
+/// retired CA, or the CA of a cluster whose backup was restored. The oldest are dropped.
 const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
 /// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
@@ -62,7 +62,8 @@ pub struct Trust {
     pub predecessors: Vec<Predecessor>,
 }
 
-/// An earlier cluster whose users were restored into this one from a backup, or a retired CA of this cluster.
+/// A former CA that clients may still trust: either a retired CA of this cluster, or the CA of an earlier cluster whose
+/// users were restored into this one from a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Predecessor {
@@ -71,8 +72,8 @@ pub struct Predecessor {
     pub cluster: String,
     /// The Raft log index at which the restored backup was taken.
     pub index: u64,
-    /// X.509 certificates in DER that chain an earlier cluster's CA to the CA of its successor. Nodes present them to
-    /// clients but do not trust them.
+    /// X.509 certificates in DER that chain the CA of an earlier cluster to the CA that replaced it. Nodes present them
+    /// to clients that still trust the earlier CA, but do not trust them themselves.
     pub chain: Vec<Blob>,
 }
 
@@ -215,8 +216,8 @@ pub enum TrustChange {
         data_key: Option<NewDataKey>,
     },
     DropAuthorities,
-    /// Stops trusting the old cluster CA, but unlike `DropAuthorities` keeps it as a [`Predecessor`], so that clients
-    /// whose access tokens pin the old CA can still verify the nodes.
+    /// Stops trusting the old cluster CA, but keeps it as a [`Predecessor`] instead of deleting it as `DropAuthorities`
+    /// does, so that clients whose access tokens pin the old CA can still verify the nodes.
     RetireAuthority,
     /// The first step of enabling mTLS on a running cluster.
     Secure {
@@ -246,8 +247,8 @@ pub enum TrustChange {
         users: BTreeMap<String, User>,
         tokens: BTreeMap<String, Invitation>,
     },
-    /// Records in the audit log that a change was denied before it was proposed. With an empty `why`, records a change
-    /// that was made outside the Raft log, such as a ban. Changes no other state.
+    /// Records in the audit log that a change was denied, for the reason `why`, before it was proposed to Raft. With an
+    /// empty reason, records a change that was made outside the Raft log, such as a client ban. Changes no other state.
     Refused {
         what: String,
         why: String,
@@ -570,7 +571,8 @@ impl Fleet {
     }
 }
 
-/// The host part of `host:port` or `[::1]:port`, in the form that [`Invitee::Hosts`] uses.
+/// Returns the host part of `host:port` or `[::1]:port`, without brackets, as [`Invitee::Hosts`] stores the hosts that
+/// may join the cluster.
 pub fn host_of(address: &str) -> String {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_matches(['[', ']']).to_owned()

@@ -97,13 +97,14 @@ impl App {
     }
 }
 
-/// All targets of a spec, each with the name of its pool. The default pool, `targets`, has an empty name.
+/// Returns all upstream targets of an app spec, each with the name of its pool. The default pool (the spec's top-level
+/// `targets` list) has an empty name.
 pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
     let named = spec.pool.iter().flat_map(|(name, pool)| pool.targets.iter().map(|one| (name.as_str(), one)));
     spec.targets.iter().map(|target| ("", target)).chain(named)
 }
 
-/// Expands the pattern `HOST:*` to the app's upstream targets on that host that use the same port number as the
+/// Expands the pattern `HOST:*` to those of an app's upstream targets on `HOST` whose port number equals that of the
 /// listener that forwards to them. Returns an empty set for any other text.
 fn same_port_targets<'a>(spec: &'a AppSpec, pattern: &str) -> BTreeSet<&'a str> {
     let Some(host) = pattern.strip_suffix(":*") else { return BTreeSet::new() };
@@ -220,8 +221,9 @@ impl Fleet {
     }
 }
 
-/// The app's pools that would have no usable target left if `target` stopped receiving traffic. The default pool,
-/// `targets`, has an empty name. `is_up` returns whether another target could take over. Performs no I/O.
+/// Returns the app's upstream pools that would have no usable target left if `target` stopped receiving traffic. The
+/// default pool (the spec's top-level `targets` list) has an empty name. The callback `is_up` returns whether another
+/// target could take over. Performs no I/O.
 pub fn pools_emptied<'a>(app: &'a App, target: &str, is_up: impl Fn(&str) -> bool) -> BTreeSet<&'a str> {
     let has_weight = |entry: &Target| {
         let setting = app.targets.get(&entry.address).copied().unwrap_or_default();

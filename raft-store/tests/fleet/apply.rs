@@ -1334,8 +1334,8 @@ fn module(digest: u8, change: ModuleChange) -> Change {
     Change::Module { module: flotilla_spec::ModuleDigest([digest; 32]), change }
 }
 
-/// Builds a change that uploads one chunk of a WebAssembly module of `size` bytes. The size of the chunk is the length
-/// of its data, `packed`.
+/// Builds a cluster state change that uploads the data `packed` as one chunk of a WebAssembly module whose total size
+/// is `size` bytes.
 fn part(digest: u8, size: u64, offset: u64, packed: &'static str) -> Change {
     let part = ModulePart { size: packed.len() as u64, packed: packed.into() };
     module(digest, ModuleChange::Add { size, offset, part })

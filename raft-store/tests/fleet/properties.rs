@@ -27,7 +27,8 @@ fn without_requests(fleet: &Fleet) -> Fleet {
     Fleet { index: 0, time: Timestamp(0), requests: Default::default(), ..fleet.clone() }
 }
 
-/// A brute-force reference implementation of `Fleet::apps_changed_since`.
+/// A brute-force reference implementation of `Fleet::apps_changed_since`: returns the apps that differ between two
+/// cluster states.
 fn changed_apps(before: &Fleet, after: &Fleet) -> BTreeSet<AppName> {
     let mut names = BTreeSet::new();
     for (one, other) in [(before, after), (after, before)] {
@@ -133,8 +134,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Checks that changed apps are found in states so large that two versions share most nodes of their persistent
-    /// maps.
+    /// Checks that comparing two versions of a cluster state finds the changed apps, even if the state is so large that
+    /// the versions share most tree nodes of their persistent maps.
     #[test]
     fn changed_apps_are_found_among_thousands(changes in vec((0..3_000_u64, 0..3_u64, any::<bool>()), 1..200)) {
         let name = |app: u64| AppName::parse(&format!("app-{app}")).unwrap();

@@ -27,7 +27,7 @@ async fn delay_histogram(fleet: &TestFleet, balancer: &str) -> Vec<(f64, u64)> {
     buckets.map(read).collect()
 }
 
-/// Returns the upper bound, in milliseconds, of the bucket that contains the given percentile.
+/// Returns the upper bound, in milliseconds, of the latency histogram bucket that contains the given percentile.
 fn quantile(buckets: &[(f64, u64)], percent: u64) -> f64 {
     let all = buckets.last().unwrap().1;
     let rank = (all * percent).div_ceil(100);

@@ -144,8 +144,8 @@ async fn envoy_tracks_the_nodes_with_delta_xds() {
     check_endpoint_updates(true).await;
 }
 
-/// Checks that a node drain finishes because Envoy confirms the endpoint update. Without confirmation the drain would
-/// wait an hour, half of its deadline.
+/// Checks that draining a node finishes as soon as Envoy, the external load balancer, acknowledges the endpoint update
+/// over xDS. Without that acknowledgement the drain would wait an hour, half of its deadline.
 async fn check_drain(delta: bool, with_admin: bool) {
     if peers::program("envoy").is_none() {
         return;
@@ -248,8 +248,8 @@ async fn envoy_sends_nothing_to_draining_nodes_even_if_they_are_the_majority() {
     assert_eq!(after[1..], before[1..], "Envoy sent connections to draining nodes");
 }
 
-/// Waits until the nodes have counted at least `total` connections of the app `web`, and returns the count of each.
-/// Every node publishes its counters on its own schedule.
+/// Waits until the nodes together have counted at least `total` connections of the app `web`, and returns each node's
+/// count. Waiting is needed because every node publishes its counters on its own schedule.
 async fn wait_for_opened_connections(fleet: &TestFleet, total: u64) -> Vec<u64> {
     eventually(&format!("the nodes have counted {total} connections"), SOON, async || {
         let mut opened = Vec::new();

@@ -146,8 +146,9 @@ async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
     assert!(status(&fleet, "edge").await.is_null());
 }
 
-/// The HAProxy in this test has no health checks and no retries, so it depends entirely on server updates from the
-/// fleet, which are delayed.
+/// Checks that a stopping node accepts connections until the HAProxy in front of the cluster has stopped sending it new
+/// ones. HAProxy runs without health checks or retries, so it depends entirely on the cluster's delayed updates to its
+/// server list.
 #[tokio::test]
 async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() {
     let Some(haproxy) = peers::program("haproxy") else { return };

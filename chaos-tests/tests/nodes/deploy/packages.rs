@@ -69,7 +69,7 @@ fn the_debian_package_installs_starts_upgrades_with_its_ports_open_and_purges() 
     assert!(is_done, "{}\n{errors}\n{script_output}", booted.status);
 }
 
-/// Removes the container when the test ends, whether it passes or fails.
+/// A guard that removes the test's Podman container when the test ends, whether it passes or fails.
 struct Container(Vec<String>);
 
 impl Container {

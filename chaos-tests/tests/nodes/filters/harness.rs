@@ -124,7 +124,7 @@ impl Harness {
         self.record_exchange(&format!("call {method}\n"), &response);
     }
 
-    /// Sends a request and returns the response status.
+    /// Sends a test request to the proxy and returns the HTTP status of the response.
     pub(crate) async fn status(&self, request: TestRequest) -> u16 {
         send(self.env.proxy_address(), &request).await.unwrap().status
     }

@@ -40,7 +40,7 @@ impl TestEnv {
         TestEnv { block: AddressBlock::reserve(), directory: tempfile::tempdir().unwrap() }
     }
 
-    /// The address on which the proxy listens.
+    /// The address on which the proxy under test listens.
     pub(crate) fn proxy_address(&self) -> SocketAddr {
         (self.block.address(0), 8080).into()
     }
@@ -78,7 +78,7 @@ impl Proxy {
         Proxy { kind, child: command.spawn().unwrap(), log }
     }
 
-    /// Returns `Ok` while the process is running, and its log as the error once it has exited.
+    /// Returns `Ok` while the proxy under test is running, and its log as the error once it has exited.
     pub(crate) fn check_running(&self) -> Result<(), String> {
         // Signal 0 would succeed for a child that has exited but is not reaped yet, so check for a zombie in `/proc`.
         let state = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap_or_default();
@@ -92,7 +92,8 @@ impl Proxy {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Returns the filter's log messages, one `level text` per line. The test filters prefix them with `says:`.
+    /// Extracts the WebAssembly test filter's messages, which it marks with `says:`, from the proxy's log. Returns one
+    /// per line: the log level, then the text.
     pub(crate) fn filter_log(&self) -> String {
         let line = match self.kind {
             ProxyKind::Envoy => Regex::new(r"(?m)^\[[^\]]*\]\[\d+\]\[(\w+)\].*says: (.*)$"),

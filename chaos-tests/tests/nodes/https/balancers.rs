@@ -23,9 +23,9 @@ fn balancer_ip(fleet: &TestFleet) -> Ipv4Addr {
     fleet.spare_address(8)
 }
 
-/// Applies a test app that requires PROXY protocol headers on the given ports, and checks that it serves HTTPS through
-/// an external load balancer without any failed ACME validation. In that load balancer, the service for the first port
-/// is named `web`.
+/// Deploys a test app that requires the PROXY protocol on the given ports, and checks that it serves HTTPS through an
+/// external load balancer without any failed ACME validation. The load balancer must know the app's first port by the
+/// name `web`.
 async fn check_first_certificate(fleet: &TestFleet, ports: &[u16]) {
     let Some(ca) = AcmeServer::resolving_to(fleet, balancer_ip(fleet).into()).await else { return };
     ca.install_ca(fleet).await;

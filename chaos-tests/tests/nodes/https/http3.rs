@@ -48,8 +48,8 @@ pub(crate) async fn connect(endpoint: &Endpoint, address: SocketAddr) -> Result<
     timeout(SOON, connecting).await.expect("the handshake ends in time")
 }
 
-/// Asserts that a QUIC connection is closed by a stateless reset. The client has no idle timeout, so only the restarted
-/// node can close the connection.
+/// Asserts that a QUIC connection is closed by a stateless reset after the server node has restarted. The client has no
+/// idle timeout, so only that node can close the connection.
 async fn assert_stateless_reset(connection: Connection) {
     let error = timeout(SOON, connection.closed()).await.expect("the connection is reset in time");
     assert_eq!(error, ConnectionError::Reset);

@@ -11,7 +11,8 @@ use flotilla_chaos_tests::{
 use super::acme_server::{AcmeServer, HTTP_PORT, TLS_PORT};
 use crate::PROGRAM;
 
-/// How long issuance may take. Pebble delays validation and rejects valid nonces at random.
+/// How long a test waits for a certificate to be issued. Pebble, the test ACME server, delays validation and rejects
+/// valid nonces at random.
 pub(crate) const ISSUANCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn app(name: &str, listen: &str, hosts: &str, target: &str) -> String {

@@ -23,7 +23,8 @@ pub(super) fn spawn(script: &str, log: &Path) -> Child {
     command(script).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
-/// The prefix of a command that runs as `user` with one capability, as under a systemd unit.
+/// Returns a shell command prefix that runs a program as `user` with only one Linux capability, as a systemd unit
+/// would.
 pub(super) fn unprivileged(user: u32, capability: &str) -> String {
     format!(
         "setpriv --reuid={user} --regid={user} --clear-groups --no-new-privs --bounding-set=-all,+{capability} \

@@ -42,7 +42,8 @@ pub(super) fn prepare(version: &str) -> TestFleet {
     fleet
 }
 
-/// Checks that the current JSON output contains everything in the old output. It may contain more.
+/// Checks that the JSON output of the current version contains everything in the output of an earlier release. It may
+/// contain more.
 pub(super) fn check_preserved(old: &Value, current: &Value, path: &str) -> Result<(), String> {
     match (old, current) {
         (Value::Object(old), Value::Object(current)) => old.iter().try_for_each(|(key, old)| {

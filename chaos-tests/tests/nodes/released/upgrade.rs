@@ -108,7 +108,7 @@ async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
         .assert_exit(0);
 }
 
-/// Receives the next `sd_notify` message.
+/// Receives the next `sd_notify` message that the node under test sends to systemd.
 async fn recv_notification(systemd: &UnixDatagram) -> String {
     let mut text = [0; 64];
     let count = timeout(SOON, systemd.recv(&mut text)).await.unwrap().unwrap();

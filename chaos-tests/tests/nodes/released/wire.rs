@@ -114,7 +114,8 @@ impl OldMember {
     }
 }
 
-/// Returns the cluster member record that the upgraded node has announced, from the Raft log commands received from it.
+/// Returns the member record with which the upgraded node has updated its own entry in the cluster membership, taken
+/// from the Raft commands that the test has received from that node.
 fn announced_member(received: &[Command]) -> Option<&Member> {
     received.iter().find_map(|command| match &command.change {
         Change::UpdateMember { member, .. } => Some(member),

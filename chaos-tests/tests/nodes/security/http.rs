@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::machines::{address, setup_machines, start_nodes, wait_for_members};
 
-/// Sends a request to the first node, and returns the status and the JSON body of the response.
+/// Sends an HTTP API request to the first test node, and returns the status and the JSON body of the response.
 fn send_request(method: &str, path: &str, token: &str, body: &str) -> (String, Value) {
     let url = format!("http://{}:7401{path}", address(1));
     let mut curl = Command::new("curl");

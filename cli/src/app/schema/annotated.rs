@@ -18,7 +18,7 @@ pub(crate) struct Table<'a> {
 #[derive(Debug)]
 pub(crate) struct Field<'a> {
     pub(crate) name: &'a str,
-    /// The field's value in the annotated reference spec, as TOML text.
+    /// The value of a field in the annotated TOML file that documents every app spec field, as TOML text.
     pub(crate) value: &'a str,
     pub(crate) kind: Kind,
     /// The comment on a field in the annotated reference spec, without the `e.g.` or `required` marker that flags the
@@ -29,10 +29,11 @@ pub(crate) struct Field<'a> {
 /// Whether the value shown for a field in the annotated reference app spec is the field's default or only an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The value shown in the annotated spec is an example, and the field must be set.
+    /// The field is required, and the value shown for it in the annotated reference app spec is only an example.
     Required,
     Default,
-    /// The value shown in the annotated spec is an example, and the field is unset by default.
+    /// The field is unset by default, and the value shown for it in the annotated reference app spec is only an
+    /// example.
     Example,
 }
 

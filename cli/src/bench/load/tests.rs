@@ -188,7 +188,7 @@ async fn a_server_that_stalls_is_a_timeout_and_the_next_exchange_has_a_new_conne
     assert_eq!(stats.errors[&ErrorClass::Timeout].example, "no response within 200ms");
 }
 
-/// Reads requests on one connection and replies to each with the next of `responses`.
+/// Acts as a test HTTP server on one connection: replies to each request with the next entry of `responses`.
 async fn serve_http(stream: TcpStream, responses: &[String]) {
     let mut stream = BufReader::new(stream);
     for response in responses {

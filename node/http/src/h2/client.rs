@@ -354,7 +354,7 @@ pub enum HeadError {
     Http1Required {
         is_unprocessed: bool,
     },
-    /// The connection ended in the middle of the response headers.
+    /// The upstream HTTP/2 connection ended in the middle of the response headers.
     Truncated,
     Malformed(MalformedHead),
 }

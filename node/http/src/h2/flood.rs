@@ -10,7 +10,7 @@ use crate::h2::Http2Limits;
 
 /// Length of the rate limit window in which a client's HTTP/2 control frames are counted, in milliseconds.
 pub(crate) const WINDOW_MILLIS: u64 = 10_000;
-/// Length of the client connection preface, in bytes.
+/// Length of the HTTP/2 client connection preface, in bytes.
 pub(crate) const PREFACE_BYTES: usize = 24;
 /// Number of DATA bytes sent to a client that exempt one more of its PINGs from the rate limit, on top of one PING per
 /// non-empty DATA frame. A client reads a large frame in several chunks, and may send a PING for each.
@@ -23,7 +23,7 @@ pub enum FloodError {
     Resets,
     /// Too many PING frames, each of which requires an ACK (CVE-2019-9512).
     Pings,
-    /// Too many SETTINGS frames, each of which requires an ACK (CVE-2019-9515).
+    /// The HTTP/2 client sent too many SETTINGS frames, each of which requires an ACK (CVE-2019-9515).
     Settings,
     /// The size of a frame is invalid for its type (RFC 9113 §6.3-§6.9).
     FrameSize,
@@ -35,7 +35,7 @@ pub enum FloodError {
 struct FrameScanner {
     /// The partially received header of the next HTTP/2 frame.
     header: [u8; HEADER_BYTES],
-    /// Number of bytes of the next frame header received so far.
+    /// Number of bytes of the next HTTP/2 frame header received so far.
     filled: usize,
     /// Number of bytes to skip before the next HTTP/2 frame header: initially the client preface, later the current
     /// frame's payload.
@@ -85,8 +85,8 @@ pub struct FloodGuard {
     scanner: FrameScanner,
     /// Whether the client's first HTTP/2 frame, which must be SETTINGS, has been received.
     has_first_frame: bool,
-    /// Start of the current rate limit window for control frames, in milliseconds; `None` before the first counted
-    /// frame.
+    /// Start of the current rate limit window for a client's HTTP/2 control frames, in milliseconds; `None` before the
+    /// first counted frame.
     window_start: Option<u64>,
     /// Number of RST_STREAM, PING and SETTINGS frames counted in the current rate limit window.
     counts: [u32; 3],
@@ -116,8 +116,8 @@ impl FloodGuard {
         }
     }
 
-    /// Exempts `credit` more control frames of one type from the rate limit, to allow for legitimate traffic such as
-    /// responses and DATA frames sent to the client.
+    /// Exempts `credit` more HTTP/2 control frames of one type from the flood protection limit. Used because legitimate
+    /// traffic, such as responses and DATA frames sent to the client, causes the client to send such frames.
     #[inline]
     pub fn add_credit(&mut self, counter: FloodCounter, credit: u32) {
         let index = counter as usize;

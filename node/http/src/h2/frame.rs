@@ -24,7 +24,8 @@ pub(crate) const PRIORITY_FLAG: u8 = 0x20;
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Length of a frame header, in bytes.
 pub(crate) const HEADER_BYTES: usize = 9;
-/// Maximum payload size that the peer may send, in bytes: the default of SETTINGS_MAX_FRAME_SIZE (RFC 9113 §4.2).
+/// Maximum HTTP/2 frame payload that the peer may send, in bytes: the default of SETTINGS_MAX_FRAME_SIZE (RFC 9113
+/// §4.2).
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 
 /// A connection error, or a stream error with its stream ID (RFC 9113 §5.4).

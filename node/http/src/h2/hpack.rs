@@ -67,7 +67,7 @@ impl DynamicTable {
         DynamicTable { entries: VecDeque::new(), size: 0, max: DEFAULT_TABLE_BYTES }
     }
 
-    /// Returns the header at this index, from the static or the dynamic table.
+    /// Returns the header at this HPACK index, from the static or the dynamic table.
     fn get(&self, index: usize) -> Option<(&[u8], &[u8])> {
         let at = index.checked_sub(1)?;
         match STATIC_TABLE.get(at) {

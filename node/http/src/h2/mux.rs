@@ -56,7 +56,7 @@ pub struct Mux {
     pub peer_streams_max: u32,
     /// Whether the peer has set SETTINGS_ENABLE_CONNECT_PROTOCOL, which allows WebSockets (RFC 8441 §3).
     pub peer_supports_websockets: bool,
-    /// Total number of bytes written to the connection.
+    /// Total number of bytes written to the HTTP/2 connection.
     written: u64,
     /// The buffer of outgoing HTTP/2 frames, of which the first `write_pos` bytes are already written to the socket. It
     /// is returned to the buffer pool whenever it is empty.
@@ -79,13 +79,13 @@ pub struct Mux {
     /// Whether the final GOAWAY was sent. Streams with a higher ID than the last stream ID in that frame are then
     /// ignored.
     goaway_sent: bool,
-    /// The connection-level send window, and the initial send window of a stream, in bytes.
+    /// The HTTP/2 connection-level send window, and the initial send window of a stream, in bytes.
     send_window: i64,
     initial_send_window: i64,
     /// The peer's SETTINGS_MAX_FRAME_SIZE, in bytes.
     max_frame_size: usize,
-    /// The number of the current write cycle, a scheduling round in which each stream may send a limited amount of
-    /// DATA. It advances with each socket write that leaves the write buffer less than half full.
+    /// The number of the HTTP/2 connection's current scheduling round, in which each stream may send a limited amount
+    /// of DATA. It advances with each socket write that leaves the write buffer less than half full.
     write_cycle: u32,
     /// HTTP/2 streams that are blocked on write buffer space or the connection's flow-control window, in two queues:
     /// those that sent nothing in the current scheduling round, and all others.
@@ -110,10 +110,11 @@ pub struct Mux {
 /// The state of one HTTP/2 stream.
 struct Stream {
     id: u32,
-    /// The send window, in bytes. It can be negative after the peer lowers its initial window.
+    /// The HTTP/2 stream's flow-control send window, in bytes. It can be negative after the peer lowers its initial
+    /// window.
     send_window: i64,
-    /// The last round of the send scheduler in which the stream tried to send DATA, and the bytes it sent in that
-    /// round.
+    /// The last round of the HTTP/2 connection's send scheduler in which this stream tried to send DATA. Each stream
+    /// may send a limited number of bytes per round.
     write_cycle: u32,
     cycle_bytes: usize,
     is_blocked: bool,
@@ -121,7 +122,7 @@ struct Stream {
     /// bytes already sent.
     pending_body: Vec<u8>,
     pending_sent: usize,
-    /// Received body bytes that have not been read yet.
+    /// Body bytes received on the HTTP/2 stream that have not been read yet.
     recv_buf: VecDeque<u8>,
     /// The flow-control receive window of this HTTP/2 stream, in bytes.
     recv_window: i64,
@@ -137,11 +138,11 @@ struct Stream {
     may_truncate: bool,
     /// The trailers received on the HTTP/2 stream, serialized as HTTP/1.1 header lines.
     trailers: Vec<u8>,
-    /// Whether END_STREAM was received.
+    /// Whether END_STREAM was received on this HTTP/2 stream.
     is_recv_closed: bool,
     /// Whether END_STREAM was sent.
     is_send_closed: bool,
-    /// Whether the stream was reset, or its connection has closed.
+    /// Whether the HTTP/2 stream was reset, or its connection has closed.
     is_reset: bool,
     /// Whether the handle of the HTTP/2 stream was dropped, so that no task reads or writes the stream any more.
     is_released: bool,
@@ -344,7 +345,7 @@ impl Mux {
         self.streams.iter().for_each(|(_, stream)| stream.wake());
     }
 
-    /// Marks all streams as reset and wakes their tasks, because the connection is closing.
+    /// Marks all streams as reset and wakes their tasks, because the HTTP/2 connection is closing.
     #[inline]
     pub fn abort_streams(&mut self) {
         for (_, stream) in &mut self.streams {

@@ -34,7 +34,7 @@ pub enum ServerEvent<B> {
     Request(NewStream<B>),
     /// A request was refused because too many streams are open.
     Refused,
-    /// The client has acknowledged the PING that follows the first GOAWAY.
+    /// The HTTP/2 client has acknowledged the PING that follows the first GOAWAY of a graceful shutdown.
     GoAwayAcked,
     /// The client has acknowledged [`LAST_PING`], the PING sent after the last response, so it has read that whole
     /// response.
@@ -94,7 +94,7 @@ impl RequestReceiver {
         mux.recv_data(frame.stream_id, data, frame.payload.len(), end_stream)
     }
 
-    /// Handles a header block: the head or the trailers of a request.
+    /// Handles an HTTP/2 header block: the headers or the trailers of a request.
     fn recv_headers<B: Recycle + AsMut<Head>>(
         &mut self,
         block: &HeaderBlock<'_>,

@@ -22,7 +22,7 @@ const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// One stream of a downstream HTTP/2 connection.
 pub struct ServerStream {
     mux: Rc<RefCell<Mux>>,
-    /// The index of the stream in the stream table of the connection's multiplexer.
+    /// The index of this stream in the HTTP/2 connection's table of streams.
     slot: usize,
     stream_id: u32,
     send_state: SendState,
@@ -123,8 +123,8 @@ impl ServerStream {
         Ok(())
     }
 
-    /// Sends some of `bytes` as response body, and returns how many were sent. If `end` is set, these are the last
-    /// bytes of the body and `end` holds the trailers.
+    /// Sends some of `bytes` as response body on the HTTP/2 stream, and returns how many were sent. If `end` is set,
+    /// these are the last bytes of the body and `end` holds the trailers.
     #[inline]
     pub fn poll_send_frame(
         &mut self,

@@ -14,8 +14,8 @@ pub const GROWN_BYTES_MAX: u64 = 8 << 20;
 pub(crate) const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// A WINDOW_UPDATE is sent each time `1 / UPDATES_PER_WINDOW` of the window has been read.
 pub(crate) const UPDATES_PER_WINDOW: i64 = 4;
-/// Interval after which a WINDOW_UPDATE is sent for an enlarged HTTP/2 receive window even if little was read, so that
-/// the sender makes progress with a slow reader.
+/// Interval after which a WINDOW_UPDATE is sent for an enlarged HTTP/2 receive window even if little data was consumed,
+/// so that the sender makes progress when the data is read slowly.
 pub(crate) const UPDATE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// A read rate sample for sizing an HTTP/2 stream's receive window: the bytes read since the stream's last window
@@ -25,7 +25,7 @@ pub(crate) struct Sample {
     pub bytes: u64,
     pub elapsed: Duration,
     pub(crate) rtt: Duration,
-    /// Bytes of the body that have not been read yet, if its length is known.
+    /// Number of bytes of the HTTP body that have not been read yet, if its length is known.
     pub remaining: Option<u64>,
 }
 

@@ -44,11 +44,11 @@ pub fn write_varint(number: u64, out: &mut Vec<u8>) {
 pub struct FrameReader {
     /// The partially received header of the next HTTP/3 frame.
     header: [u8; HEADER_BYTES_MAX],
-    /// Number of bytes of the next frame header received so far.
+    /// Number of bytes of the next HTTP/3 frame header received so far.
     filled: usize,
     /// The type of the HTTP/3 frame that is being read.
     pub kind: u64,
-    /// Payload bytes of the current frame that have not been consumed yet.
+    /// Payload bytes of the current HTTP/3 frame that have not been consumed yet.
     pub payload_left: u64,
 }
 

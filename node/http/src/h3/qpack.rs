@@ -23,7 +23,7 @@ use crate::head::{
 /// Size of a header in addition to its name and value, for the header list size limit (RFC 9114 §4.2.2).
 const HEADER_OVERHEAD_BYTES: usize = 32;
 
-/// Why a header block was rejected.
+/// Why a QPACK header block was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QpackError {
     /// The QPACK encoding is invalid or refers to the dynamic table, which is disabled. This is an HTTP/3 connection
@@ -45,7 +45,8 @@ impl<'a> Reader<'a> {
         usize::try_from(prefix_int::decode(&mut self.0, bits)?).ok()
     }
 
-    /// Reads a string literal whose length has a prefix of `bits` bits, preceded by the Huffman flag.
+    /// Reads a QPACK string literal, whose length is an integer with a prefix of `bits` bits, preceded by the Huffman
+    /// flag.
     fn read_string(&mut self, bits: u32) -> Option<Cow<'a, [u8]>> {
         let is_huffman = self.0.first()? >> bits & 1 == 1;
         let length = self.read_int(bits)?;

@@ -36,7 +36,7 @@ pub(crate) const STATIC_TABLE: [(&str, &str); 99] = [
     ("x-frame-options", "deny"), ("x-frame-options", "sameorigin"),
 ];
 
-/// Returns the index of the first static table entry for a common response header name.
+/// Returns the index of the first QPACK static table entry for a common response header name.
 pub(crate) fn name_index(name: &[u8]) -> Option<usize> {
     Some(match name {
         b":status" => 24,

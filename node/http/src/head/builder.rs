@@ -43,7 +43,7 @@ struct PseudoHeaders {
     path: bool,
     /// Whether this is an extended CONNECT (RFC 9220).
     protocol: bool,
-    /// Whether a regular (non-pseudo) header has been received.
+    /// Whether a regular (non-pseudo) header has been received in this HTTP/2 or HTTP/3 header block.
     regular_header: bool,
     host: bool,
 }
@@ -216,7 +216,8 @@ impl Head {
         self.framing.has_framed_body = false;
     }
 
-    /// Starts a response whose headers are added one at a time. Its status is 0 until `:status` is received.
+    /// Starts building a response head from HTTP/2 or HTTP/3 headers that are decoded one at a time. Its status is 0
+    /// until `:status` is received.
     #[inline]
     pub fn begin_response(&mut self) {
         self.reset(&[], false);

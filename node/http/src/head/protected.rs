@@ -23,7 +23,8 @@ const ALWAYS_PROTECTED: [&[u8]; 7] = [
     b"proxy-authorization",
 ];
 
-/// The names that must not appear in the trailers of a request.
+/// The header names that a client must not send in request trailers, so that it cannot forge headers that the proxy
+/// sets.
 #[derive(Default)]
 pub struct ProtectedNames(Vec<Box<[u8]>>);
 
@@ -149,8 +150,9 @@ fn is_reserved_alias(name: &[u8]) -> bool {
             || ALWAYS_PROTECTED.iter().any(is_alias))
 }
 
-/// Whether the first letter and the length of a header name allow it to be an alternative spelling of a header that a
-/// client may never spoof. This runs for every header of every request, and rules out nearly all.
+/// Whether a header name, judging only by its first letter and length, could be an alternative spelling (such as
+/// `X_Real_IP`) of a header that clients must not spoof. This fast check runs for every request header, and rules out
+/// nearly all.
 #[inline]
 fn may_be_reserved_alias(name: &[u8]) -> bool {
     matches!(

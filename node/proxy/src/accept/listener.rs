@@ -39,7 +39,8 @@ use crate::udp;
 
 /// Number of connections accepted in one poll before yielding to other tasks.
 const ACCEPT_BATCH: usize = 64;
-/// Number of single-request connections after which a port enables `TCP_DEFER_ACCEPT`.
+/// Number of connections that must close after a single HTTP request before a listening port enables
+/// `TCP_DEFER_ACCEPT`.
 const DEFER_ACCEPT_THRESHOLD: u16 = 1000;
 /// Delay after an accept that failed for lack of file descriptors or memory. Retrying immediately would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -63,7 +64,7 @@ struct AcceptLoop {
     /// A cancellation token that aborts the remaining sessions of a closing UDP port.
     abort_sessions: CancellationToken,
     done: Option<oneshot::Sender<()>>,
-    /// The QUIC endpoint, on an HTTP/3 port.
+    /// The listener's QUIC endpoint, if its port serves HTTP/3.
     quic: Option<Rc<quic::Endpoint>>,
 }
 

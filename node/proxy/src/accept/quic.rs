@@ -292,7 +292,7 @@ fn spawn_connection(
     }
 }
 
-/// The future that serves a connection after its handshake.
+/// The future that serves a QUIC connection after its handshake.
 type SessionFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Serves a QUIC connection. The handshake future is boxed separately, so that it is freed before requests are served.

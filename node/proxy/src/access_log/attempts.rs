@@ -38,7 +38,8 @@ impl AttemptLog {
         *self.attempts.borrow_mut() = Some(Vec::new());
     }
 
-    /// Records the start of target selection, which may take a while if all targets are busy.
+    /// Records when a traced request starts to select an upstream target, which may take a while if all targets are
+    /// busy.
     pub(crate) fn start_selection(&self) {
         if self.attempts.borrow().is_some() {
             self.selection_started_at.set(Some(now()));

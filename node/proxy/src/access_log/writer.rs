@@ -22,9 +22,9 @@ use crate::{
 
 /// Maximum number of groups of up to 256 access log lines that may be queued for one log sink.
 const QUEUE_MAX: usize = 64;
-/// How long an idle log file or connection stays open.
+/// How long an idle access log file, or an idle connection to a log server, stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long sinks may take to write the remaining lines at shutdown.
+/// How long the access log destinations may take to write the remaining lines at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct SinkHandle {

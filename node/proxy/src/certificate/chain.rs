@@ -88,7 +88,7 @@ pub(crate) fn check(chain: &Pem<'_>, key: &Pem<'_>) -> Result<ValidatedChain, St
     Ok(ValidatedChain { chain: order_chain(leaf, others), key: key_der })
 }
 
-/// One certificate of a chain.
+/// One parsed X.509 certificate of a certificate chain.
 pub(crate) struct ParsedCertificate {
     pub(crate) der: CertificateDer<'static>,
     /// The certificate's DER-encoded subject name.

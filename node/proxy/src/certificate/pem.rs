@@ -32,7 +32,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// The parsed objects of one PEM or DER file, in order.
+/// The certificates, keys and other objects parsed from one PEM or DER file, in order.
 pub(crate) struct Pem<'a> {
     path: &'a Path,
     items: Vec<Item>,

@@ -27,12 +27,14 @@ pub struct Entry {
     pub facts: CertificateInfo,
     /// A version number that is unique among all certificate store entries.
     pub(crate) version: u64,
-    /// The certificate chain and private key in PEM; empty if the entry was created from an already parsed key.
+    /// The certificate chain and private key in PEM; empty if this certificate store entry was created from an already
+    /// parsed key.
     pem: Secret<Vec<u8>>,
     key: OnceLock<Option<Arc<CertifiedKey>>>,
 }
 
-/// A set of certificates that ports select from. Clones share the same set and compare equal.
+/// An in-memory set of TLS certificates, from which listening ports select the one to serve. Clones share the same set
+/// and compare equal.
 #[derive(Clone, Default)]
 pub struct Store(Arc<RwLock<Index>>);
 
@@ -43,7 +45,8 @@ struct Index {
     in_order: BTreeMap<(Kind, String), Arc<Entry>>,
     /// The stored certificates for each host or wildcard, sorted by name.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
-    /// The most recently removed certificate for each host or wildcard, kept as a fallback.
+    /// The most recently removed certificate for each host or wildcard, which is still served as a fallback if the host
+    /// has no other.
     removed: HashMap<String, Arc<Entry>>,
 }
 
@@ -51,8 +54,8 @@ struct Index {
 pub type Ranked = Vec<(Rank, Arc<Entry>)>;
 
 impl Entry {
-    /// Creates a certificate store entry from PEM. An entry without a private key can be selected, but not served.
-    /// Returns `None` if the chain cannot be parsed.
+    /// Creates a certificate store entry from PEM. An entry without a private key takes part in choosing the
+    /// certificate for a host, but cannot be presented to clients. Returns `None` if the chain cannot be parsed.
     pub fn new(name: &str, kind: Kind, chain: &str, key: &[u8]) -> Option<Entry> {
         let pem = Secret::new(if key.is_empty() { Vec::new() } else { [chain.as_bytes(), key].concat() });
         Some(Entry {
@@ -89,14 +92,14 @@ impl Entry {
         self.key.get_or_init(parse).as_ref()
     }
 
-    /// Returns the validity of the certificate at `now`, in seconds since 1970.
+    /// Returns whether the certificate is within its validity period at `now`, which is in seconds since 1970.
     pub fn validity(&self, now: i64) -> Validity {
         Validity::at(now, self.facts.not_before, self.facts.not_after)
     }
 }
 
 impl Store {
-    /// Adds a certificate, or replaces the one of the same name.
+    /// Adds a certificate to the in-memory store, or replaces the one of the same name.
     pub fn insert(&self, entry: impl Into<Arc<Entry>>) {
         let entry = entry.into();
         let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);

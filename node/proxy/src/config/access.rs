@@ -21,7 +21,8 @@ pub struct AccessConfig {
     pub forward: Option<ForwardAuthConfig>,
     /// A gRPC `ext_authz` service that must authorize each request.
     pub grpc: Option<GrpcAuthConfig>,
-    /// Name of one of the [`crate::Signers`], which adds headers to requests before they are forwarded.
+    /// Name of a request signer registered in [`crate::Signers`], which adds headers to requests before they are
+    /// forwarded.
     pub signer: Option<String>,
     /// Authentication by a static key in a request header.
     pub api_key: Option<ApiKeyConfig>,
@@ -95,7 +96,7 @@ pub struct JwtConfig {
     pub jwks: String,
     /// PEM file of the CAs that are trusted when the JWKS is fetched over HTTPS; `None` = the system's trust store.
     pub ca: Option<PathBuf>,
-    /// Required issuer (`iss`) of tokens; `None` = any.
+    /// The issuer (`iss`) that a JWT must have; `None` = any.
     pub issuer: Option<String>,
     /// Accepted audiences (`aud`); a token must list one of them. Empty: any.
     pub audience: Vec<String>,

@@ -57,8 +57,9 @@ impl Default for Timeouts {
 /// Connection, request size, concurrency and rate limits of an app.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Whether `max_in_flight`, `target_hard` and `max_connections_per_source` apply to this proxy alone, or are
-    /// [shared with other proxies](crate::shared_limits).
+    /// Whether the limits on concurrent requests per app (`max_in_flight`) and per endpoint (`target_hard`), and on
+    /// connections per client address (`max_connections_per_source`), apply to this proxy alone or are [shared with
+    /// other proxies](crate::shared_limits).
     pub scope: LimitScope,
     /// Maximum number of open connections of the app; 0 = no limit.
     pub max_connections: usize,
@@ -82,8 +83,8 @@ pub struct Limits {
     /// Soft concurrency limit per upstream address: the number of in-flight requests and sessions, across all workers,
     /// at which other endpoints of the pool become preferred; 0 = off.
     pub target_soft: usize,
-    /// Maximum number of in-flight requests and sessions at one address of a target, across all workers; 0 = no limit.
-    /// When every endpoint of the pool is at this limit, further ones are queued.
+    /// Maximum number of in-flight requests and sessions at one address of an upstream target, across all workers; 0 =
+    /// no limit. When every endpoint of the pool is at this limit, further requests and sessions are queued.
     pub target_hard: usize,
     /// Maximum number of queued requests and sessions of the app; 0 = no limit.
     pub max_pending: usize,

@@ -24,7 +24,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Returns the transport protocol that this protocol runs over.
+    /// Returns the transport protocol, TCP or UDP, that a port's protocol runs over.
     pub fn transport(self) -> TransportProtocol {
         match self {
             Protocol::Tcp | Protocol::Http => TransportProtocol::Tcp,
@@ -71,7 +71,7 @@ pub struct PortConfig {
     ///
     /// On an HTTP port, a name without a wildcard may have a path prefix, as in `shop.example/api`.
     pub hosts: Vec<String>,
-    /// The pool for the sessions of a TCP or UDP port; `None` = the pool `default`.
+    /// The upstream pool that receives the sessions of a TCP or UDP port; `None` = the pool named `default`.
     pub pool: Option<String>,
     /// HTTPS port that every request is redirected to, with status 308 and an otherwise unchanged URL. `None` =
     /// requests are served.
@@ -134,7 +134,7 @@ pub struct SocketOptions {
     pub keepalive: Option<TcpKeepalive>,
     /// How long sent data may stay unacknowledged before the connection is closed; zero = the kernel's default.
     pub user_timeout: Duration,
-    /// Size of the receive buffer, in bytes; 0 = the kernel's default, and for UDP up to 4 MiB.
+    /// Size of the socket's receive buffer, in bytes; 0 = the kernel's default, or up to 4 MiB for a UDP socket.
     pub receive_buffer: usize,
     /// Size of the send buffer, in bytes; 0 = the kernel's default, and for UDP up to 4 MiB.
     pub send_buffer: usize,

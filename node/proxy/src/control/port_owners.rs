@@ -38,11 +38,10 @@ pub(super) struct Port {
     /// receive its traffic.
     names: HostTable,
     catch_all: Option<Arc<PortBinding>>,
-    /// The path prefixes on a shared port that are reserved for one app: their requests are not routed to another app,
-    /// even while that app is not serving.
+    /// The URL path prefixes that each belong to one app on a port that several apps share. Requests under such a
+    /// prefix are never routed to another app, even while the owner is not serving.
     reserved: BTreeSet<HostClaim>,
-    /// Number of apps that the port routes traffic to, including apps that are being removed from the port. A separate
-    /// counter tracks the latter.
+    /// Number of apps that the port routes traffic to, including apps that are being removed from the port.
     routed_count: usize,
     closing_count: usize,
     /// The socket options currently set on the port's listening sockets.
@@ -55,7 +54,7 @@ pub(super) struct Port {
 pub(super) enum PortStage {
     Bound,
     Listening,
-    /// The workers are releasing the port's listening sockets.
+    /// The port is closing, and the worker threads are dropping their handles to its listening sockets.
     Releasing,
 }
 
@@ -69,7 +68,7 @@ pub(super) struct PortOwner {
     holds: HashSet<HostClaim>,
     /// The host names on this port that the app's serving config generations are configured to receive traffic for.
     claims: HashMap<HostClaim, ClaimRank>,
-    /// The app's host names whose traffic on this port is currently routed to it.
+    /// The host names for which a listening port currently routes traffic to this app.
     routed: HashSet<HostClaim>,
     takes_all_alone: bool,
     /// Whether the app rejects some clients by address or certificate before their first request; see
@@ -101,8 +100,8 @@ pub(super) enum OwnerStage {
     /// The app is assigned to the port, but none of its config generations serves traffic there yet.
     Waiting,
     Serving,
-    /// The app no longer needs the listening port, but still receives traffic on it until the delay before closing the
-    /// port has passed.
+    /// The app no longer needs the listening port, but keeps receiving traffic on it for a grace period before the port
+    /// closes.
     Closing {
         since: Instant,
         until: Instant,
@@ -221,8 +220,8 @@ impl Port {
         Some(format!("port {port} belongs to app `{other_app}` for {claim}{help}"))
     }
 
-    /// Updates the host names that an app's config generations reserve on a shared port, which marks them as in use by
-    /// that app.
+    /// Updates the set of host names that an app's config generations use on a shared port. No other app can take a
+    /// name while it is in use.
     pub(super) fn set_held_hosts(&mut self, app: &Arc<str>, holds: HashSet<HostClaim>) {
         let port_owner = self.owners.entry(Arc::clone(app)).or_insert_with(|| Box::new(PortOwner::new(app)));
         let before = std::mem::replace(&mut port_owner.holds, holds.clone());
@@ -312,8 +311,8 @@ impl Port {
         }
     }
 
-    /// Routes an app's traffic on this port to the given configuration, with one atomic store. Returns the apps whose
-    /// pending removal from the port this completes, because they have no host names left or conflict with the new port
+    /// Atomically routes an app's traffic on this port to the given configuration. Returns the apps that were already
+    /// leaving the port and are now removed from it, because they have no host names left or conflict with the new port
     /// settings.
     pub(super) fn route_to(
         &mut self,
@@ -463,8 +462,8 @@ impl Port {
         false
     }
 
-    /// Whether an app that is being removed from a shared port has port-wide settings that differ from those of the
-    /// remaining apps.
+    /// Whether an app that is being removed from a shared port disagrees with the remaining apps on settings that apply
+    /// to the whole port.
     fn is_outdated(&self, leaving: &PortOwner) -> bool {
         let stays = |other: &&PortOwner| other.stage == OwnerStage::Serving && other.is_held();
         // Prefer the app that introduced the new settings: all others may be about to leave as well.

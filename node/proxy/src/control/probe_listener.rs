@@ -21,8 +21,8 @@ use crate::{
     port::{ListenerState, PortBinding, PortBindings},
 };
 
-/// The worker thread that serves all probe listeners, the private loopback listeners for this node's own probes. One is
-/// enough, because they have few connections.
+/// Index of the worker thread that serves all the private loopback listeners through which this node's readiness and
+/// liveness probes reach its apps. One thread is enough, because they have few connections.
 pub(crate) const PROBE_WORKER: usize = 0;
 
 pub(crate) struct ProbeSocket {

@@ -111,8 +111,8 @@ pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Resul
     operation(path)
 }
 
-/// Runs `work`, which performs many file operations, on a dedicated thread and without a thread switch per operation.
-/// Returns when it has finished, or when one operation hangs; the next batch then skips that path.
+/// Runs `work`, a closure that performs many file operations, on a dedicated thread and without a thread switch per
+/// operation. Returns when it has finished, or when one operation hangs, in which case the next call skips that file.
 pub(crate) async fn batch(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let (running, mut finished) = tokio::sync::oneshot::channel::<()>();
     let run = move || {

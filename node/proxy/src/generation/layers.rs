@@ -130,7 +130,7 @@ impl LayerBridge {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the HTTP request once it has passed through all middleware layers.
+    /// Removes and returns the stored HTTP request, once it has passed through all tower middleware layers.
     pub(crate) fn take_request(&self) -> Option<Request<()>> {
         self.state().request.take()
     }

@@ -22,14 +22,14 @@ pub(crate) struct SplitKey {
     pub(crate) is_request: bool,
 }
 
-/// Whether the address used for a traffic split was forwarded by a trusted proxy, or belongs to the direct peer or a
-/// known load balancer.
+/// The origin of the client address that assigns a client to one side of a traffic split: forwarded by a trusted proxy,
+/// that of the direct peer, or that of a known load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressKind {
     /// A client address forwarded by a trusted proxy.
     Forwarded,
-    /// The address used to assign a client in a traffic split is that of the direct peer: either the client itself, or
-    /// a load balancer that the proxy is not configured to recognize.
+    /// The client is identified for a traffic split by the address of the connection's direct peer: either the client
+    /// itself, or a load balancer that the proxy is not configured to recognize.
     Peer,
     /// The source address is that of a known load balancer that did not forward the client's address.
     Balancer,
@@ -40,9 +40,9 @@ impl SplitKey {
         SplitKey { address, kind: AddressKind::Peer, is_request: false }
     }
 
-    /// Returns the key that is hashed to choose a config generation in a traffic split. It is normally the client
-    /// address. If that address sends a large share of the traffic, the key identifies the connection instead; if that
-    /// connection does too, the key is the per-request value `random`.
+    /// Returns the key that is hashed to split traffic between two config generations. It is normally the client
+    /// address. For an address that sends a large share of the traffic, it is the address and port; for a single
+    /// connection that does so, it is the per-request value `random`.
     fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
         let address = address_bits(self.address.ip());
         if self.kind == AddressKind::Forwarded {
@@ -73,8 +73,9 @@ pub(crate) fn selects_newer(
     is_in_share(newer, percent, split_key.hash_key(heavy_hitters, random))
 }
 
-/// Whether a client key falls into the newer generation's share of a traffic split. Compares `percent` with the upper
-/// half of the key's hash, scaled to 0..100 without the bias and the cost of a division.
+/// Whether a client, identified by `key`, is in the percentage of traffic that goes to the newer of two config
+/// generations. Compares `percent` with the upper half of the key's hash, scaled to 0..100 without the bias and the
+/// cost of a division.
 fn is_in_share(newer: u64, percent: u8, key: u64) -> bool {
     ((mix(key ^ mix(newer)) >> 32) * 100) >> 32 < u64::from(percent)
 }

@@ -81,8 +81,9 @@ pub(crate) struct AuthPools {
     grpc: Option<usize>,
 }
 
-/// The inputs for building an app's request authentication: the app's name, its group (which restricts the networks it
-/// may connect to), the registered signers of upstream requests, and a task tracker and runtime.
+/// The inputs for building an app's request authentication: the app's name, the group of apps that it belongs to (which
+/// restricts the networks it may connect to), the registered hooks that sign upstream requests, and a task tracker and
+/// runtime.
 pub(crate) struct AuthContext<'a> {
     pub(crate) app: &'a Arc<str>,
     pub(crate) membership: &'a Arc<Membership>,

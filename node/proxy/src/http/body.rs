@@ -306,8 +306,8 @@ impl MessageWriter {
         self.pipe = None;
     }
 
-    /// Starts a message and returns the buffer for its head. Unsent messages without a body, such as interim responses,
-    /// stay queued before it.
+    /// Starts an outgoing HTTP message and returns the buffer for its start line and headers. Unsent messages without a
+    /// body, such as interim responses, stay queued before it.
     pub(crate) fn begin(&mut self, encoding: BodyEncoding) -> &mut Vec<u8> {
         self.encoding = encoding;
         self.is_head_only = true;

@@ -137,7 +137,8 @@ fn has_compressible_type(config: &CompressionConfig, response: &Head) -> bool {
     })
 }
 
-/// Updates the response headers for the chosen coding: `Vary`, `Content-Encoding`, `ETag` and others.
+/// Updates the response headers for the chosen content coding (compression): `Vary`, `Content-Encoding`, `ETag` and
+/// others.
 pub(crate) fn update_headers(coding: CodingChoice, response: &mut Head) {
     let coding = match coding {
         CodingChoice::Identity => return,

@@ -74,8 +74,8 @@ pub(crate) trait Downstream: BodyIo {
     fn send_raw_response(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Lets a client transport move the large request-handling future, which runs until the response head, to the heap.
-    /// By default the future is stored inline in the task.
+    /// A hook that lets a kind of client connection box the large future that handles a request up to its response
+    /// head. By default the future is stored inline in the task.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         future
     }
@@ -167,7 +167,7 @@ pub(crate) enum CloseAction {
     /// Close the client connection because its idle timeout has expired. This happens immediately, unless the last
     /// response is still in transit.
     Idle,
-    /// Do not close: the idle keep-alive connection stays open without a task until it is needed again (see the
+    /// The idle keep-alive connection is not closed, but stays open without a task until it is needed again (see the
     /// `parking` module).
     Park,
     /// Close the client connection immediately with a reset.
@@ -207,7 +207,7 @@ pub(crate) struct Connection<C> {
     pub(crate) deadline: Deadline,
     /// The client's address and whether it uses TLS. Determined again for each request behind a trusted proxy.
     pub(crate) client_info: ClientInfo,
-    /// Metrics of the app that served the most recent request.
+    /// Metrics of the app that served the most recent request on this client connection.
     pub(crate) metrics: Rc<AppMetrics>,
     /// Upstream connections on which this client has logged in with NTLM or Negotiate.
     pub(crate) private_conns: PrivateConnections,
@@ -362,7 +362,8 @@ impl<C: Downstream> Connection<C> {
         Ok(worker_config)
     }
 
-    /// Rejects an HTTP/3 request for an app that has only TCP. The client then retries over TCP (RFC 7838 §6).
+    /// Rejects an HTTP/3 request with 421 if its app does not serve HTTP/3. The client then retries over TCP (RFC 7838
+    /// §6).
     fn check_http3_app(&self, request: &Head) -> Result<(), CloseAction> {
         let port = &self.listener.port;
         // An app that has just turned HTTP/3 off still has the closing port.
@@ -434,7 +435,7 @@ impl<C: Downstream> Connection<C> {
         }
     }
 
-    /// Makes a ban of the connection's client close the connection.
+    /// Registers the connection's client, so that the connection is closed if that client is banned.
     fn track_client(&self) {
         self.worker.bans.track(&self.deadline.timer, self.listener.client(&self.client_info));
     }
@@ -573,7 +574,8 @@ impl<C: Downstream> Connection<C> {
         self.worker.clock.after(self.header_timeout)
     }
 
-    /// Rejects a malformed request, or switches to HTTP/2 if it is the HTTP/2 preface.
+    /// Handles input that fails to parse as an HTTP/1 request: switches to HTTP/2 if it is the HTTP/2 connection
+    /// preface, and otherwise rejects it.
     fn reject_malformed(&self, malformed: MalformedHead) -> CloseAction {
         if self.requests == 0 && self.read_buf.bytes().starts_with(PREFACE_LINE) {
             return CloseAction::Http2;

@@ -7,7 +7,8 @@ use std::{
 
 use crate::runtime::clock::{Clock, Expiry, NEVER, Timer, millis};
 
-/// The event that a connection is waiting for. It determines what happens when the deadline expires.
+/// The kind of timeout that is running on a client connection, named after the event that it waits for. It determines
+/// what happens when the deadline expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimeoutKind {
     /// The timeout that runs while a client connection waits for the first byte of the next request.

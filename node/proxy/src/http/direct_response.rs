@@ -194,8 +194,8 @@ impl LocalResponse {
         LocalResponse { status, header_lines: header_lines.into_bytes(), body }
     }
 
-    /// Appends the response to `out`. `connection` is the value of the `Connection` header, if any. Returns the offset
-    /// of the body in `out`.
+    /// Appends a proxy-generated response to `out`, serialized as HTTP/1.1. `connection` is the value of the
+    /// `Connection` header, if any. Returns the offset of the body in `out`.
     pub(crate) fn write(&self, date: &[u8], connection: Option<&str>, out: &mut Vec<u8>) -> usize {
         let LocalResponse { status, header_lines, body } = self;
         let reason = StatusCode::from_u16(*status).ok().and_then(|status| status.canonical_reason());

@@ -36,8 +36,8 @@ pub(crate) fn validate(page: &ErrorPageConfig) -> Result<(), String> {
         .map_err(|error| format!("error page: {error}"))
 }
 
-/// Returns the error page for a response that the proxy generates. A response from a route or an auth service keeps its
-/// own body, if it has one.
+/// Returns the custom error page for a response that the proxy generates. A route's direct response or an auth
+/// service's response keeps its own body, if it has one.
 pub(crate) fn for_proxy_error(
     pages: &[ErrorPageConfig],
     error: &ProxyError,
@@ -97,7 +97,8 @@ fn build_response(page: &ErrorPageConfig, status: u16, mut header_lines: Vec<u8>
     LocalResponse { status, header_lines, body: Bytes::copy_from_slice(page.body.as_bytes()) }
 }
 
-/// Discards a response body without waiting for it. The connection is reused only if the whole body has already arrived.
+/// Discards an upstream response body without waiting for it. The upstream connection is reused only if the whole body
+/// has already arrived.
 pub(super) fn discard_body(
     mut upstream_response: UpstreamResponse,
     response: &Head,

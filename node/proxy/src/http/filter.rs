@@ -326,7 +326,8 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Invokes a filter callback, and dispatches the HTTP calls and timer changes that the filter has requested.
+    /// Invokes a callback of a WebAssembly filter, and dispatches the HTTP calls and timer changes that the filter has
+    /// requested.
     fn invoke(
         &mut self,
         index: usize,
@@ -365,7 +366,7 @@ impl FilterChain {
         })
     }
 
-    /// Converts a filter's local reply into the response for the client.
+    /// Converts a response that a WebAssembly filter generated itself (a local reply) into the response for the client.
     fn local_reply(&self, reply: LocalReply) -> ProxyError {
         let reply = if is_grpc(&self.context.state().request) { reply.into_grpc() } else { reply };
         let LocalReply { status, fields, mut body, grpc_status: _ } = reply;

@@ -52,7 +52,7 @@ use crate::{
 
 mod downstream;
 
-/// Timeout from accepting a connection until the client preface has been received.
+/// Timeout from accepting an HTTP/2 connection until the client preface has been received.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An HTTP/2 connection that has sent more than this many bytes closes only after the client has acknowledged a final
 /// PING. A smaller amount fits into the initial flow-control window (RFC 9113 §6.9.2) and is sent immediately.
@@ -145,12 +145,12 @@ enum CloseMode {
     Immediate(CloseReason),
     /// Close the HTTP/2 connection with a lingering close: all frames were written, but the client may still send some.
     Lingering(CloseReason),
-    /// Read the remaining input before closing: a write has failed, but the socket may still hold the end of an upload
-    /// from a client that has disconnected.
+    /// The HTTP/2 connection is closed only after its remaining input has been read: a write has failed, but the socket
+    /// may still hold the end of an upload from a client that has disconnected.
     AfterReading(CloseReason),
 }
 
-/// Progress of the graceful shutdown of a connection (RFC 9113 §6.8).
+/// Progress of the graceful shutdown of an HTTP/2 connection (RFC 9113 §6.8).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GoAwayState {
     NotSent,
@@ -159,9 +159,9 @@ enum GoAwayState {
     /// The HTTP/2 connection is draining: it starts no new streams, and closes with the given reason after its last
     /// stream ends.
     Draining(CloseReason),
-    /// All streams have ended, and the connection closes when the client acknowledges [`LAST_PING`]. A TCP ACK is not
-    /// enough: it may come from a load balancer, which drops its buffered data when a WINDOW_UPDATE from the client
-    /// hits a closed socket.
+    /// All streams have ended, and the HTTP/2 connection closes when the client acknowledges the final PING
+    /// ([`LAST_PING`]). A TCP ACK is not enough: it may come from a load balancer, which drops its buffered data when a
+    /// WINDOW_UPDATE from the client hits a closed socket.
     AwaitingPingAck(CloseReason),
 }
 

@@ -44,14 +44,14 @@ use control::ControlStreams;
 use stream::{RequestError, StreamIo};
 use windows::{StreamWindow, WindowShare, Windows};
 
-/// Length of the window in which cancelled requests are counted, in milliseconds.
+/// Length of the time window in which a client's cancelled HTTP/3 requests are counted, in milliseconds.
 const CANCEL_WINDOW_MILLIS: u64 = 10_000;
 /// The highest ID of a request stream. A GOAWAY with this ID rejects no request yet (RFC 9114 §5.2).
 const STREAM_ID_MAX: u64 = (1 << 62) - 4;
 
 /// How long the HTTP/3 server waits for the client to allow it to open its control stream.
 const CONTROL_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum time between sending the final GOAWAY and closing the connection.
+/// Minimum time between sending the final GOAWAY and closing the HTTP/3 connection.
 const FINAL_GOAWAY_WAIT: Duration = Duration::from_millis(200);
 
 /// Serves one HTTP/3 connection until it closes.
@@ -169,8 +169,8 @@ impl Session {
         }
     }
 
-    /// Opens the control stream and sends SETTINGS. Only SETTINGS_MAX_FIELD_SECTION_SIZE differs from the defaults:
-    /// there is no dynamic table, no server push and no extended CONNECT.
+    /// Opens the HTTP/3 control stream and sends SETTINGS. Only SETTINGS_MAX_FIELD_SECTION_SIZE differs from the
+    /// defaults: there is no dynamic table, no server push and no extended CONNECT.
     async fn open_control_stream(&self) -> Result<SendStream, ConnectionError> {
         const MAX_FIELD_SECTION_SIZE: u64 = 6;
         let mut settings = Vec::new();
@@ -323,7 +323,7 @@ fn handle_request(mut connection: Connection<StreamIo>, tracker: RequestTracker)
     }
 }
 
-/// Reads the head of a request. If there is no valid head, the error says how to end the stream.
+/// Reads the headers of an HTTP/3 request. If they are missing or invalid, the error says how to end the stream.
 async fn read_head(connection: &mut Connection<StreamIo>, request: &mut Head) -> Result<(), KeepAlive> {
     let until = connection.header_deadline();
     let worker = Rc::clone(&connection.worker);

@@ -231,7 +231,7 @@ pub(crate) fn expects_continue(head: &Head) -> bool {
 /// Options for [`sanitize_request`], which prepares a request for forwarding upstream.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestOptions<'a> {
-    /// Whether to forward the request's protocol upgrade.
+    /// Whether to forward the request's `Upgrade` header upstream, as for a WebSocket handshake.
     pub(crate) upgrade: bool,
     pub(crate) body: Framing,
     /// The `Host` value for an HTTP/1.0 request that has none. The request is forwarded as HTTP/1.1, which requires one.
@@ -310,7 +310,7 @@ pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, option
     }
 }
 
-/// Replaces the `Host` of a request that [`sanitize_request`] has prepared.
+/// Replaces the `Host` header of a request that [`sanitize_request`] has prepared for forwarding upstream.
 pub(crate) fn set_host(head: &mut Head, host: &str) {
     head.retain(|header| header.kind != KnownHeader::Host);
     head.add("Host", &[host.as_bytes()]);
@@ -325,8 +325,8 @@ pub(crate) struct ResponseOptions<'a> {
     pub(crate) chunked: bool,
     /// The value of the `Connection` header; `None` omits it.
     pub(crate) connection: Option<&'a str>,
-    /// The value of `Date` if the endpoint sent none (RFC 9110 §6.6.1). If empty, no `Date` is added, as for an interim
-    /// response.
+    /// The `Date` header to add to a response if the upstream endpoint sent none (RFC 9110 §6.6.1). If empty, no `Date`
+    /// is added, as for an interim response.
     pub(crate) date: &'a [u8],
 }
 

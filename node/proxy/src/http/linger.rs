@@ -23,7 +23,8 @@ use crate::{
     worker::Worker,
 };
 
-/// How often the send queue of a lingering connection is checked. The kernel has no event for an empty one.
+/// How often a socket's send queue is polled during a lingering close. The kernel sends no event when the queue becomes
+/// empty.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// During a lingering close, how long a client that has received everything may send nothing before its connection is
 /// closed.

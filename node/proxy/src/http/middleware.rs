@@ -74,7 +74,7 @@ impl MiddlewareCall {
         }
     }
 
-    /// Passes the upstream response through the tower layers, and applies their changes.
+    /// Passes the upstream response through the app's tower middleware layers, and applies their changes.
     pub(crate) async fn on_response(
         mut self,
         response: &mut Head,

@@ -31,9 +31,9 @@ const RAPID_RESET_MILLIS: u64 = 500;
 pub(super) struct SharedStreamState {
     /// How many streams are open on the HTTP/2 or HTTP/3 client connection.
     open: Cell<usize>,
-    /// Number of HTTP/2 or HTTP/3 requests that got a response, or were cancelled too late to be part of a flood, since
-    /// the client last sent data. Each allows the client one more stream reset that does not count towards the limit
-    /// against rapid reset attacks.
+    /// Number of HTTP/2 or HTTP/3 stream resets that are exempt from the limit against rapid reset attacks: one for
+    /// each request that got a response, or was cancelled too late to be part of a flood, since the client last sent
+    /// data.
     pub(super) reset_credits: Cell<u32>,
     /// Two checkpoints for estimating the age of an HTTP/2 or HTTP/3 stream, the older one first. Each is a time in
     /// milliseconds and the id of the stream that started then; all streams with lower ids are older.

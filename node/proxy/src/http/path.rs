@@ -90,8 +90,8 @@ pub(crate) fn count_dot_segments(path: &str) -> usize {
     finest_segments(&normalize_escapes(path)).filter(|segment| matches!(*segment, "." | "..")).count()
 }
 
-/// Whether some upstream server may interpret the request path as `//name`, where `name` could be either the first
-/// segment or a host.
+/// Whether some upstream server may read the request path as starting with two slashes, as in `//name`, where `name`
+/// could be taken for either a path segment or a host.
 pub(crate) fn has_empty_first_segment(path: &str) -> bool {
     let path = normalize_escapes(path);
     let mut segments = finest_segments(&path);
@@ -169,7 +169,8 @@ pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
 #[derive(Clone, Copy)]
 struct Interpretation(u16);
 
-/// A path as resolved by one kind of upstream server, with its rules for decoding and dot segments.
+/// A request path as one kind of upstream server would resolve it, under that server's rules for percent-decoding and
+/// dot segments.
 struct ResolvedPath {
     path: String,
     escapes_root: bool,
@@ -182,7 +183,8 @@ impl Interpretation {
     const ENCODED_SLASH: u16 = 1;
     /// A path parsing flag that describes an upstream server that treats `\` in a request path as a segment separator.
     const BACKSLASH: u16 = 1 << 1;
-    /// Flag for an upstream server that treats `%5C` (an encoded backslash) as a path segment separator.
+    /// A path parsing flag that describes an upstream server that treats `%5C` (an encoded backslash) as a path segment
+    /// separator.
     const ENCODED_BACKSLASH: u16 = 1 << 2;
     /// A path parsing flag that describes an upstream server that drops `;` parameters from a request path before
     /// percent-decoding it.
@@ -300,8 +302,8 @@ impl Interpretation {
     }
 }
 
-/// Returns the parts of a path regex outside its negated character classes. A class such as `[^/;]` lists what the path
-/// must not contain.
+/// Returns the parts of a path regex outside its negated character classes, such as `[^/;]`. Those classes are skipped
+/// because they list characters that the path must not contain.
 fn outside_negated_classes(pattern: &str) -> impl Iterator<Item = &str> {
     let mut parts = pattern.split("[^");
     let first = parts.next();
@@ -344,7 +346,7 @@ fn normalize_escapes(path: &str) -> String {
     out
 }
 
-/// The decoded bytes of a path, each with its encoded length: 3 for an escape, otherwise 1.
+/// The percent-decoded bytes of a URL path, each with its encoded length: 3 for a `%XX` escape, otherwise 1.
 fn decoded_bytes(path: &str) -> impl Iterator<Item = (u8, usize)> {
     let mut rest = path.as_bytes();
     std::iter::from_fn(move || next_byte(rest).inspect(|(_, len)| rest = &rest[*len..]))

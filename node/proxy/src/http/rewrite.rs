@@ -62,7 +62,8 @@ pub(crate) enum EditError {
     Pattern(String, String),
 }
 
-/// Headers whose values are secrets. Placeholders in a secret are not expanded.
+/// The headers that a route sets to values read from secrets. Placeholders such as `{client_ip}` in a secret are not
+/// expanded.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SecretHeaders(Vec<(Box<str>, SecretValue)>);
 
@@ -106,7 +107,7 @@ pub(crate) struct HeaderEdits {
     /// The distinct names of all request headers that the configured header edits remove or add, including those with
     /// secret values.
     protected: Vec<Box<str>>,
-    /// For request header changes, whether any header value has the placeholder `{request_id}`.
+    /// Whether any value in the configured request header changes contains the placeholder `{request_id}`.
     pub(crate) uses_request_id: bool,
 }
 
@@ -274,9 +275,9 @@ impl Rewrite {
         self.strip.is_none() && self.add.is_none() && self.replace.is_none()
     }
 
-    /// Rewrites a normalised path, and the client's original form of it in `original`. The original is dropped if it
-    /// would no longer be equivalent. Rejects a path that an upstream server could resolve to a location outside the
-    /// new prefix.
+    /// Applies a route's path rewrite to the normalised request path, and to the path as the client sent it
+    /// (`original`), which is dropped if the two would no longer be equivalent. Rejects a path that an upstream server
+    /// could resolve to a location outside the new prefix.
     pub(crate) fn apply_normalized(
         &self,
         head: &mut Head,

@@ -58,8 +58,8 @@ pub(crate) struct Router {
     accepts_connect: bool,
     /// Whether any route has a condition that may depend on the path.
     depends_on_path: bool,
-    /// Whether each route has a rate limit of its own. If so, it matters which route a request matches, even between
-    /// routes that are otherwise equivalent.
+    /// Whether requests are rate-limited separately for each route. If so, it matters which route a request matches,
+    /// even between routes that are otherwise equivalent.
     has_per_route_rate_limit: bool,
 }
 
@@ -135,7 +135,8 @@ struct Rule {
 #[derive(Debug)]
 struct PathCondition {
     path: PathMatcher,
-    /// Whether the configured path has percent-escapes, so that it may match even a request path that has none.
+    /// Whether a route's configured path has percent-escapes. Such a path may also match a request path that has the
+    /// decoded characters instead.
     has_escapes: bool,
     spellings: Spellings,
 }
@@ -245,8 +246,8 @@ impl Router {
         self.accepts_connect
     }
 
-    /// Returns the first matching route in file order, else the pool `default`, else `None` (a 404). CONNECT matches
-    /// only routes that accept it.
+    /// Returns the first route in configuration order that matches the request, else a route to the upstream pool named
+    /// `default`, else `None` (a 404). A CONNECT request matches only routes that accept CONNECT.
     pub(crate) fn route(&self, request: &RouteRequest<'_>) -> Option<Route<'_>> {
         let mut first = self.first_match(&self.any_host, usize::MAX, request);
         if self.any_host.len() < self.rules.len() {

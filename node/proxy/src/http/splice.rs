@@ -34,7 +34,7 @@ enum SpliceProgress {
     Partial,
 }
 
-/// The part of a body that has not been read from its socket yet.
+/// The part of an HTTP body that has not been read from its socket yet, and is to be forwarded with `splice(2)`.
 pub(crate) struct RemainingBody<'a> {
     pub(super) from: &'a TcpStream,
     pub(super) body: &'a mut BodyDecoder,

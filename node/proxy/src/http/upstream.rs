@@ -314,7 +314,8 @@ impl<'a> RetryState<'a> {
         self.attempts.require_protocol(required_protocol);
     }
 
-    /// Returns a connection to the picked endpoint. `None`: no connection was established, and the caller should try again.
+    /// Returns a connection to the upstream endpoint chosen by load balancing; `None` if no connection was established
+    /// and the caller should try again.
     async fn get_connection(
         &mut self,
         deadline: &mut Deadline,
@@ -451,7 +452,8 @@ impl<'a> RetryState<'a> {
         }
     }
 
-    /// Whether an endpoint that has responded before the end of the request body still reads it (RFC 9112 §9.5).
+    /// Whether an upstream endpoint that responded before the request body was fully sent is expected to read the rest
+    /// of that body (RFC 9112 §9.5).
     fn expects_rest_of_body(&self, response: &Head) -> bool {
         match response.status() {
             // A gRPC call is over once its response ends.
@@ -485,8 +487,8 @@ async fn checkout(
     Box::pin(endpoint.multiplexed.wait_for_connect()).await.map(UpstreamConn::http2)
 }
 
-/// Starts HTTP on a new connection. `None`: the endpoint does not support the HTTP version that was tried, so the
-/// request must be sent with another.
+/// Performs the HTTP handshake on a new upstream connection. Returns `None` if the endpoint does not support the HTTP
+/// version that was tried, so the request must be sent with another.
 async fn handshake(
     worker: &Worker,
     metrics: &Rc<AppMetrics>,

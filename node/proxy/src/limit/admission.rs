@@ -31,7 +31,8 @@ pub(crate) struct Admission {
     source_limit_threshold: usize,
     open: AtomicUsize,
     sources: Arc<SourceCounts>,
-    /// Addresses of load balancers. Each carries many clients, so the per-source limit does not apply to it.
+    /// Addresses of external load balancers. Each carries many clients, so the connection limit per source address does
+    /// not apply to them.
     balancers: ArcSwap<BTreeSet<IpAddr>>,
     /// When the last warning about the per-source limit was logged, in milliseconds; 0 = never.
     last_warning_millis: AtomicU64,
@@ -81,8 +82,8 @@ impl Admission {
         !balancers.is_empty() && balancers.contains(&ip.to_canonical())
     }
 
-    /// Whether another per-source limit warning may be logged; if so, records the time. `now` is in milliseconds on any
-    /// worker's clock, as all clocks start together.
+    /// Whether enough time has passed to log another warning about the per-source connection limit; if so, records the
+    /// time. `now` is in milliseconds on any worker's clock, as all clocks start together.
     pub(crate) fn may_warn(&self, now: u64) -> bool {
         let last = self.last_warning_millis.load(Relaxed);
         let is_due = last == 0 || now >= last.saturating_add(WARN_INTERVAL_MILLIS);

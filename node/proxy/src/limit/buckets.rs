@@ -66,7 +66,7 @@ pub(super) struct Table<T> {
 }
 
 impl<T: Copy + Default + PartialEq> Table<T> {
-    /// Creates an empty table for `max_keys` keys, rounded up to a power of two.
+    /// Creates an empty table of rate limit buckets for `max_keys` keys, rounded up to a power of two.
     pub(super) fn new(max_keys: usize) -> Self {
         Self { sets: Vec::new(), sets_max: max_keys.div_ceil(WAYS).next_power_of_two() }
     }

@@ -69,7 +69,8 @@ impl Rejections {
         }
     }
 
-    /// Whether another request above the rate limit may be logged; if so, records the time.
+    /// Whether enough time has passed to log another request that exceeded the rate limit; if so, records the current
+    /// time.
     pub(crate) fn may_log(&self, now: Instant) -> bool {
         let Ok(mut recent) = self.recent.try_lock() else { return false };
         let is_due = recent.logged_at.is_none_or(|at| now >= at + LOG_INTERVAL);
@@ -83,8 +84,8 @@ impl Rejections {
         self.total.load(Relaxed)
     }
 
-    /// Returns the keys with the most requests above the rate limit in the last one to two minutes, most first, each with
-    /// a lower bound of that number.
+    /// Returns the rate limit keys, such as client addresses, with the most requests above the limit in the last one to
+    /// two minutes, most first. Each comes with a lower bound on that number of requests.
     pub(crate) fn top_keys(&self, now: Instant) -> Vec<(String, u64)> {
         let mut recent = lock(&self.recent);
         recent.advance(now);

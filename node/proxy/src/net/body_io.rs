@@ -87,7 +87,7 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     fn is_plain_tcp(&self) -> bool {
         self.plain_tcp().is_some()
     }
-    /// The TCP socket, if bytes may be written to it directly; `None` with TLS or HTTP/2.
+    /// Returns the connection's TCP socket if body bytes may be written to it directly; `None` with TLS or HTTP/2.
     fn plain_tcp(&self) -> Option<&TcpStream> {
         None
     }

@@ -40,8 +40,8 @@ pub(crate) struct AccessRules {
 }
 
 impl AccessRules {
-    /// Compiles an app's IP access lists and per-client connection limit; `None` if the app has neither. `sources`, the
-    /// connection counts per client, is created by the first config generation that has such a limit.
+    /// Compiles an app's IP access lists and per-client connection limit; `None` if the app has neither. The connection
+    /// counts per client (`sources`) are created by the app's first config generation that has such a limit.
     pub(crate) fn compile(
         app: &AppConfig,
         routes: &RouteOverrides,
@@ -72,7 +72,7 @@ pub(crate) enum RejectReason {
     AppLimit,
     AccessDenied,
     Banned,
-    /// The app is in maintenance, and the connection is not HTTP.
+    /// The connection is rejected because the app is in maintenance mode and the connection is not HTTP.
     Maintenance,
     ProxyHeader,
     /// The client closed the connection before sending a PROXY header, as TCP health checks and port scans do.
@@ -339,7 +339,8 @@ impl AccessRules {
         AccessRules { access: IpAccessList::new(&[], &everyone), sources: None, shared_limits: None }
     }
 
-    /// Returns the number of open connections of `app` from each client address; `None` if the app does not limit them.
+    /// Returns the number of open connections of `app` from each client address; `None` if the app has no per-client
+    /// connection limit.
     pub(crate) fn connections(&self, app: &str) -> Option<Vec<(IpAddr, usize)>> {
         let (sources, _) = self.sources.as_ref()?;
         Some(

@@ -36,7 +36,8 @@ pub(crate) struct HostTable {
 /// Why a request on a shared port cannot be routed to any app, given its path.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PathError {
-    /// The path could belong to different apps, depending on how an upstream server interprets it.
+    /// The request path could be routed to different apps on the shared port, depending on how an upstream server
+    /// interprets it.
     Ambiguous,
     /// The request path is under a path prefix that is reserved for an app, but that app is not serving the prefix on
     /// this port.
@@ -113,8 +114,8 @@ impl HostTable {
         self.find(host).or_else(|| self.path_prefixes(host)?.values().flatten().min_by_key(verifies_clients))
     }
 
-    /// Finds the app for a request: that of the longest matching path prefix, or else that of the whole host. `path` is
-    /// as the client sent it.
+    /// Finds the app that serves a request on a shared port: the one with the longest matching path prefix for the
+    /// host, or else the one that serves the whole host. `path` is as the client sent it.
     pub(crate) fn find_for_request(
         &self,
         host: &str,

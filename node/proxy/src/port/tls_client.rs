@@ -115,9 +115,9 @@ impl TlsClient {
         true
     }
 
-    /// Closes the connection if the client certificate policy of an app that it has used no longer allows it. During a
-    /// traffic split, it is enough that one of the two generations allows it. Returns whether the connection stays
-    /// open.
+    /// Closes a TLS connection if an app that it has sent requests to no longer accepts its client certificate. While
+    /// that app's traffic is split between two config generations, it is enough that one of them accepts it. Returns
+    /// whether the connection stays open.
     pub(crate) fn revalidate(&self) -> bool {
         for (binding, admitted_by) in &mut *self.apps.borrow_mut() {
             let active = binding.active.load();
@@ -160,7 +160,7 @@ impl Identity {
     }
 }
 
-/// Formats the subject as a distinguished name, last component first (RFC 4514 §2.1).
+/// Formats a certificate's subject as a distinguished name, last component first (RFC 4514 §2.1).
 fn subject(certificate: &X509Certificate<'_>) -> String {
     let components = certificate.subject().iter().map(|component| {
         let attributes = component.iter().map(|attribute| {

@@ -14,7 +14,8 @@ impl Proxy {
         self.0.state().inject_wrong_generation(tcp_port_key(address, port), app, generation)
     }
 
-    /// For tests of drift detection: makes a worker stop accepting connections on a port.
+    /// Makes a worker thread stop accepting connections on a port, to test that the proxy detects such drift from its
+    /// configuration.
     #[doc(hidden)]
     pub fn inject_closed_listener(&self, address: IpAddr, port: u16, worker: usize) {
         if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {

@@ -38,7 +38,8 @@ const INBOX_CAPACITY: usize = 1024;
 pub(crate) struct DatagramRouter {
     inboxes: Box<[Inbox]>,
     key: Arc<CidKey>,
-    /// The number that identifies this process in QUIC connection IDs.
+    /// The number that identifies this process in QUIC connection IDs, so that datagrams reach the right process during
+    /// a hot restart.
     process: u8,
     /// Channel to the process that owned the port before a hot restart, if it still has connections.
     old_process: Option<OldProcess>,
@@ -132,7 +133,8 @@ impl DatagramRouter {
         false
     }
 
-    /// Delivers a datagram that the new process has forwarded during a hot restart.
+    /// Passes a QUIC datagram to the worker thread that owns its connection, after the new process has forwarded it to
+    /// this old one during a hot restart.
     pub(crate) fn deliver(&self, meta: &RecvMeta, datagram: &[u8]) {
         if self.keep_or_forward(0, meta, datagram) {
             self.enqueue(0, meta, datagram);

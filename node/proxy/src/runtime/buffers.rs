@@ -29,7 +29,8 @@ impl Buffer {
         Buffer { memory, len: bytes.len() }
     }
 
-    /// Makes a buffer of `bytes` without copying them. Its capacity is at least that of a pooled buffer.
+    /// Turns `bytes` into a read buffer without copying them. Its capacity is at least that of the buffers in the
+    /// worker's pool.
     pub(crate) fn from_vec(mut bytes: Vec<u8>) -> Buffer {
         let len = bytes.len();
         bytes.resize(len.max(BUFFER_BYTES), 0);

@@ -102,7 +102,8 @@ impl Clock {
         Timer(entry)
     }
 
-    /// Sets a timer's deadline. Postponing it is a plain store; moving it before its scheduled tick inserts into the wheel.
+    /// Sets a timer's deadline. Postponing it only updates a field; moving it before the tick for which the timer is
+    /// scheduled inserts it into the timer wheel again.
     pub(crate) fn set(&self, Timer(entry): &Timer, deadline: u64) {
         entry.deadline.set(deadline);
         let scheduled = entry.scheduled.get();
@@ -148,8 +149,8 @@ impl Clock {
         self.ticks.get() > since
     }
 
-    /// Aborts the sessions and requests on this worker that use the config generation `generation`, by aborting their
-    /// timers.
+    /// Aborts the sessions and requests on this worker that use the given config generation, by signalling the deadline
+    /// timers that their tasks wait on.
     pub(crate) fn abort_generation(&self, generation: u64) {
         let wheel = self.wheel.borrow();
         for entry in wheel.iter().flatten().filter(|entry| entry.generation.get() == generation) {
@@ -255,7 +256,7 @@ impl Timer {
         !self.0.is_aborted.get()
     }
 
-    /// Wakes the timer's task, so that it rechecks its state.
+    /// Wakes the task that waits on this timer, so that the task rechecks its own state.
     pub(crate) fn wake(&self) {
         self.0.wake();
     }

@@ -14,8 +14,9 @@ use std::{
 /// Requested size of a `splice(2)` pipe in bytes: the maximum for an unprivileged user (`fs.pipe-max-size`). With 16
 /// streams, forwarding a GiB costs 0.29 CPU-seconds with 1 MiB pipes and 0.55 with 256 KiB pipes.
 const PIPE_BYTES: usize = 1024 * 1024;
-/// Smallest useful size of a pipe in bytes, which is its default. A user with too much data in pipes
-/// (`fs.pipe-user-pages-soft`, 64 MiB) gets only one or two pages; copying is better than that.
+/// Smallest useful size of a `splice(2)` pipe in bytes, which is the kernel's default. A Unix user with too much data
+/// in pipes (`fs.pipe-user-pages-soft`, 64 MiB) gets pipes of only one or two pages; copying through a buffer is then
+/// better.
 const PIPE_BYTES_MIN: usize = 64 * 1024;
 /// Maximum number of pipes per worker, in use or free: 128 descriptors, and at most 64 MiB if the receivers do not
 /// read. While all are in use, further sessions copy through a buffer.
@@ -84,8 +85,8 @@ impl Pipe {
         self.buffered
     }
 
-    /// Moves data from the socket into the pipe, which must be empty. Unlike for a read, 0 and `WouldBlock` do not
-    /// imply EOF or an empty socket: `splice` also stops before urgent data.
+    /// Splices data from a socket into the pipe, which must be empty. Unlike with `read`, a result of 0 or `WouldBlock`
+    /// does not imply EOF or an empty socket: `splice` also stops before TCP urgent data.
     pub(crate) fn fill(&mut self, from: BorrowedFd<'_>) -> io::Result<usize> {
         self.fill_at_most(from, PIPE_BYTES)
     }
@@ -98,7 +99,7 @@ impl Pipe {
         Ok(n)
     }
 
-    /// Moves data from the pipe into the socket, which may not take all of it.
+    /// Moves data from the pipe into the socket with `splice(2)`. The socket may not take all of it.
     pub(crate) fn drain(&mut self, to: BorrowedFd<'_>) -> io::Result<usize> {
         let n = kernel::drain(&self.ends, to, self.buffered)?;
         self.buffered -= n;

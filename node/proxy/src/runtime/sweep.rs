@@ -30,8 +30,8 @@ impl<T> SweepList<T> {
         }
     }
 
-    /// Runs a worker's periodic cleanup over the whole list without yielding, removing the items for which `keep`
-    /// returns false.
+    /// Runs a worker thread's periodic cleanup of a list in one pass, without yielding to other tasks, and removes the
+    /// items for which `keep` returns false.
     pub(crate) fn sweep_now(&self, mut keep: impl FnMut(&T) -> bool) {
         let mut cursor = 0;
         while self.sweep_batch(&mut cursor, &mut keep) {}

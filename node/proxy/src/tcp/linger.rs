@@ -18,7 +18,7 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Returns the number of written bytes that the peer has yet to acknowledge.
+/// Returns the number of bytes written to a TCP socket that the peer has yet to acknowledge.
 pub(crate) fn undelivered(to: &TcpStream) -> u32 {
     let left = kernel::undelivered(to);
     // A connection that was reset has no peer any more. A Unix socket has no address, and loses nothing when it is closed.
@@ -74,7 +74,8 @@ mod kernel {
 
     use tokio::net::TcpStream;
 
-    /// Returns the number of bytes that were written and not acknowledged (tcp(7), `SIOCOUTQ`).
+    /// Returns the number of bytes that were written to the TCP socket and that the peer has not acknowledged (tcp(7),
+    /// `SIOCOUTQ`).
     pub(crate) fn undelivered(stream: &TcpStream) -> u32 {
         let mut bytes: libc::c_int = 0;
         // SAFETY: the descriptor is open as long as the stream is borrowed, and the kernel writes one `int`.

@@ -82,8 +82,9 @@ impl UpstreamIo for Stream {
     }
 }
 
-/// Copies data between the client and the upstream through a buffer until both directions have ended. `prefixes` are
-/// sent before anything is read, as for [`copy_streams`].
+/// Copies data between the client and the upstream through a buffer until both directions have ended. As in
+/// [`copy_streams`], `prefixes` holds bytes to send before anything is read: the first to the upstream, the second to
+/// the client.
 pub(crate) async fn relay<U: UpstreamIo>(
     worker: &Worker,
     timer: &Timer,

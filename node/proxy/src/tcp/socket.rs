@@ -35,8 +35,8 @@ struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
-    /// The tick of the worker's clock at which the connection began to wait for registration with the tokio reactor, if
-    /// it has. Registration is deferred until the next tick, because most responses are ready before then.
+    /// The tick of the worker's clock at which this socket first had to wait for I/O, if it has. Its registration with
+    /// the tokio reactor is deferred until the next tick, because most responses are ready before then.
     first_polled_tick: Option<u64>,
 }
 

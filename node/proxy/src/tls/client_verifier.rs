@@ -31,7 +31,8 @@ use crate::{
 type Crl = CertificateRevocationListDer<'static>;
 type Verifier = Arc<dyn ClientCertVerifier>;
 
-/// Returns the verifier for clients of the CAs in `bundle`. If a CA has several CRLs, the first is used.
+/// Builds the verifier for client certificates issued by the CAs in `bundle`. If a CA has several CRLs, the first is
+/// used.
 pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<Verifier, String> {
     let anchors = chain::roots(bundle)?.roots;
     let ders: Vec<_> = bundle.certificates()?.into_iter().map(|(_, der)| der).collect();
@@ -91,7 +92,8 @@ fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Ve
     }
 }
 
-/// Checks that a verifier can use these CRLs. It rejects delta CRLs and indirect CRLs, for example.
+/// Checks that the client certificate verifier supports these CRLs. Delta CRLs and indirect CRLs, for example, are
+/// rejected.
 pub(super) fn validate_crls(crls: Vec<Crl>) -> Result<(), String> {
     webpki_verifier(Vec::new(), crls, ClientAuth::Required).map(drop).map_err(|reason| {
         format!("{reason}: use complete CRLs, each signed by the CA whose certificates it covers")

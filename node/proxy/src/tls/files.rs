@@ -11,7 +11,7 @@ use crate::{
     files::watch::{self, FileStamp},
 };
 
-/// Maximum number of certificates in one directory.
+/// Maximum number of TLS certificates that are loaded from one directory.
 const DIRECTORY_MAX: usize = 10_000;
 /// The extensions of certificate files, in order of precedence among files with the same stem.
 const EXTENSIONS: [&str; 3] = ["pem", "crt", "cer"];

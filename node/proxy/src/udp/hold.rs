@@ -8,7 +8,7 @@ use crate::{generation::state::WorkerConfig, net::close::CloseReason, suspension
 /// Maximum memory of the datagrams that one worker holds for one port, in bytes. Further datagrams are dropped.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// The datagrams that would start a session of a paused app, oldest first.
+/// A queue of the UDP datagrams that would start new sessions but are held while their app is paused, oldest first.
 #[derive(Default)]
 pub(super) struct HeldDatagrams {
     queue: VecDeque<Datagram>,

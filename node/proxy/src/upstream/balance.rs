@@ -26,7 +26,8 @@ pub struct Candidates<'a> {
     /// Hash of the request attribute that is configured for hash-based load balancing. `None` if the request lacks that
     /// attribute, and always `None` unless [`Balance::wants_key`] returns true.
     pub key: Option<u64>,
-    /// Endpoints that this session has tried already and must not get again, as indexes into `set.endpoints`.
+    /// Upstream endpoints that were already tried for this session or request and must not be picked again, as indexes
+    /// into the pool's endpoint list (`set.endpoints`).
     pub tried: &'a [u32],
     /// A random number for the load balancing strategy, generated anew for each pick.
     pub random: u64,

@@ -29,8 +29,8 @@ use crate::{
     upstream::connect::disable_user_timeout,
 };
 
-/// Maximum size of one read while waiting for a response head. This keeps most of a large body in the socket, where
-/// `splice` can move it.
+/// Maximum size of one read while waiting for an upstream response head. This keeps most of a large body in the socket,
+/// from which `splice(2)` can forward it.
 const HEAD_READ_BYTES_MAX: usize = 16 * 1024;
 
 /// A connection to an endpoint, with the bytes that were read ahead from it.
@@ -63,7 +63,8 @@ impl UpstreamConn {
         }
     }
 
-    /// Wraps an HTTP/2 stream for one request. It is not pooled afterwards.
+    /// Wraps one HTTP/2 stream as an upstream connection for a single request. It is not returned to the connection
+    /// pool afterwards.
     pub(crate) fn http2(io: ClientStreamIo) -> UpstreamConn {
         UpstreamConn {
             stream: UpstreamIo::Http2(Box::new(io)),
@@ -156,8 +157,8 @@ impl UpstreamConn {
         }
     }
 
-    /// Returns the raw transport and its read-ahead bytes after a protocol switch. `None` for an HTTP/2 stream that is
-    /// not a tunnel.
+    /// Returns the upstream connection's raw transport after a protocol upgrade, with the bytes already read beyond the
+    /// response head. `None` for an HTTP/2 stream that is not a tunnel.
     pub(crate) fn into_stream(
         self,
         buffers: &ReadBufferPool,

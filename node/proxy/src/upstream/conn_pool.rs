@@ -107,7 +107,7 @@ impl EndpointSettings {
     }
 
     /// Returns the upstream HTTP version for a request that requires the version `wanted`. The pool's configured
-    /// version takes precedence, then the one negotiated by ALPN (`Auto`). Without TLS nothing is negotiated, and only
+    /// version takes precedence; if that is `Auto`, ALPN negotiates one. Without TLS nothing is negotiated, and only
     /// gRPC requires HTTP/2. Protocol upgrades exist only in HTTP/1.1, which can be requested by ALPN.
     fn protocol(&self, wanted: UpstreamProtocol) -> UpstreamProtocol {
         match (self.protocol, wanted) {
@@ -171,7 +171,7 @@ struct IdleConn {
 }
 
 impl LocalEndpoint {
-    /// Returns the endpoint's target as the value of a `Host` header.
+    /// Returns the endpoint's configured target address, formatted as the value of a `Host` header.
     pub(crate) fn authority(&self) -> &str {
         flotilla_spec::authority(&self.target, self.settings.uses_tls())
     }
@@ -265,8 +265,8 @@ impl LocalEndpoint {
         if has_choice && is_required { UpstreamProtocol::Http1 } else { wanted }
     }
 
-    /// Records that the endpoint has rejected a request with HTTP_1_1_REQUIRED. The next requests start in HTTP/1.1,
-    /// because one with a large body cannot be sent twice.
+    /// Records that the upstream endpoint has rejected an HTTP/2 request with HTTP_1_1_REQUIRED. The next requests use
+    /// HTTP/1.1 from the start, because a request with a large body could not be retried after such a rejection.
     pub(crate) fn mark_http1_required(&self, now: u64) {
         self.http1_required_until.set(now + PROTOCOL_FALLBACK_MILLIS);
     }

@@ -8,8 +8,8 @@ const DECAY_MILLIS: f64 = 10_000.0;
 /// Minimum response time recorded for a failure, in microseconds. A failure also counts as at least twice the expected
 /// time, so that it is penalized even where every response is slow.
 const FAILURE_MICROS: f64 = 1e6;
-/// Upper bound on the response time recorded for a failure, which counts as twice the expected time, in microseconds.
-/// Above it, an endpoint would need minutes to receive traffic again.
+/// Upper bound, in microseconds, on the response time that is recorded for a failed request, which counts as twice the
+/// endpoint's expected response time. Above this bound, the endpoint would need minutes to receive traffic again.
 const FAILURE_MICROS_MAX: f64 = 60e6;
 
 /// The average response time of one endpoint.

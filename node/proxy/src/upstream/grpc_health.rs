@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// Response of the test server: a health status, a gRPC status, or only an HTTP status.
+    /// Response of the test server to a gRPC health check: a health status, a gRPC status, or only an HTTP status.
     enum MockResponse {
         Health(i32),
         /// The test server responds with this gRPC status, and without a response message.

@@ -28,14 +28,14 @@ pub(crate) struct ClientStreamIo {
     state: Rc<RefCell<SharedState>>,
     /// Index of the stream in its HTTP/2 connection's stream table; `None` until the request is sent.
     slot: Option<usize>,
-    /// Whether the stream is open for sending body or WebSocket data.
+    /// Whether the upstream HTTP/2 stream is open for sending body or WebSocket data.
     is_sending: bool,
     /// Whether the request body is blocked by flow control or a full write buffer.
     is_blocked: bool,
     /// The `Sec-WebSocket-Accept` value that the downstream client expects; `None` unless the request is a WebSocket
     /// handshake.
     websocket_accept: Option<String>,
-    /// Whether the stream has become a WebSocket tunnel.
+    /// Whether the upstream HTTP/2 stream has become a WebSocket tunnel.
     is_tunnel: bool,
     /// The byte offset in an upstream HTTP/2 connection's output up to which the endpoint must have read for this
     /// stream's data to count as delivered by [`ClientStreamIo::poll_delivered`].
@@ -55,7 +55,7 @@ impl ClientStreamIo {
         }
     }
 
-    /// Whether the stream has become a bidirectional WebSocket tunnel.
+    /// Whether the upstream HTTP/2 stream has become a bidirectional WebSocket tunnel.
     pub(crate) fn is_tunnel(&self) -> bool {
         self.is_tunnel
     }
@@ -166,7 +166,8 @@ impl AsyncWrite for ClientStreamIo {
         Poll::Ready(Ok(()))
     }
 
-    /// Half-closes a WebSocket tunnel. A request body is ended by its last frame instead.
+    /// Half-closes the upstream HTTP/2 stream if it carries a WebSocket tunnel. Otherwise does nothing, because the
+    /// last frame of a request body already ends the stream.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.is_tunnel {
             true => self.get_mut().poll_send(cx, &[], Some(&[])).map_ok(drop),

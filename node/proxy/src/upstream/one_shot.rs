@@ -45,7 +45,7 @@ pub async fn send(
 }
 
 impl ResponseBody {
-    /// Reads the whole body. Fails if it is larger than `bytes_max`.
+    /// Reads the whole HTTP response body. Fails if it is larger than `bytes_max`.
     pub async fn read_to_end(self, bytes_max: usize) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
         Ok(Limited::new(self, bytes_max).collect().await?.to_bytes())
     }

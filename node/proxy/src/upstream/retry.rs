@@ -93,7 +93,7 @@ impl RetryBudget {
         self.bucket(now_millis).set((now_millis / 1000, requests.saturating_add(1), retries));
     }
 
-    /// Withdraws one retry from the budget. Returns false if the budget is exhausted.
+    /// Withdraws one retry from the retry budget. Returns false if the budget is exhausted.
     pub(crate) fn try_withdraw(&self, now_millis: u64, percent: u32) -> bool {
         let second = now_millis / 1000;
         self.bucket(now_millis);

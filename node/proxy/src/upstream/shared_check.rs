@@ -87,8 +87,8 @@ impl SharedCheck {
     }
 
     /// Returns an endpoint's first health check result for an upstream pool that was created at `created_at`. A check
-    /// that passed just before is reused: after a restart the pool already receives traffic, so it cannot wait out
-    /// [`UNSCHEDULED_SPACING`], the minimum delay before an extra check.
+    /// that passed just before that time is reused, because after a restart the pool already receives traffic and
+    /// cannot wait for [`UNSCHEDULED_SPACING`], the minimum delay before an extra check.
     pub(super) async fn first_outcome(&self, probe: &Probe, created_at: Instant) -> CheckOutcome {
         let latest = self.latest.lock().await.clone();
         match latest

@@ -38,7 +38,8 @@ impl WeightedIndex {
         self.cumulative_weights.partition_point(|&end| end <= point)
     }
 
-    /// Returns the start and the length of an entry's cumulative weight range. The length is the entry's weight.
+    /// Returns the start and the length of an endpoint's cumulative weight range, for weighted random sampling. The
+    /// length is the endpoint's weight.
     pub(super) fn span(&self, entry: usize) -> (u64, u64) {
         let start = if entry == 0 { 0 } else { self.cumulative_weights[entry - 1] };
         (start, self.cumulative_weights[entry] - start)

@@ -133,8 +133,8 @@ async fn hashing_uses_the_forwarded_client_address_and_never_that_of_the_balance
     }
 }
 
-/// Serves an app whose traffic is split between two generations. One responds with `old`; the other responds with `new`
-/// and gets `percent` of the traffic.
+/// Serves a test app whose traffic is split between two config generations. The backend of one responds with `old`;
+/// that of the other responds with `new` and gets `percent` percent of the traffic.
 async fn serve_with_split(
     protocol: Protocol,
     percent: u8,

@@ -27,8 +27,8 @@ const NEGOTIATE: &str = "TlRMTVNTUAAB";
 const CHALLENGE: &str = "TlRMTVNTUAAC";
 const AUTHENTICATE: &str = "TlRMTVNTUAAD";
 
-/// The NTLM authentication state of one connection to the test target. The client's final token consists of the
-/// challenge's number, a dot, and the user name.
+/// The NTLM authentication state of one connection to a mock upstream server. The mock numbers its connections and
+/// sends the number in its challenge; the client's final token must end with that number, a dot, and the user name.
 struct Login {
     number: usize,
     is_challenged: bool,

@@ -189,8 +189,8 @@ fn random_request(number: u64, random: &mut Random) -> String {
     }
 }
 
-/// Reads the next final (non-1xx) response. Returns the request number that the test origin echoed in it, if the origin
-/// sent it, and its body.
+/// Reads the next final (non-1xx) HTTP response. Returns its body, and the request's sequence number if the test origin
+/// echoed it in the `x-number` header.
 async fn read_numbered_response(
     stream: &mut (impl AsyncBufReadExt + Unpin),
 ) -> std::io::Result<(Option<u64>, Vec<u8>)> {

@@ -107,7 +107,8 @@ pub(crate) async fn start_dual_stack_proxy(
     (proxy, listen, server)
 }
 
-/// The ways to configure a dual-stack target: all addresses, the first address, or an SRV record.
+/// The ways in which the tests configure a target that has IPv4 and IPv6 addresses: using all resolved addresses, only
+/// the first, or an SRV record.
 const TARGET_FORMS: [fn(&mut AppConfig); 3] = [
     |_| (),
     |app| app.pools.get_mut("default").unwrap().resolve.mode = ResolveMode::First,

@@ -62,7 +62,7 @@ pub(crate) fn post_header_block(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
 pub(crate) enum Outcome {
     /// The peer ended the HTTP/2 connection: GOAWAY with this error code, or 0 if it closed without GOAWAY.
     Connection(u32),
-    /// The peer reset the stream: RST_STREAM with this error code.
+    /// The peer reset the HTTP/2 stream: RST_STREAM with this error code.
     Stream(u32),
     Status(u16),
     /// The HTTP/2 connection under test is still open: a PING ACK arrived before any response or error.

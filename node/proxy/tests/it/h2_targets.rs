@@ -587,8 +587,8 @@ async fn check_upgrades(configured: UpstreamProtocol) {
     assert_eq!(origin.accepted(), 4, "one connection for ordinary requests, and one per upgrade");
 }
 
-/// Returns a cleartext endpoint and its count of HTTP/2 requests. If `supported` is HTTP/1.1, it responds to the HTTP/2
-/// preface with 400, as real servers do.
+/// Starts a cleartext test origin, and returns it with a counter of its HTTP/2 requests. If `supported` is HTTP/1.1, it
+/// responds to the HTTP/2 preface with 400, as real servers do.
 async fn cleartext_origin(supported: UpstreamProtocol) -> (Origin, Arc<AtomicUsize>) {
     let http2_requests = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&http2_requests);

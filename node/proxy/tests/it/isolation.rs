@@ -167,7 +167,8 @@ impl Client {
 /// The requests that the test backends of one app have received, as text.
 type Received = Arc<Mutex<Vec<String>>>;
 
-/// A target that echoes HTTP/1.1 requests, and misbehaves as their paths specify.
+/// A test upstream server that echoes HTTP/1.1 requests. A segment of the request path, such as `close` or `truncate`,
+/// makes it misbehave in that way.
 async fn http1_target(mut stream: TcpStream, received: Received) {
     while let Ok(head) = read_head(&mut stream).await {
         let mut echo = head.clone();

@@ -96,7 +96,8 @@ impl NameServer {
         self.table.lock().unwrap().insert(name.to_owned(), reply);
     }
 
-    /// Makes `name` a CNAME for `to` with a TTL of `seconds`. `to` resolves to `addresses`.
+    /// Makes the test DNS server return a CNAME from `name` to `to`, with a TTL of `seconds`. `to` resolves to
+    /// `addresses`.
     pub(crate) fn set_alias(&self, name: &str, to: &str, seconds: u8, addresses: &str) {
         self.put(name, Reply::Alias(to.to_owned(), seconds, ips(addresses)));
     }

@@ -9,7 +9,7 @@ use crate::{frames::*, h3, support::*, tls_support::TestCa};
 /// The last stream ID of the initial GOAWAY in a graceful shutdown.
 const MAX_STREAM_ID: u32 = u32::MAX >> 1;
 
-/// Serves an app with a limit of three requests per connection, to clients that may open two HTTP/2 streams at once.
+/// Starts a test proxy that allows three requests per client connection, and two concurrent HTTP/2 streams.
 async fn serve_with_limit(origin: &Origin, ca: Option<&TestCa>) -> (Proxy, SocketAddr) {
     let proxy = proxy_with(|config| config.http2.streams = 2);
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);

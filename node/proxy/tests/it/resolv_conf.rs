@@ -128,7 +128,7 @@ fn start_dnsmasq(address: &str, records: &[&str]) -> Child {
     child.unwrap()
 }
 
-/// Addresses of a name as the C library resolves it.
+/// Returns the addresses to which the C library resolves a host name.
 fn getent(name: &str) -> BTreeSet<IpAddr> {
     let run = Command::new("getent").args(["ahosts", name]).output().unwrap();
     let text = String::from_utf8(run.stdout).unwrap();

@@ -39,7 +39,7 @@ impl<'a> TestRequest<'a> {
 #[derive(Debug)]
 pub(crate) struct TestResponse {
     pub(crate) status: u16,
-    /// The headers as (name, value) pairs, with names in lower case.
+    /// The headers of a response received in a test, as (name, value) pairs with names in lower case.
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
 }

@@ -25,7 +25,8 @@ use tokio::{
 
 use crate::{support::*, tls_support::*};
 
-/// An app that listens on `listen` for `hosts`. Without hosts it is the catch-all app of the port.
+/// Returns a test app that listens on the address `listen` for the host names `hosts`. Without hosts it is the
+/// catch-all app of the port.
 fn app_for_hosts(
     name: &str,
     protocol: Protocol,

@@ -55,7 +55,8 @@ pub(crate) fn free_addr_at(address: IpAddr) -> SocketAddr {
     address
 }
 
-/// An app on a free port in front of `targets`, without health checks.
+/// Returns the configuration and address of a test app that listens on a free port and forwards to `targets`, without
+/// health checks.
 pub(crate) fn app(protocol: Protocol, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
     let listen = free_addr();
     let targets: Vec<String> = targets.iter().map(ToString::to_string).collect();
@@ -259,7 +260,7 @@ pub(crate) async fn assert_reset(stream: &mut TcpStream) {
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{error}");
 }
 
-/// Asserts that a new connection is reset, maybe before `connect` has returned.
+/// Asserts that a new TCP connection to the address is reset, possibly before `connect` has returned.
 pub(crate) async fn assert_reset_at(address: SocketAddr) {
     match TcpStream::connect(address).await {
         Ok(mut stream) => assert_reset(&mut stream).await,

@@ -21,7 +21,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream, task::JoinSet, time::Instant
 
 use crate::support::*;
 
-/// The next config generation of `app`, with different targets.
+/// Returns a copy of the test app config `app` with the next generation number and the given upstream targets.
 fn next_generation(app: &AppConfig, targets: &[SocketAddr]) -> AppConfig {
     let mut next = app.clone();
     next.generation += 1;

@@ -21,7 +21,7 @@ fn with_usage(spec: &AppSpec) -> impl Iterator<Item = (&str, Usage)> {
     })
 }
 
-/// Whether a value consists only of a reference to a secret.
+/// Whether a value in an app spec consists only of a reference to a secret, `secret:NAME`.
 pub(super) fn is_reference(value: &str) -> bool {
     let is_name =
         |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));

@@ -10,7 +10,8 @@ use crate::{
     units::{self, DurationText, SizeText},
 };
 
-/// The [`Limits`] of an app as a spec file has them, where `rate` is one rate limit or a list.
+/// An app's [`Limits`] in the form in which a spec file writes them, where the key `rate` holds either one rate limit
+/// or a list of them.
 #[derive(Deserialize)]
 #[serde(rename = "Limits", default, deny_unknown_fields)]
 pub(crate) struct LimitsTable {

@@ -102,7 +102,7 @@ pub struct Jwt {
     pub jwks: String,
     /// CA bundle to trust when fetching the JWKS over HTTPS: a file on the node, or a name in its certificate directory.
     pub ca: Option<String>,
-    /// Required issuer (`iss` claim); `None` = any.
+    /// The issuer (`iss` claim) that a JWT must have; `None` = any.
     pub issuer: Option<String>,
     /// Accepted JWT audiences (`aud` claim); a token must name one of them. Empty: any.
     pub audience: Vec<String>,
@@ -110,7 +110,7 @@ pub struct Jwt {
     pub algorithms: Vec<JwtAlgorithm>,
     /// Request header that carries the JWT, with or without a `Bearer` prefix.
     pub header: String,
-    /// Allowed clock skew between the token's issuer and the node.
+    /// Allowed clock skew between the JWT's issuer and the node.
     #[serde(deserialize_with = "units::duration")]
     pub leeway: Duration,
     /// How often the JWKS is fetched if its server does not specify a cache lifetime.

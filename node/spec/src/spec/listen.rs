@@ -26,7 +26,7 @@ pub struct Listen {
     /// decrypted.
     #[serde(default)]
     pub tls: Option<Tls>,
-    /// Whether connections begin with a PROXY header.
+    /// Whether client connections on this port begin with a PROXY protocol header.
     #[serde(default)]
     pub proxy_protocol: ProxyMode,
     /// Load balancers that are trusted to report the client address in a PROXY header, `X-Forwarded-…` or `Forwarded`.
@@ -154,7 +154,7 @@ pub enum TlsVersion {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, PartialOrd, Ord, Hash)]
 #[serde(rename_all = "snake_case")]
 pub enum ProxyMode {
-    /// No PROXY header is expected.
+    /// Connections to the port are not expected to begin with a PROXY protocol header.
     #[default]
     Off,
     /// Connections from trusted proxies may begin with a PROXY protocol header.

@@ -78,7 +78,7 @@ impl RouteTimeouts {
     }
 }
 
-/// The request body and rate limits of one route, enforced per node.
+/// The request body size limit and the rate limits of one route, enforced per node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RouteLimits {

@@ -30,7 +30,7 @@ pub struct Autoscale {
     pub min: u32,
     /// Maximum number of replicas that autoscaling may run for the app.
     pub max: u32,
-    /// Target number of open connections per replica.
+    /// Autoscaling target: the number of open connections per replica of the app.
     #[serde(default)]
     pub target_connections: Option<u32>,
     /// Target rate of HTTP requests or new TCP connections per second, per replica.

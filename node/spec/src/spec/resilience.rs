@@ -57,7 +57,7 @@ pub struct Retry {
     pub budget: u32,
     /// Methods that may be retried even though a target may have processed the request.
     pub methods: RetryMethods,
-    /// Hedging of slow requests; `None` = off.
+    /// Request hedging, which also sends a slow request to another target; `None` = off.
     pub hedge: Option<Hedge>,
 }
 
@@ -96,7 +96,7 @@ pub enum RetryOn {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Backoff {
-    /// Upper bound of the delay before the first retry.
+    /// Upper bound of the random backoff delay before the first retry of a request.
     #[serde(deserialize_with = "units::duration")]
     pub base: Duration,
     /// Upper bound of the delay before any retry.

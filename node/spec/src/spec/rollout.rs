@@ -38,8 +38,8 @@ pub struct Rollout {
     /// How long sessions may drain after their app or port is removed.
     #[serde(deserialize_with = "units::duration")]
     pub drain: Duration,
-    /// Whether the rollout continues automatically. If not, it waits for `rollout promote` after the canaries, and
-    /// before the last of several steps.
+    /// Whether the rollout continues automatically. If not, it waits for a user to run `rollout promote` once the
+    /// canary nodes are updated and, if traffic is shifted in several increments, before the last one.
     pub auto_promote: bool,
     /// Whether a failed rollout is rolled back automatically.
     pub auto_rollback: bool,
@@ -95,7 +95,7 @@ fn max_parallel<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Er
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutStrategy {
-    /// Rolling update: nodes switch to the new generation in batches of `max_parallel`.
+    /// Rolling update: nodes switch to the app's new configuration in batches, whose size is set by `max_parallel`.
     #[default]
     Rolling,
     /// A rolling update that starts with one canary node, or with as many as `canary` specifies.
@@ -103,7 +103,7 @@ pub enum RolloutStrategy {
     /// Blue-green deployment: the new generation is prepared on all nodes, which switch to it together after a manual
     /// promotion.
     BlueGreen,
-    /// The new generation is prepared on all nodes, which then switch to it together.
+    /// Rollout strategy in which the new config generation is prepared on all nodes, which then switch to it together.
     AllAtOnce,
 }
 
@@ -119,8 +119,9 @@ pub struct AbortOn {
     /// zero = off.
     #[serde(deserialize_with = "units::duration")]
     pub p99: Duration,
-    /// Minimum number of requests or TCP sessions needed to evaluate a rollout step. A step with fewer is extended to
-    /// at most three times its observation period (`min_healthy`), unless there is no traffic at all.
+    /// Minimum number of requests or TCP sessions needed to judge a new config generation at one traffic percentage of
+    /// a rollout. With fewer, the observation period (`min_healthy`) is extended to at most three times its length,
+    /// unless there is no traffic at all.
     pub min_requests: u32,
 }
 

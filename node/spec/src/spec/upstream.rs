@@ -31,7 +31,7 @@ pub struct UpstreamOptions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum UpstreamHost {
-    /// The `Host` header that the client sent.
+    /// The `Host` header that the client sent is passed on to the upstream target.
     #[default]
     Client,
     /// The `Host` header is the address of the target that receives the request, as written in the spec.

@@ -101,7 +101,7 @@ pub(super) fn retry(retry: &Retry, timeouts: &Timeouts, findings: &mut Findings)
     findings.check_range("retry.budget", *budget, 0..=100);
 }
 
-/// Checks the rate limits of an app or a route.
+/// Validates the rate limit settings of an app or a route.
 pub(super) fn rate_limits(rates: &[&Rate], findings: &mut Findings) {
     /// Maximum number of rate limits that an app or a route may have. Every request is counted against all of them.
     const MAX_RATE_LIMITS: usize = 8;

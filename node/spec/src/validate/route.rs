@@ -103,7 +103,8 @@ fn validate_sni_route(path: &str, route: &Route, findings: &mut Findings) {
     }
 }
 
-/// Checks that a route has at most one action. A route without an action forwards to the default pool.
+/// Checks that a route has at most one action: a pool, a traffic split, a direct response or a redirect. A route
+/// without an action forwards to the default pool.
 fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { pool, split, sticky, respond, redirect, mirror, .. } = route;
     let actions: Vec<&str> = [

@@ -96,8 +96,8 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
     }
 }
 
-/// Returns a hook that records a user's call in the metrics when the response headers are ready, and terminates the
-/// response body when the user's authorization ends.
+/// Returns a hook that records a user's gRPC call in the metrics when the response headers are ready, and terminates
+/// the response stream once the user is no longer authorized.
 fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<E> {
     Box::new(move |response| {
         let Some((method, authz, access)) = call else { return response };

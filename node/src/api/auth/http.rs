@@ -35,8 +35,8 @@ pub(crate) struct HttpAuthRequest<'a> {
     pub(crate) origin: &'a OnceCell<Origin>,
     /// The token in `Authorization: Bearer`, if any.
     pub(crate) token: Option<&'a str>,
-    /// Whether the request was not forwarded by a proxy and cannot be a cross-site request, so that it can be
-    /// attributed to the owner of the client socket.
+    /// Whether the API request was not forwarded by a proxy and cannot be a cross-site request, so that it can be
+    /// attributed to the local user who owns the client socket.
     pub(crate) is_direct: bool,
 }
 

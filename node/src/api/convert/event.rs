@@ -8,7 +8,7 @@ use flotilla_spec::AppName;
 pub(crate) struct EventQuery {
     /// Selects only cluster events about this app; `None` selects all events.
     pub(crate) app: Option<AppName>,
-    /// Selects only events after this log index; 0 means from the beginning.
+    /// Selects only cluster events after this Raft log index; 0 means from the beginning.
     pub(crate) after: u64,
     /// Selects only events at or after this wall-clock time.
     pub(crate) since: Timestamp,

@@ -96,7 +96,8 @@ impl CallerContext {
 }
 
 impl Authorization {
-    /// Attributes the change to the caller's team, if the caller belongs to one.
+    /// Marks a cluster state change as made for the API caller's team, if there is one, so that the team owns what the
+    /// change creates.
     pub(super) fn bind(&self, change: Change) -> Change {
         change.in_team(self.scope.team(), self.fleet.index)
     }

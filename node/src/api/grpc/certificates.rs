@@ -45,7 +45,8 @@ impl Certificates for Service {
         Ok(Response::new(v1::ImportCertificateReply { certificate: listed.certificates.pop(), warnings }))
     }
 
-    /// Lists the cluster's certificates from this node's applied state, unless its disk has failed.
+    /// Lists the cluster's certificates from this node's copy of the cluster state. If the node's disk has failed, the
+    /// call is forwarded to the leader.
     async fn list_certificates(
         &self,
         request: Request<v1::ListCertificatesRequest>,

@@ -76,8 +76,8 @@ struct LocalLogStream {
     /// Whether the log stream has sent the `is_live` message, which marks the end of the past records and the start of
     /// live ones.
     live_sent: bool,
-    /// When to stop reading log records if the client did not request to follow the log. Set once the past records have
-    /// been sent.
+    /// When to end a stream of access log records if the API client requested only past records, rather than following
+    /// the log. Set once those records have been sent.
     deadline: Option<Instant>,
     limiter: RateLimiter,
     _reader: TapSessionGuard,
@@ -309,7 +309,7 @@ struct MergedLogStream {
     /// Number of nodes that have not sent all their existing access log records yet; `usize::MAX` if the client has not
     /// requested a live stream of new records.
     pending_sources: usize,
-    /// When to stop waiting for nodes that have not sent all their past log records.
+    /// When the merged access log stream stops waiting for nodes that have not sent all their past records.
     deadline: Instant,
     tick: Interval,
     buffer: LogsReply,

@@ -14,7 +14,8 @@ use crate::{
     raft::{elections, replica::Replica},
 };
 
-/// Translates a `SetNodeRequest` into a change of the cluster state. Performs no I/O.
+/// Translates an API request to act on a node, such as to drain, promote or demote it, into a change of the cluster
+/// state. Performs no I/O.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {
     let (node, member) = node_lookup::node_of(fleet, request)?;
     let set = |availability| Ok((node, Change::SetAvailability { node, availability }));

@@ -244,7 +244,7 @@ async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> 
     Ok(())
 }
 
-/// Runs `work` on the blocking pool: processing 10,000 apps is slow and must not delay heartbeats.
+/// Runs backup or restore work on tokio's blocking pool: processing 10,000 apps is slow and must not delay heartbeats.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {

@@ -24,7 +24,8 @@ use crate::{
 /// How often a streaming API response is refreshed even if nothing has changed, because its status text contains
 /// elapsed waiting times.
 const WATCH_REFRESH: Duration = Duration::from_secs(1);
-/// Minimum time between two polls of an unchanged rollout. Every rollout step of any other app also wakes the watcher.
+/// Minimum time between two checks of an unchanged rollout status while it is streamed to an API client. Without it,
+/// progress in any other app's rollout would trigger a check immediately.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Streams the configuration for an external load balancer, once or after every change.

@@ -19,10 +19,11 @@ pub(super) enum RequestSource<'a> {
     /// The HTTP API request has this bearer token in its `Authorization` header. It cannot be a forged cross-site
     /// request, because other websites do not know the token.
     Token(&'a str),
-    /// The HTTP request comes from the connection's peer itself: it is neither forwarded by a proxy nor cross-site.
+    /// The HTTP API request is neither forwarded by a proxy nor cross-site, so the peer of the connection can be taken
+    /// as the caller.
     Direct,
-    /// The HTTP API request may be a cross-site forgery or was forwarded by a proxy, so the peer of the connection
-    /// cannot be taken as the caller.
+    /// The HTTP API request was forwarded by a proxy, or may be a cross-site forgery through DNS rebinding, so it must
+    /// not be authenticated as the connection's peer.
     Indirect,
     /// The HTTP request is cross-origin: a page on another website triggered it.
     CrossOrigin,

@@ -18,7 +18,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(flotilla_api::DESCRIPTORS).expect("the generated descriptor set is valid")
 });
 
-/// The protobuf `bytes` fields that contain JSON.
+/// The full names of the gRPC API's protobuf `bytes` fields that contain JSON.
 const JSON_FIELDS: [&str; 4] = [
     "flotilla.v1.AppChange.spec",
     "flotilla.v1.AppDescription.spec",
@@ -230,7 +230,7 @@ fn read_value(
     })
 }
 
-/// Parses a spec and returns it as canonical JSON.
+/// Parses an app spec from an HTTP API request and returns it as canonical JSON.
 fn read_spec(value: &Value, path: &str) -> Result<Vec<u8>, DecodeError> {
     let errors = match flotilla_spec::parse(&value.to_string(), Format::Json) {
         Ok(specs) => match specs.as_slice() {

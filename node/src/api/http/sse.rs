@@ -141,8 +141,8 @@ fn format_cursors(cursors: &BTreeMap<usize, u64>) -> String {
 }
 
 impl Subscription {
-    /// Modifies the gRPC request to stream the messages after the server-sent event id `last`, which is empty for a new
-    /// client.
+    /// Modifies the gRPC request behind a server-sent event stream so that the stream resumes after the event id
+    /// `last`, which is empty for a new client.
     fn resume_after(&mut self, last: &str) -> Result<(), json::DecodeError> {
         let ResponseMode::Incremental { follow, cursor } = self.matched.route.response_mode else {
             return Ok(());

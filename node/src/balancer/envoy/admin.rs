@@ -107,8 +107,9 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
     Ok(clusters)
 }
 
-/// Replaces the server states acknowledged over xDS with the actual states from an Envoy's admin API. Servers that are
-/// already out of sync are left unchanged, so with several Envoys the one that is furthest behind counts.
+/// Replaces the backend server states that Envoy acknowledged over xDS with the actual states from its admin API. A
+/// server that already differs from its desired state is left unchanged, so with several Envoys the one that is
+/// furthest behind counts.
 pub(super) fn apply_actual_state(servers: &mut [Server], clusters: &Clusters) {
     for server in servers {
         let Some(hosts) = clusters.get(&server.service) else { continue };

@@ -39,7 +39,8 @@ use crate::{
 
 /// HTTP/2 keepalive interval, which detects clients that disappear without a FIN.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Maximum concurrent streams per connection. Envoy opens one stream with ADS, or one per cluster without it.
+/// Maximum concurrent streams per xDS connection. Envoy opens one stream with ADS, or one per upstream cluster without
+/// it.
 const STREAMS_MAX: u32 = 1_024;
 /// Header with the name of the node that forwarded an xDS stream. It prevents a loop between two nodes that disagree
 /// about the leader.
@@ -209,8 +210,8 @@ impl<S: Session> Responder<S> {
         }
     }
 
-    /// Returns the xDS services of the apps that this load balancer is configured for; `None` if the load balancer has
-    /// been removed from the cluster or this leader has not computed the services yet.
+    /// Returns the app listeners, with the nodes that serve them, to send to this external load balancer over xDS;
+    /// `None` if the load balancer has been removed from the cluster or the leader has not computed them yet.
     fn visible_services(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
         let services = self.services.borrow_and_update().clone();
         let fleet = self.guard.state.replica.fleet();

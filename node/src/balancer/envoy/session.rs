@@ -139,8 +139,8 @@ impl StreamState {
         self.nacked.remove(name);
     }
 
-    /// Returns the services that the xDS client subscribes to and that differ from what it was last sent, and marks
-    /// them as sent.
+    /// Returns the app listeners that the xDS client subscribes to and whose endpoints differ from what it was last
+    /// sent, and marks them as sent.
     fn take_updates(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Vec<Arc<Service>> {
         let mut updates = Vec::new();
         for name in &self.names {

@@ -91,8 +91,8 @@ impl CommandError {
     }
 }
 
-/// For a command that is still needed after HAProxy's servers were updated, returns whether HAProxy reported no error
-/// for the command's backend. If so, the command failed to take effect for an unknown reason.
+/// Whether an HAProxy runtime API command had no effect for an unknown reason: the caller found it still necessary
+/// after sending it, yet HAProxy reported no error for the command's backend.
 pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
     failures.iter().all(|failure| failure.backend() != backend(command))
 }

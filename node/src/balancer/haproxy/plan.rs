@@ -17,7 +17,7 @@ pub(super) struct Plan {
     /// HAProxy runtime API commands that delete backend servers. HAProxy rejects them while a server has sessions,
     /// which is not treated as an error.
     pub(super) deletions: Vec<String>,
-    /// The current state in HAProxy of the server for each desired endpoint.
+    /// The current state of the HAProxy backend server for each node address that should receive traffic.
     pub(super) servers: Vec<status::Server>,
 }
 

@@ -17,8 +17,8 @@ pub(super) struct Server {
     pub(super) weight: u32,
     /// The server's initial weight, as set in HAProxy's configuration file.
     pub(super) initial_weight: u32,
-    /// Administrative state, with the bits `SRV_ADMF_*` of HAProxy's server-t.h, which documents them as part of the
-    /// file format.
+    /// The HAProxy server's administrative state, as the `SRV_ADMF_*` bits of HAProxy's server-t.h, which documents
+    /// them as part of the server state file format.
     pub(super) admin: u32,
     /// The HAProxy server's operational state; 0 if it fails its health check.
     pub(super) operational: u32,

@@ -230,8 +230,9 @@ impl AcmeClient {
         challenge.set_ready().await.map_err(failed)
     }
 
-    /// Waits until load balancers forward `port` to the apps that wait for the first certificate of `host`. The CA
-    /// validates only once, and a failure delays the next order by a minute or more.
+    /// Waits until external load balancers forward `port` to the apps that have no certificate for `host` yet, so that
+    /// the ACME challenge can reach the nodes. The CA validates only once, and a failure delays the next order by a
+    /// minute or more.
     async fn wait_for_balancers(&self, host: &str, port: u16) {
         let apps = challenge::apps_to_route(&self.replica.fleet(), host, port);
         let is_routed = |app: &AppName| {
@@ -326,7 +327,7 @@ async fn invalid_order_failure(order: &mut Order) -> Failure {
     }
 }
 
-/// Builds a DER-encoded certificate signing request (RFC 2986). `key` is PEM.
+/// Builds a DER-encoded certificate signing request (RFC 2986) for `host`, with the PEM private key `key`.
 fn signing_request(key: &[u8], host: &str) -> anyhow::Result<Vec<u8>> {
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = DistinguishedName::new();

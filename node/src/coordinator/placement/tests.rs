@@ -335,8 +335,8 @@ proptest! {
     }
 }
 
-/// Tests planning with 50,000 port assignments on one node. Run it with `cargo test -p flotilla-node --lib
-/// fifty_thousand -- --ignored --nocapture`.
+/// Benchmarks rollout planning for a node whose apps listen on 50,000 ports in total. Run it with `cargo test -p
+/// flotilla-node --lib fifty_thousand -- --ignored --nocapture`.
 #[test]
 #[ignore = "benchmark"]
 #[expect(clippy::print_stderr, reason = "prints the measurements")]

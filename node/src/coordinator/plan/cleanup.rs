@@ -78,8 +78,8 @@ fn remove(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
     }
 }
 
-/// Assigns an app to the nodes that should run it and withdraws it from those that should not. During a rollout this
-/// only withdraws the app, because the `join` module then adds nodes separately.
+/// Adds an app to the nodes that should run it and removes it from those that should not. During a rollout this only
+/// removes the app, because the rollout adds nodes itself (in the `join` module).
 pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut Plan) {
     // A new leader does not know yet which nodes are alive.
     if !view.observed.grace_period_elapsed() {
@@ -166,8 +166,8 @@ pub(super) fn reallocate_ports(view: &AppView<'_>, plan: &mut Plan) {
     }
 }
 
-/// Returns the ports that a config generation failed to bind on a node because another process uses them; `None` if
-/// there are none, or no other ports can be allocated instead.
+/// Returns the ports that an app's config generation failed to bind on a node because another process uses them; `None`
+/// if there are none, or the cluster cannot allocate replacement ports.
 pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) -> Option<Vec<u16>> {
     let report = view.report(entry.node, entry.generation)?;
     let is_rejected = report.readiness == Readiness::Rejected && !report.taken_ports.is_empty();

@@ -36,8 +36,8 @@ const SILENCE_MIN: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Pass,
-    /// The rollout step has had too few requests to decide whether the new config generation is healthy. `is_idle` is
-    /// true if the app has no traffic, so waiting for more is useless.
+    /// The rollout has seen too few requests at the current traffic percentage to decide whether the new config
+    /// generation is healthy. `is_idle` is true if the app has no traffic, so waiting for more is useless.
     TooFewSamples {
         sampled: u64,
         required: u64,
@@ -122,8 +122,8 @@ fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     })
 }
 
-/// Returns how many more connections were rejected while a rollout's new config generation was being observed than
-/// twice the number expected from the earlier rejection rate.
+/// Returns the number of connections rejected while a rollout was monitoring the new config generation, minus twice the
+/// number expected from the earlier rejection rate; never below 0.
 fn excess_rejections(window: &BakeWindow) -> u64 {
     window.new.rejected.saturating_sub(Baseline::expected_count(window.baseline.rejected, window.age) * 2)
 }

@@ -24,14 +24,14 @@ pub(super) struct Join {
 }
 
 impl Join {
-    /// Whether the app's unfinished rollout may soon be extended to this node, which has become eligible to run the
-    /// app. If so, the rollout must not finish in this planning round.
+    /// Whether a node that has become eligible to run an app may soon be added to the app's unfinished rollout. If so,
+    /// the rollout must not be marked as finished yet.
     pub(super) fn is_imminent(&self) -> bool {
         matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
     }
 
-    /// Whether this plan for adding a node to an unfinished rollout assigns the given config generation to the given
-    /// node.
+    /// Whether this plan, which adds a node to an app's unfinished rollout, deploys the given config generation to the
+    /// given node.
     pub(super) fn assigns(&self, node: NodeId, generation: GenerationId) -> bool {
         self.next.is_ok() && (self.node, self.generation) == (node, generation)
     }
@@ -44,9 +44,9 @@ impl Join {
     }
 }
 
-/// Plans which additional nodes start running an app while it is being rolled out to the config generation `new`.
-/// During an app's first rollout there are none: that rollout has no canary, and further nodes get the app when it
-/// completes.
+/// Plans which additional nodes, such as new cluster members, start running an app while its rollout to the config
+/// generation `new` is unfinished. Returns none during an app's first rollout, which has no canary; such nodes get the
+/// app when it completes.
 pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
     let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
     let record = |generation| view.fleet.generation(view.name, generation);
@@ -116,8 +116,7 @@ fn missing_nodes(
     added
 }
 
-/// Checks that the rollout coordinator can assign the config generation to the node now, and otherwise returns the
-/// reason to wait.
+/// Checks whether a node can be added to an app's unfinished rollout now, and otherwise returns the reason to wait.
 fn check_assignable(
     view: &AppView<'_>,
     node: NodeId,

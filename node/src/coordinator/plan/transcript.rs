@@ -248,7 +248,7 @@ impl Scenario {
         ApplyApp { spec, if_version: None, placed }
     }
 
-    /// Returns the app's name as a prefix for transcript output lines, if the test has several apps.
+    /// Returns the app's name as a prefix for the output lines of a rollout planner test, if the test has several apps.
     fn app_prefix(&self, app: &AppName) -> String {
         if self.log.fleet.apps.len() > 1 { format!("{app}: ") } else { String::new() }
     }
@@ -335,8 +335,9 @@ impl Scenario {
         }
     }
 
-    /// Finds a generation by its name in a test transcript: `web/new` is the desired generation of `web`, and `web/old`
-    /// is the one that its rollout started from, or else the preceding generation.
+    /// Looks up a config generation by the name that rollout test scripts use for it: `web/new` is the desired
+    /// generation of the app `web`, and `web/old` is the one that its rollout started from, or else the preceding
+    /// generation.
     fn key(&self, generation: &str) -> (AppName, GenerationId) {
         let (name, generation) = generation.split_once('/').unwrap();
         let fleet = &self.log.fleet;

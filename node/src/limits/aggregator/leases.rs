@@ -27,9 +27,9 @@ pub(super) struct Leases {
     /// The nodes that should report their usage of fleet-wide concurrency limits immediately, so that their permits can
     /// be reallocated to requests that are waiting.
     pub(super) urgent: BTreeSet<NodeId>,
-    /// The proxy processes whose nodes were notified that their share of a cluster-wide concurrency limit has changed,
-    /// and that have not reported their usage since. The notification is not repeated, because it cannot reach the old
-    /// process of a binary upgrade.
+    /// The proxy processes that have not reported their usage since their node was notified of a change in their
+    /// permits under a cluster-wide concurrency limit. The notification is not repeated, because it cannot reach the
+    /// old process of a binary upgrade.
     notified: BTreeSet<Process>,
 }
 
@@ -44,8 +44,8 @@ pub(super) struct Conditions<'a> {
     /// If so, it distributes all permits, including those of the missing nodes; otherwise only a fraction, proportional
     /// to the nodes in contact.
     pub(super) is_majority: bool,
-    /// Whether all reachable nodes have told the node that allocates the permits of fleet-wide concurrency limits which
-    /// permits they hold. Until then, no permit is known to be free.
+    /// Whether the node that allocates the permits of fleet-wide concurrency limits has received from every reachable
+    /// node the number of permits that it holds. Until then, no permit is known to be free.
     pub(super) is_complete: bool,
 }
 
@@ -84,8 +84,8 @@ impl Leases {
         ids.into_iter().filter_map(|id| self.grant(id, from, conditions)).collect()
     }
 
-    /// Releases all permits that a process has leased under fleet-wide concurrency limits, and schedules the other
-    /// processes' leases of the same limits to be recomputed.
+    /// Releases all permits that a proxy process holds under fleet-wide concurrency limits, and schedules the permits
+    /// of the affected limits to be reallocated among the other processes.
     pub(super) fn remove_holder(&mut self, process: Process) {
         let Self { limits, outdated, notified, .. } = self;
         notified.remove(&process);

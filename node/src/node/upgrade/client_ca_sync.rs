@@ -71,8 +71,8 @@ pub(in super::super) async fn publish(data_dir: PathBuf, proxy: Proxy) -> anyhow
     }
 }
 
-/// After a binary upgrade, makes the old, draining process's `proxy` enforce the client certificate policies (CAs and
-/// CRLs) of the new process, until the future is dropped.
+/// After a binary upgrade, keeps the client CAs and CRLs of the old, draining process in sync with those of the new
+/// process, so that revocation still applies to its connections. Runs until the future is dropped.
 pub(super) async fn follow(data_dir: &Path, proxy: &Proxy) -> Infallible {
     loop {
         // There is no publisher during the next upgrade, after a stop, or in version 0.2.

@@ -94,7 +94,8 @@ impl SignalRelay {
     }
 }
 
-/// Re-executes this process as the supervisor. Returns only if that fails, or if the node is stopped at that moment.
+/// Re-executes this process, after a binary upgrade has replaced it, as a supervisor that keeps the node's original
+/// process id alive and forwards signals. Returns only if that fails, or if the node is stopped at that moment.
 pub(in super::super) fn exec_supervisor(
     control: Runtime,
     mut stop_signals: StopSignals,

@@ -70,7 +70,8 @@ pub(crate) struct PeerState {
     /// Highest committed log index that the peer knows this node to have stored.
     pub(crate) high_water_mark: u64,
     pub(crate) membership: MembershipStatus,
-    /// Whether the peer has just received a status report from another process that uses this node's identity.
+    /// Whether the peer has recently received a status report from a different process that uses this node's id, which
+    /// indicates a duplicate node.
     pub(crate) reports_duplicate: bool,
     pub(crate) difference: Option<Difference>,
     /// Whether the peer has acknowledged writes that are missing from a cluster created by disaster recovery, and so
@@ -88,8 +89,8 @@ pub(crate) struct RelatedNode {
     pub(crate) is_leader: bool,
     pub(crate) is_read_only: bool,
     pub(crate) keeps_history: bool,
-    /// Whether the second cluster that disaster recovery (`cluster recover`) split off from this one has removed this
-    /// node, and so would not admit it.
+    /// Whether the other cluster, which disaster recovery (`cluster recover`) split from this node's cluster, has
+    /// removed this node from its members and so would not admit it.
     pub(crate) has_removed_us: bool,
     pub(crate) lacks_our_history: bool,
     pub(crate) lacks_our_write: bool,
@@ -147,10 +148,10 @@ pub(crate) enum Participation {
 pub(crate) struct Decision {
     pub(crate) action: Action,
     pub(crate) is_stale: bool,
-    /// Whether this node rejects changes from users.
+    /// Whether this node is read-only, and so rejects users' requests to change the cluster state.
     pub(crate) is_read_only: bool,
-    /// Whether this node has acknowledged writes that the new cluster created by a disaster recovery lacks, and so will
-    /// not join that cluster automatically.
+    /// Whether this node holds acknowledged writes that are missing from the new cluster created by a disaster
+    /// recovery. If so, it does not join that cluster automatically.
     pub(crate) keeps_history: bool,
     /// Messages about problems that were found by comparing this Raft replica with its peers and that an operator must
     /// resolve, each with the steps to take.
@@ -170,11 +171,11 @@ pub(crate) enum Action {
     Rejoin(Destination),
     /// The cluster has removed this node.
     Removed,
-    /// Another process runs under this node's identity.
+    /// Another process is running with this node's cluster identity.
     Duplicate,
 }
 
-/// The cluster that a node rejoins.
+/// The cluster that a node is to join again under a new node id, with the addresses of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) cluster: ClusterRef,
@@ -185,8 +186,8 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// Returns the destination for a node that must rejoin its current cluster under a new node id: that cluster's id,
-    /// name and addresses.
+    /// Returns the id, name and addresses of the node's current cluster, for a node that must rejoin that same cluster
+    /// under a new node id.
     pub(crate) fn own_cluster(identity: &Identity, addresses: Vec<String>) -> Self {
         Self { cluster: ClusterRef::from_identity(identity), addresses, has_diverged: false }
     }
@@ -213,8 +214,8 @@ pub(super) fn decide(view: &ClusterView) -> Decision {
 }
 
 impl ClusterView {
-    /// Returns the cluster that the `cluster rejoin` command makes this node join: one that disaster recovery split
-    /// from this node's cluster and that has a leader, or else this node's own cluster.
+    /// Returns the cluster that the `cluster rejoin` command makes this node join. If a disaster recovery has split the
+    /// cluster in two and the other part has a leader, it is that part; otherwise it is this node's own cluster.
     pub(crate) fn manual_destination(&self) -> Option<Destination> {
         if let Some(related) =
             self.related_nodes.iter().find(|related| related.is_leader && !related.has_removed_us)
@@ -293,7 +294,8 @@ fn check_successor(view: &ClusterView, decision: &mut Decision) {
     ));
 }
 
-/// Decides what this node does if its cluster was created by `cluster recover` from a cluster that is still running.
+/// Decides how this node reacts if disaster recovery (`cluster recover`) created its cluster from another one that is
+/// still running.
 fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Predecessor) else { return };
     let is_about_to_join = !related.has_write_we_lack && related.lacks_our_write;
@@ -314,8 +316,8 @@ fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     }
 }
 
-/// Decides what this node does if `cluster recover` was run separately on two members, creating two clusters. Neither
-/// takes precedence, so the one with the lower id accepts changes.
+/// Decides what this node does if disaster recovery (`cluster recover`) was run separately on two members, creating two
+/// clusters. Only the cluster with the lower id accepts changes.
 fn check_sibling(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Sibling) else { return };
     decision.is_read_only |= view.me.cluster.id.0 > related.cluster.id.0;

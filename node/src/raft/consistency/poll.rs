@@ -63,8 +63,8 @@ pub(crate) enum Phase {
     Running,
 }
 
-/// Whether a leader relies on its lease when it responds, or first confirms its quorum with a round of heartbeats (Raft
-/// §8).
+/// Whether a Raft leader relies on its leader lease when it responds to a peer's query, or first confirms its quorum
+/// with a round of heartbeats (Raft §8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leadership {
     Assumed,
@@ -198,8 +198,8 @@ async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
     }
 }
 
-/// Converts a member's reply to a poll for stale or diverged Raft stores into this node's view of that peer. `fleet` is
-/// the local cluster state, whose history was sent in the request for comparison.
+/// Converts a peer's reply to a Raft consistency query, which detects stale or diverged stores, into this node's view
+/// of that peer. `fleet` is the local cluster state, whose history the query carried for comparison.
 fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::RecallReply) -> PeerState {
     let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
     let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
@@ -241,8 +241,9 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     }
 }
 
-/// Describes the relation between this cluster and a polled node that a disaster recovery has left in a different
-/// cluster. Returns `None` if the node has since rejoined this cluster, so that nothing needs to be reported.
+/// Describes how a peer's cluster relates to this one after a disaster recovery has split them, such as which was
+/// recovered from which. Returns `None` if the peer has since rejoined this cluster, so that nothing needs to be
+/// reported.
 fn related_node(
     replica: &Replica,
     fleet: &Fleet,

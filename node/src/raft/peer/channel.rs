@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-/// Maximum size of a message that shares the heartbeat connection: about TCP's initial congestion window (RFC 6928).
+/// Maximum size of a node-to-node message that is sent on the same connection as Raft heartbeats: about TCP's initial
+/// congestion window (RFC 6928).
 const SMALL_BYTES_MAX: usize = 16 << 10;
 /// The minimum supported bandwidth between members. A slower transfer times out and is restarted.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;

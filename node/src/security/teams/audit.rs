@@ -8,8 +8,8 @@ use flotilla_spec::AppSpec;
 
 use super::{Denial, check_grants, conflicts::Conflicts, keys::check_host_grants};
 
-/// Returns the existing apps and certificates that their owning teams would no longer be permitted to create, each with
-/// the reason.
+/// Returns the existing apps and certificates that violate the current permissions of the team that owns them, or
+/// conflict with other apps, each with the reason.
 pub(crate) fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
     let mut by_team = BTreeMap::<_, Vec<_>>::new();
     for (object, team) in fleet.teams.objects() {

@@ -120,7 +120,7 @@ impl Scope {
     }
 }
 
-/// Checks that a team is granted all hosts of a certificate.
+/// Checks that a team has permission to use every host name that a certificate covers.
 pub(super) fn check_host_grants<'a>(
     fleet: &Fleet,
     team: &str,

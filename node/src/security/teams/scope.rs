@@ -19,8 +19,8 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Looks up the team and apps to which the caller's changes are restricted. Fails for a deployer who was removed
-    /// after the request was authenticated.
+    /// Looks up the team and apps to which an API caller's changes are restricted. Fails if the caller has the deployer
+    /// role and its user was removed after the request was authenticated.
     pub(crate) fn of(fleet: &Fleet, principal: Option<&Principal>) -> Result<Self, Denial> {
         let Some(Caller::User { name, role, team }) = principal.map(|principal| &principal.caller) else {
             return Ok(Self::default());

@@ -41,7 +41,7 @@ pub(super) fn observe(registry: &Registry, proxy: &Proxy) {
     gauge!("flotilla_metrics_series").set(registry.len() as f64);
 }
 
-/// Sets the Tokio runtime metrics of one group of threads, which may have one runtime each.
+/// Updates the Tokio runtime metrics for one named group of threads, summed over all of the group's runtimes.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; there are few threads and tasks")]
 fn observe_runtimes(registry: &Registry, name: &'static str, runtimes: &[RuntimeMetrics]) {
     let threads: usize = runtimes.iter().map(RuntimeMetrics::num_workers).sum();

@@ -56,7 +56,8 @@ enum Value {
 }
 
 impl Registry {
-    /// Creates an empty registry. Once it has `max` series, new per-route and per-target series are aggregated.
+    /// Creates an empty metrics registry. Once it holds `max` series, further routes and upstream targets are
+    /// aggregated instead of getting their own series.
     pub(super) fn new(bounds: BoundsFn, max: usize) -> Self {
         let (groups, descriptions) = (RwLock::default(), Mutex::default());
         let (since, count) = (samples::now(), AtomicUsize::new(0));
@@ -67,7 +68,7 @@ impl Registry {
         self.0.count.load(Relaxed)
     }
 
-    /// Sets the value of a counter whose total is maintained elsewhere.
+    /// Sets a counter metric to an absolute total that is counted outside the metrics registry.
     pub(super) fn set_total(&self, key: &Key, total: f64) {
         let bits = self.get_or_create(
             key,
@@ -264,7 +265,7 @@ impl Value {
         }
     }
 
-    /// The number of lines that this metric takes in the text format, each of which Prometheus counts as a series.
+    /// The number of lines that this metric takes in the Prometheus text format, each of which counts as a series.
     fn series_count(&self) -> usize {
         match self {
             Self::Counter(_) | Self::FloatCounter(_) | Self::Gauge(_) => 1,
@@ -284,7 +285,8 @@ impl Value {
     }
 }
 
-/// Returns the key of the series that aggregates all routes and targets beyond the series limit.
+/// Returns the key of the overflow metric series, which aggregates all routes and targets that get no series of their
+/// own because the limit on series is reached.
 fn overflow_key(key: &Key) -> Key {
     let label = |label: &Label| {
         let is_detail = matches!(label.key(), "route" | "target");

@@ -35,8 +35,8 @@ impl ModuleFiles {
         Self { dir: dir.join("served.modules"), referenced: Default::default() }
     }
 
-    /// Records which WebAssembly modules a saved copy of the last known good cluster state refers to. `slot` is the
-    /// index of that copy's file.
+    /// Records which WebAssembly modules one on-disk copy of the last known good cluster state (the state that this
+    /// node last served) refers to. `slot` is the index of that copy's file.
     pub(super) fn set_referenced(&mut self, slot: usize, fleet: &Fleet) {
         self.referenced[slot] = fleet.modules.keys().copied().collect();
     }

@@ -23,8 +23,8 @@ use crate::production::{
 
 const PUBLIC_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 100);
 const PRIVATE_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
-/// The address of the standby load balancer. Nodes accept PROXY protocol headers from it, so test clients use it to
-/// connect to a node directly.
+/// The address of the test deployment's standby load balancer. Nodes accept PROXY protocol headers from it, so test
+/// clients use it as their source address when they connect to a node directly.
 const STANDBY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 8);
 /// The number of requests, messages or body chunks in each session of a background test client.
 const ROUNDS: usize = 7;
@@ -111,7 +111,8 @@ impl Session {
         }
     }
 
-    /// Allocates source ports round robin, so that a port identifies a single connection for a long time.
+    /// Allocates the test client's next source port, round robin, so that a port identifies a single connection for a
+    /// long time.
     fn next_port(&mut self, transport: Transport) -> u16 {
         static CONNECTIONS: AtomicU32 = AtomicU32::new(0);
         let port = u16::try_from(10_000 + CONNECTIONS.fetch_add(1, Ordering::Relaxed) % 50_000).unwrap();

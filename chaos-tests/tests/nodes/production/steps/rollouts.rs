@@ -52,8 +52,8 @@ pub(super) async fn manual_rollback(deployment: &mut Deployment) {
     deployment.expected.versions.insert("shop", old);
 }
 
-/// Test step: checks that a node that joins or is undrained serves the stable version of an app while its canary awaits
-/// promotion.
+/// Test step: checks that a node that joins the cluster, or returns from a drain, serves the stable version of an app
+/// while the app's canary awaits promotion.
 pub(super) async fn join_and_drain(deployment: &mut Deployment) {
     let canary = start_canary(deployment).await;
     let token = flotilla("cluster token create").await.stdout;
@@ -148,7 +148,8 @@ async fn try_as_deployer(arguments: &str) -> Result<String, String> {
     .await
 }
 
-/// Creates a new token for the CI user, with the same command as the setup.
+/// Creates a new token for the test deployment's CI user, by repeating the `cluster user add` command that created that
+/// user.
 pub(super) async fn renew_deployer_token() {
     let token =
         flotilla("cluster user add ci --role deployer --team shop --app team=shop --uses 1000 --ttl 30d")

@@ -28,8 +28,8 @@ pub(in crate::production) fn page(app: &str, path: &str) -> String {
     format!("{app} {path}\n").repeat(200)
 }
 
-/// Handles a request to a test backend: responds with a [`page`], and reports the backend's version and the request
-/// headers added by the proxy in response headers.
+/// Handles a request to a test backend. The response body is a generated [`page`]; the response headers report the
+/// backend's version and echo the request headers that the proxy added.
 pub(super) async fn app(app: &'static str, version: u16, request: Request) -> Response {
     let path = request.uri().path();
     if version == SLOW_VERSION && path != "/healthz" {

@@ -140,7 +140,7 @@ struct Connection<L> {
     /// they leave the write buffer.
     checked: u64,
     buffer: Vec<u8>,
-    /// The Tokio runtime, which provides the paused clock used for resizing flow-control windows.
+    /// The fuzzer's Tokio runtime, whose paused clock provides the time used for resizing HTTP/2 flow-control windows.
     runtime: Runtime,
 }
 
@@ -248,7 +248,7 @@ impl<L: LocalPeer> Connection<L> {
         self.checked = mux.written() + mux.unsent().len() as u64;
     }
 
-    /// Simulates a socket write of at most `max` bytes.
+    /// Simulates the fuzzed HTTP/2 connection writing at most `max` bytes of its queued frames to the socket.
     fn flush(&mut self, max: usize) {
         self.check_output();
         let mut mux = self.local.mux();

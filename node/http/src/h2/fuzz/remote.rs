@@ -326,7 +326,7 @@ impl RemotePeer {
         }
     }
 
-    /// Returns the frames that end all open streams of the simulated remote peer.
+    /// Returns the HTTP/2 frames that end all open streams of the fuzzer's simulated remote peer.
     pub(super) fn end_streams(&self) -> Vec<u8> {
         let open = self.streams().into_iter().filter(|stream_id| !self.has_ended(*stream_id));
         open.flat_map(|stream_id| encode(DATA, END_STREAM, stream_id, &[])).collect()

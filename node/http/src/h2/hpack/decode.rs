@@ -53,7 +53,7 @@ impl Decoder {
         self.max_table_size = limit;
     }
 
-    /// Decodes a header block, and calls `on_header` for each header.
+    /// Decodes an HPACK header block, and calls `on_header` for each header.
     pub(crate) fn decode(
         &mut self,
         mut block: &[u8],
@@ -106,7 +106,7 @@ fn decode_int(block: &mut &[u8], bits: u32) -> Result<usize, DecodeError> {
     prefix_int::decode(block, bits).and_then(|number| usize::try_from(number).ok()).ok_or(DecodeError)
 }
 
-/// Decodes a string literal (RFC 7541 §5.2).
+/// Decodes an HPACK string literal (RFC 7541 §5.2).
 fn decode_string<'a>(
     block: &mut &'a [u8],
     huffman_buf: &mut Vec<u8>,

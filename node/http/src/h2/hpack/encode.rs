@@ -14,7 +14,7 @@ use crate::{
 
 /// Number of recently sent headers that the HPACK encoder tracks to detect repeated ones.
 const CACHE_SLOTS: usize = 64;
-/// Maximum length of a value that is inserted into the dynamic table, in bytes.
+/// Maximum length of a header value that the HPACK encoder inserts into its dynamic table, in bytes.
 const VALUE_BYTES_MAX: usize = 512;
 
 pub struct Encoder {
@@ -40,8 +40,8 @@ struct CacheEntry {
     /// The bits of a header's hash that are not used to choose its slot in the encoder's cache. They distinguish
     /// headers that map to the same slot.
     fingerprint: u32,
-    /// The total number of insertions into the HPACK dynamic table right after this header was inserted; 0 if it is not
-    /// in the table.
+    /// The HPACK dynamic table's insertion count right after this header was inserted, which identifies its entry; 0 if
+    /// the header is not in the table.
     inserted_at: u32,
     /// Whether this header in the HPACK encoder's cache has been sent again since the last hash collision on its cache
     /// slot.
@@ -65,7 +65,8 @@ impl Encoder {
         }
     }
 
-    /// Applies the peer's SETTINGS_HEADER_TABLE_SIZE, in bytes. The table never grows beyond the default size.
+    /// Applies the peer's SETTINGS_HEADER_TABLE_SIZE, in bytes. The HPACK dynamic table never grows beyond the default
+    /// size.
     pub(crate) fn set_max_table_size(&mut self, max: usize) {
         let max = max.min(DEFAULT_TABLE_BYTES);
         if max != self.table.max {

@@ -294,7 +294,7 @@ impl Mux {
         }
     }
 
-    /// Moves the received trailers to `out`, as HTTP/1.1 header lines.
+    /// Moves the trailers received on an HTTP/2 stream to `out`, as HTTP/1.1 header lines.
     #[inline]
     pub fn take_trailers(&mut self, slot: usize, out: &mut Vec<u8>) {
         out.append(&mut self.streams[slot].trailers);
@@ -347,7 +347,7 @@ mod tests {
         assert!(mux.streams[0].recv_buf.capacity() <= 4 * CHUNK.len());
     }
 
-    /// Delivers as much DATA on stream `id` as the flow-control windows allow.
+    /// Feeds the HTTP/2 connection under test as much DATA on stream `id` as the flow-control windows allow.
     fn fill(mux: &mut Mux, id: u32) {
         while let Ok(n @ 1..) = usize::try_from(mux.streams[mux.find(id).unwrap()].recv_window) {
             let chunk = &CHUNK[..n.min(CHUNK.len())];

@@ -132,8 +132,8 @@ impl Mux {
         capacity.min(WRITE_BUF_BYTES.saturating_sub(waiting)).min(QUANTUM_BYTES - stream.cycle_bytes)
     }
 
-    /// Queues a blocked stream for the next round of the send scheduler. A stream whose own flow-control window is
-    /// exhausted is resumed by a WINDOW_UPDATE instead.
+    /// Queues an HTTP/2 stream that is waiting for send capacity for the next scheduling round. A stream whose own
+    /// flow-control window is exhausted is resumed by a WINDOW_UPDATE instead.
     fn block_stream(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         if stream.send_window > 0 && !std::mem::replace(&mut stream.is_blocked, true) {

@@ -23,7 +23,8 @@ const SIGNATURE_BYTES: usize = 12;
 /// clients send so few bytes at once.
 const PEEK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Acquires the node's connection permit, and reads the PROXY header if the port accepts one from this peer.
+/// Admits an accepted connection under the node's connection limits, and reads its PROXY protocol header if the port
+/// accepts one from this peer.
 pub(super) async fn identify_client(
     worker: &Worker,
     timer: &Timer,

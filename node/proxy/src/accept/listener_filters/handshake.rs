@@ -105,8 +105,8 @@ pub(crate) enum AdmissionState {
     NodePermit(ConnectionPermit),
 }
 
-/// Performs the TLS handshake. `initial` is the configuration that serves the port, or that of any one of the apps that
-/// share it. `None` if the handshake failed, which is counted in the metrics.
+/// Performs the TLS handshake with a client. `initial` is the configuration of the app that serves the port, or of any
+/// one of the apps that share it. Returns `None` if the handshake failed, which is counted in the metrics.
 pub(super) async fn accept_tls(
     worker: &Worker,
     timer: &Timer,

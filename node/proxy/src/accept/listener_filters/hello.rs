@@ -47,7 +47,7 @@ pub(super) async fn read(stream: &TcpStream, is_http: bool) -> io::Result<Accept
     }
 }
 
-/// A client stream that records the first bytes read from it.
+/// A client's TCP stream that records the first bytes read from it, to detect a plain HTTP request on a TLS port.
 struct RecordingStream<'a> {
     stream: &'a TcpStream,
     prefix: [u8; 6],

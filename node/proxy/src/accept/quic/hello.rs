@@ -49,7 +49,7 @@ pub(crate) struct ConfigSelector {
     /// Random bits for choosing between two config generations in a traffic split.
     pub(crate) random: u64,
     pub(crate) initial_crypto: Arc<QuicServerConfig>,
-    /// Set if the handshake resumes a session, which quinn does not report.
+    /// Set if the QUIC handshake resumes a TLS session, which the quinn library does not report.
     pub(crate) is_resumed: Arc<AtomicBool>,
 }
 
@@ -120,7 +120,8 @@ impl crypto::ServerConfig for ConfigSelector {
     }
 }
 
-/// A TLS session that starts once the whole ClientHello has arrived.
+/// The TLS session of a QUIC connection, which starts only once the whole ClientHello has arrived, so that its settings
+/// can be selected by SNI.
 struct LazySession {
     selector: Arc<ConfigSelector>,
     version: u32,

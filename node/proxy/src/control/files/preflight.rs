@@ -8,8 +8,8 @@ use crate::{
     files::watch::{self, DisplayPath},
 };
 
-/// Fails if reading a file that the app's configuration refers to times out. Other errors are reported when the file is
-/// loaded, where its purpose is known.
+/// Reads the files that an app's configuration refers to, and fails only if a read times out. Other errors are reported
+/// later when the file is loaded, where its purpose is known.
 pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
     let mut paths: Vec<&Path> = Vec::new();
     for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {

@@ -90,7 +90,7 @@ pub(super) struct CheckResponse {
     denied: Option<DeniedHttpResponse>,
     #[prost(message, optional, tag = "3")]
     ok: Option<OkHttpResponse>,
-    /// The response for the client, set if the authorization service failed to reach a decision.
+    /// The HTTP response to send to the client if the `ext_authz` authorization service failed to reach a decision.
     #[prost(message, optional, tag = "5")]
     error: Option<DeniedHttpResponse>,
 }

@@ -61,7 +61,7 @@ pub(super) enum JwksSource {
 /// The CA certificates that the JWKS server's certificate is verified against. The proxy's control plane reloads their
 /// file when it changes.
 pub(super) struct RootCerts {
-    /// Path of the CA bundle; empty for the system's root certificates.
+    /// Path of the CA bundle for verifying the JWKS server; empty for the system's root certificates.
     file: PathBuf,
     tls: ArcSwap<ClientConfig>,
     stamps: ChangeDetector,

@@ -54,8 +54,8 @@ pub(super) enum JwtError {
     Missing,
     Malformed,
     Algorithm,
-    /// The token has critical header parameters, which a recipient must understand, and none are supported (RFC 7515
-    /// §4.1.11).
+    /// The JWT is rejected because it has critical header parameters (`crit`), which a recipient must understand, and
+    /// none are supported (RFC 7515 §4.1.11).
     Critical,
     /// The JWT's `typ` header shows that it is not an access token.
     Type,

@@ -5,7 +5,8 @@ use super::*;
 
 const MAX: u64 = 0;
 
-/// Feeds `wire` to a decoder in pieces of `piece` bytes. Returns the body, its trailers, and the leftover bytes.
+/// Feeds the encoded bytes `wire` to an HTTP/1 body decoder in pieces of `piece` bytes. Returns the body, its trailers,
+/// and the leftover bytes.
 fn read(framing: Framing, wire: &[u8], piece: usize) -> Result<(Vec<u8>, String, Vec<u8>), BodyError> {
     let mut body = BodyDecoder::default();
     body.begin(framing, MAX);

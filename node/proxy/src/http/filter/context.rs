@@ -103,7 +103,7 @@ pub(super) fn count(head: &Head) -> usize {
     pseudo_headers + head.iter().filter(is_visible).count()
 }
 
-/// Returns the `content-length` that a message has now, after any changes by filters.
+/// Returns the current `content-length` of an HTTP message, after any changes by WebAssembly filters.
 pub(super) fn content_length(head: &Head) -> Option<u64> {
     parse_length(head.get_all(KnownHeader::ContentLength).next()?)
 }

@@ -43,7 +43,7 @@ pub(super) enum Destination {
     Local(ProxyError),
 }
 
-/// A request that has been routed to a pool.
+/// An HTTP request that has been routed to an upstream pool.
 pub(super) struct RoutedRequest {
     /// The index of the upstream pool to which the request was routed.
     pub(super) pool: usize,

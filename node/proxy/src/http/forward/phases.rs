@@ -81,7 +81,8 @@ pub(crate) struct RouteMatch {
     pub(crate) is_preflight: bool,
 }
 
-/// Where the matched route sends a request, if authentication and filters allow it.
+/// The action of the matched route, such as forwarding to an upstream pool or responding directly. It applies only if
+/// authentication and WebAssembly filters allow the request.
 pub(crate) enum RouteAction<'a> {
     Pool(usize),
     Split(&'a Split),

@@ -86,7 +86,8 @@ pub(super) async fn hold<C: Downstream>(
     Ok(exchange)
 }
 
-/// Rejects the request of a banned client. Otherwise makes sure that a later ban aborts the request.
+/// Rejects the request if its client is banned. Otherwise registers the client's address, so that a later ban aborts
+/// the request.
 #[inline]
 pub(super) fn check_ban<C>(connection: &Connection<C>, exchange: &mut Exchange) -> Result<(), ProxyError> {
     let client = exchange.worker_config.client(connection.client_info.ip);

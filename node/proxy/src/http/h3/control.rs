@@ -25,8 +25,8 @@ pub(super) struct ControlStreams([Cell<bool>; 3]);
 /// An HTTP/3 connection error: the error code and the reason phrase.
 type H3Error = (VarInt, &'static str);
 
-/// Reads a unidirectional stream to its end, and closes the connection on a protocol violation. Closing has no effect
-/// if the connection is already closed.
+/// Reads a client's unidirectional HTTP/3 stream to its end, and closes the connection on a protocol violation, unless
+/// it is already closed.
 pub(super) async fn read_uni_stream(
     mut stream: RecvStream,
     connection: Connection,

@@ -38,13 +38,14 @@ use crate::{
 
 /// Maximum number of bytes to read at once from an HTTP/3 request stream.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Maximum size of a body chunk that is copied after its frame header, so that both are written together.
+/// Maximum size of an HTTP/3 body chunk that is copied into the write buffer after its frame header, so that both are
+/// written together.
 const COPY_MAX: usize = 4 * 1024;
 /// Maximum size of a trailer section, in bytes.
 pub(crate) const TRAILER_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the head of a response that the proxy generates itself, in bytes of HTTP/1.1 text.
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
-/// How long a client may pause in a request body that is being discarded, before STOP_SENDING is sent.
+/// How long an HTTP/3 client may pause in a request body that is being discarded, before the proxy sends STOP_SENDING.
 const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Largest HTTP/3 response, in bytes, for which the proxy does not wait for the client's acknowledgement: a response
 /// this small is sent at once, and retransmitted at once if lost.
@@ -121,7 +122,7 @@ struct RecvHalf {
     state: RecvState,
     /// The part of a QPACK-encoded header block received so far on this HTTP/3 stream.
     header_block: Vec<u8>,
-    /// Maximum size of a header block, in bytes.
+    /// Maximum size of an HTTP/3 header block, in bytes.
     header_list_max: usize,
     /// The trailers of the HTTP/3 request, serialized as header lines.
     trailers: Vec<u8>,
@@ -185,7 +186,7 @@ impl StreamIo {
         StreamIo { input, output, is_head: false, has_responded: false, window_share }
     }
 
-    /// Returns the index of this stream among the request streams of the connection.
+    /// Returns the index of this stream among the request streams of its HTTP/3 connection.
     pub(super) fn index(&self) -> u32 {
         u32::try_from(self.input.recv.id().index()).unwrap_or(u32::MAX)
     }
@@ -225,7 +226,7 @@ impl StreamIo {
         Poll::Ready(Ok(has_body))
     }
 
-    /// Whether the head of the final response was sent.
+    /// Whether the head of the final (non-1xx) response was sent on this HTTP/3 stream.
     pub(super) fn has_responded(&self) -> bool {
         self.has_responded
     }
@@ -253,8 +254,9 @@ impl StreamIo {
         self.output.bytes_written
     }
 
-    /// Waits until the client has received the whole response, as long as delivery makes progress, because closing an
-    /// idle connection discards data still in flight. Meanwhile the rest of the request is discarded.
+    /// Waits until the client has received the whole HTTP/3 response, or delivery stalls. Otherwise the QUIC connection
+    /// could be closed as idle, which discards data still in flight. Meanwhile the rest of the request is read and
+    /// discarded.
     pub(super) async fn finish(&mut self, worker: &Worker, timer: &Timer) {
         let StreamIo { input, output, window_share, .. } = self;
         let connection = input.connection.clone();
@@ -366,7 +368,8 @@ impl RecvHalf {
         self.state == RecvState::Body && self.content_length_left == Some(0)
     }
 
-    /// Checks that the frame whose header was just read is allowed at this point (RFC 9114 §4.1, §7.2).
+    /// Checks that the HTTP/3 frame whose header was just read is allowed at this point in the request stream (RFC 9114
+    /// §4.1, §7.2).
     fn validate_frame(&mut self) -> Result<(), RequestError> {
         let is_allowed = match self.frames.kind {
             frames::HEADERS => matches!(self.state, RecvState::Head | RecvState::Body),
@@ -440,7 +443,7 @@ impl RecvHalf {
 }
 
 impl SendHalf {
-    /// Writes the buffered bytes, and finishes the stream if the response is complete.
+    /// Writes the buffered bytes to the HTTP/3 stream, and finishes the stream if the response is complete.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.write_pos < self.write_buf.len() {
             let write = pin!(self.send.write(&self.write_buf[self.write_pos..])).poll(cx);
@@ -600,7 +603,8 @@ impl Downstream for StreamIo {
     }
 }
 
-/// Resets the stream if the response is incomplete, and sends STOP_SENDING if the request was not read to its end.
+/// On drop, resets the HTTP/3 stream if the response is incomplete, and sends STOP_SENDING if the request was not read
+/// to its end.
 impl Drop for StreamIo {
     fn drop(&mut self) {
         let is_complete = self.output.state == SendState::Done;

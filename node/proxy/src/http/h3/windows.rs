@@ -16,12 +16,12 @@ use quinn::{Connection, VarInt};
 
 use crate::config::Http2Limits;
 
-/// The medium receive window of a stream, in bytes, used while the flow-control memory budget has headroom. It allows
-/// 150 Mbit/s at a round-trip time of 100 ms.
+/// The receive window of an HTTP/3 stream in bytes, in the middle one of three sizes, used while the flow-control
+/// memory budget has headroom. It allows 150 Mbit/s at a round-trip time of 100 ms.
 const MEDIUM_BYTES: u32 = 2 << 20;
-/// The large receive window of a stream, in bytes, used while the flow-control memory budget covers it for all streams
-/// of a connection. Linux limits a TCP sender to this size too. More is not safe: quinn closes a connection at 1,024
-/// gaps in a stream, which packet loss at the end of slow start can leave in a larger window.
+/// The large receive window of an HTTP/3 stream, in bytes, used while the flow-control memory budget covers it for all
+/// streams of a connection. Linux limits a TCP sender to this size too. More is not safe: quinn closes a connection at
+/// 1,024 gaps in a stream's received data, which packet loss at the end of slow start can cause with a larger window.
 const LARGE_BYTES: u32 = 4 << 20;
 /// The initial and the maximum send window of an HTTP/3 connection: how many response bytes may be unsent or
 /// unacknowledged.
@@ -33,15 +33,16 @@ const STEP_BYTES: u64 = 64 << 10;
 /// The size class of the flow-control receive window that each stream of an HTTP/3 connection gets.
 #[derive(Clone, Copy)]
 pub(crate) enum StreamWindow {
-    /// The configured stream receive window, which is not charged to the flow-control memory budget.
+    /// The HTTP/3 stream receive window has its configured size, and is not charged to the memory budget for
+    /// flow-control windows.
     Initial,
     Medium,
     Large,
 }
 
 impl StreamWindow {
-    /// Chooses the stream receive window for a new connection. Half of the flow-control memory budget is left to the
-    /// connections that are already open.
+    /// Chooses the stream receive window size for a new HTTP/3 connection. Half of the process's memory budget for
+    /// flow-control windows is left to the connections that are already open.
     pub(crate) fn choose(budget: &WindowBudget, limits: &Http2Limits) -> StreamWindow {
         if !budget.has_headroom() {
             StreamWindow::Initial
@@ -79,8 +80,8 @@ fn window_for(buffered: u64) -> u64 {
 pub(super) struct Windows {
     quic: Connection,
     initial_receive_window: u64,
-    /// How many bytes an HTTP/3 stream may buffer without drawing on the flow-control memory budget. With that budget,
-    /// it may buffer up to `stream_max` bytes.
+    /// How many bytes an HTTP/3 stream may buffer without drawing on the process's memory budget for flow-control
+    /// windows. With memory from that budget, it may buffer up to the per-stream maximum (`stream_max`).
     stream_initial: u64,
     stream_max: u64,
     /// Total bytes of the connection's receive window that request bodies have reserved beyond the initial window of
@@ -140,9 +141,10 @@ pub(super) struct WindowShare {
     /// Bytes of the request body that had not been read at the last receive window adjustment; `u64::MAX` if the length
     /// is unknown.
     remaining: u64,
-    /// Bytes of the request body that were read since the last receive window adjustment.
+    /// Bytes of the HTTP/3 request body that were read since the last receive window adjustment.
     read: u64,
-    /// How many bytes of the connection's receive window this stream has reserved; included in [`Windows::claimed`].
+    /// How many bytes of the HTTP/3 connection's receive window this stream has reserved; included in the total for all
+    /// streams, [`Windows::claimed`].
     claimed: u64,
     /// Number of response bytes that had been written on this HTTP/3 stream when the send window was last adjusted.
     written: u64,

@@ -55,7 +55,7 @@ impl ClientInfo {
         ClientInfo::with_address_kind(client, AddressKind::Peer, local_port, is_secure)
     }
 
-    /// Like [`ClientInfo::new`], with an explicit address kind (client or load balancer).
+    /// Like [`ClientInfo::new`], but the caller states whether the address belongs to a client or to a load balancer.
     pub(crate) fn with_address_kind(
         client: SocketAddr,
         address_kind: AddressKind,

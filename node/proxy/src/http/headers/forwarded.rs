@@ -168,13 +168,14 @@ pub(super) fn host<'a>(request: &'a Head, client_info: &ClientInfo) -> Option<&'
     list_members(request, "x-forwarded-host").last().filter(|host| is_host(host))
 }
 
-/// Whether an `X-Forwarded-*` header from a trusted proxy is forwarded unchanged. The others are regenerated or
-/// removed: no downstream peer may set a header such as `X-Forwarded-User`.
+/// Whether an `X-Forwarded-*` header from a trusted proxy is forwarded unchanged, which only `X-Forwarded-Prefix` is.
+/// All other such headers are regenerated or removed: no downstream peer may set a header such as `X-Forwarded-User`.
 pub(super) fn is_preserved(header: &HeaderField<'_>) -> bool {
     header.name.eq_ignore_ascii_case(b"x-forwarded-prefix")
 }
 
-/// The forwarding headers to send upstream for a request from a trusted proxy: the same information, plus one hop.
+/// The `X-Forwarded-*` and `Forwarded` headers to send upstream for a request from a trusted proxy: the information
+/// that it supplied, with its own address appended as a further hop.
 pub(super) struct ForwardedHeaders {
     headers: Vec<(&'static str, Vec<u8>)>,
 }

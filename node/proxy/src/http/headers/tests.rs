@@ -18,7 +18,7 @@ fn check_request(head: &Head) -> Result<Framing, BadRequest> {
     super::check_request(head, &Method::from_bytes(head.method()).unwrap())
 }
 
-/// The request head as it is sent upstream.
+/// Serializes a test request's head as HTTP/1 text, as it is sent upstream.
 fn serialized(head: &Head) -> String {
     let mut out = Vec::new();
     head.write_request_line(&mut out);

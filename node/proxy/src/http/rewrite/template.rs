@@ -82,8 +82,8 @@ const VARIABLES: [(&str, Variable); 12] = [
 ];
 
 impl Template {
-    /// Parses a configured request header value as a template; `None` if it has no placeholders. `pattern` is the
-    /// route's path regex.
+    /// Parses a configured request header value as a template; `None` if it has no placeholders such as `{client_ip}`
+    /// or `$1`. `pattern` is the route's path regex, whose capture groups `$1` and the like refer to.
     pub(crate) fn for_header(text: &str, pattern: Option<&Regex>) -> Option<Template> {
         Template::parse(text, pattern, push_variables)
     }
@@ -116,7 +116,8 @@ impl Template {
         self.parts.contains(&Part::Variable(Variable::RequestId))
     }
 
-    /// Returns the client's address if the template is only `{client_ip}`. This most common template needs no buffer.
+    /// Returns the client's address if a header value template consists only of the placeholder `{client_ip}`. This
+    /// most common template can be expanded without a buffer.
     pub(super) fn as_client_ip<'a>(&self, client_info: &'a ClientInfo) -> Option<&'a [u8]> {
         let is_client_ip = matches!(*self.parts, [Part::Variable(Variable::ClientIp)]);
         is_client_ip.then(|| client_info.client_ascii()).filter(|address| !address.is_empty())

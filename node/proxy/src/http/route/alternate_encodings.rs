@@ -9,12 +9,12 @@ use crate::http::path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spellings {
     None,
-    /// The route's path condition is also matched against the path as the client sent it, and against its other
-    /// percent-encodings from [`path::alternate_spellings`].
+    /// The route's path condition is matched not only against the normalised request path, but also against the path as
+    /// the client sent it and its other percent-encodings from [`path::alternate_spellings`].
     Encoded,
-    /// A route's path condition is matched not only against the normalised request path, but also against the raw path
-    /// and its alternative percent-encodings, each also with `~` encoded as `%7E`. This applies even to a path without
-    /// escapes.
+    /// Matching mode for a route's path condition that contains `%7E` (an encoded `~`). Besides the normalised request
+    /// path, the raw path and its alternative percent-encodings are tried, each also with `~` encoded as `%7E`, even if
+    /// the path has no escapes.
     EncodedTilde,
 }
 

@@ -7,7 +7,7 @@ use crate::http::{headers::BadRequest, path};
 /// services, WebAssembly filters and tower middleware layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathConsumers {
-    /// Route matching is the only part of the proxy that depends on the request path, so the path can be checked by
+    /// Only route matching depends on the request path. An ambiguous path can therefore be checked for safety by
     /// repeating the match for each way in which an upstream server may interpret it.
     Routes,
     /// Besides routing, an authorization service, a WebAssembly filter or a middleware layer also depends on the
@@ -89,9 +89,9 @@ impl Router {
             || path::interpretations(path).is_some_and(|mut candidates| candidates.all(matches_route))
     }
 
-    /// Returns the upstream pool of a route if the route forwards requests unchanged; `None` otherwise, or if each
-    /// route has its own rate limit. Two such routes to one pool differ at most in their timeout, so a client gains
-    /// nothing from an ambiguous path that could match either.
+    /// Returns the upstream pool of a route that forwards requests unchanged; `None` for other routes, or if each route
+    /// has its own rate limit. Two such routes to the same pool differ at most in their timeout, so a request path that
+    /// could be interpreted as matching either is safe to forward.
     fn plain_pool(&self, route: Option<usize>) -> Option<usize> {
         if self.has_per_route_rate_limit {
             return None;

@@ -199,7 +199,8 @@ impl Indexer for CelHeaders<'_> {
     }
 }
 
-/// The headers, keyed by lower-case name. Repeated headers are merged into one value (RFC 9110 §5.3).
+/// Returns the request headers as a map for CEL expressions, keyed by lower-case name. Repeated headers are merged into
+/// one value (RFC 9110 §5.3).
 fn headers(head: Option<&Head>) -> CelMap<'_> {
     let mut merged: HashMap<String, Cow<'_, str>> = HashMap::new();
     for header in head.into_iter().flat_map(|head| head.iter()) {

@@ -26,7 +26,7 @@ const PROGRAM_BYTES_MAX: usize = 128 * 1024;
 /// The parts of a request that routes match against.
 #[derive(Clone, Copy)]
 pub(crate) struct RouteRequest<'a> {
-    /// The `Host` header as received, in any case, with or without a port.
+    /// The `Host` header as received, in upper or lower case, with or without a port.
     pub(crate) host: &'a [u8],
     /// The request path, without the query.
     pub(crate) path: &'a str,
@@ -36,7 +36,7 @@ pub(crate) struct RouteRequest<'a> {
     /// it needed no normalisation, or has dot segments and so may resolve to an entirely different path.
     pub(crate) sent_path: Option<&'a str>,
     pub(crate) method: &'a Method,
-    /// The address of the client, as text.
+    /// The client's address as text, for matching against route conditions.
     pub(crate) client: &'a [u8],
     /// The head of the request that is matched against the routes, as received; `None` if only a host name is known.
     pub(crate) head: Option<&'a Head>,

@@ -47,8 +47,9 @@ impl PoolCookie {
         PoolCookie::new(format!("{session}{SUFFIX}"), Kind::WithSession(session.to_owned()), pool)
     }
 
-    /// Creates an affinity cookie with the attributes of a sticky cookie. `pools` are the sorted names of the split's
-    /// pools: splits between the same pools share the cookie, and others do not overwrite it.
+    /// Creates the cookie that keeps a client on one upstream pool of a traffic split, with the attributes of the given
+    /// sticky session cookie. Its name is derived from `pools`, the sorted names of the split's pools, so splits
+    /// between the same pools share the cookie and others do not overwrite it.
     pub(super) fn standalone(sticky: &StickyCookie, pools: &[&str], pool: &str) -> PoolCookie {
         let name =
             format!("{}{SPLIT_INFIX}{:08x}", sticky.name, hash_key::hash(pools.join(" ").as_bytes()) >> 32);

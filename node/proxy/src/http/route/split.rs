@@ -65,8 +65,8 @@ impl Split {
         self.cumulative_weights.iter().map(|(_, pool)| *pool)
     }
 
-    /// Gives a weighted traffic split its own pool affinity cookie if it has no `sticky` setting but one of its pools
-    /// uses a sticky session cookie. `pools` holds all pools of the app.
+    /// Enables a cookie that keeps each client in one pool of a weighted traffic split, if one of those pools uses
+    /// sticky sessions and the split has no `sticky` key configured. `pools` holds all upstream pools of the app.
     pub(super) fn keep_sticky_sessions(
         &mut self,
         config: &SplitConfig,
@@ -88,7 +88,8 @@ impl Split {
         self.sticky.is_none() && !self.cookies.is_empty()
     }
 
-    /// Returns the affinity cookie for a pool, if the response to this request may have to set it.
+    /// Returns the cookie that pins a client to one upstream pool of a traffic split, if the response to this request
+    /// may have to set it.
     pub(crate) fn cookie(&self, pool: usize, request: &Head) -> Option<Arc<PoolCookie>> {
         let (_, cookie) = self.cookies.iter().find(|(index, _)| *index == pool)?;
         (!self.has_own_cookie() || !cookie.is_in(request)).then(|| Arc::clone(cookie))
@@ -99,9 +100,9 @@ impl Split {
         self.cookies.iter().find(|(_, cookie)| cookie.is_in(request)).map(|(pool, _)| *pool)
     }
 
-    /// Returns an upstream pool in which the client has a sticky session, for a request that lacks the cookie that pins
-    /// clients to a pool of this traffic split. Adding or removing a pool renames that cookie, so a pool named by such
-    /// a cookie under another name is preferred.
+    /// For a request without this traffic split's pool affinity cookie, returns an upstream pool in which the client
+    /// has a sticky session. The cookie's name changes when a pool is added or removed, so a pool named in an affinity
+    /// cookie with another name is preferred.
     pub(crate) fn pool_with_session(
         &self,
         request: &Head,

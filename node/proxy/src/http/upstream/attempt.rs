@@ -50,7 +50,8 @@ struct Attempt<'a, F> {
     /// How many bytes of the request had been written upstream before the current attempt to send it.
     written_before: u64,
     interim_bytes: usize,
-    /// Whether the upload waits for the endpoint to accept data, rather than for the client to provide it.
+    /// Whether sending the request body is waiting for the upstream endpoint to accept data, rather than for the client
+    /// to provide it.
     is_blocked: bool,
     /// How long the client may pause while sending the request body.
     read_timeout: Duration,
@@ -69,7 +70,7 @@ fn min_timeout(one: Duration, other: Duration) -> Duration {
     }
 }
 
-/// Sends the request and reads the response head. Returns how far the upload had progressed by then.
+/// Sends the request upstream and reads the response head. Returns how much of the request body had been sent by then.
 pub(super) fn send<'a, F: RequestSource>(
     worker: &'a Worker,
     worker_config: &'a WorkerConfig,

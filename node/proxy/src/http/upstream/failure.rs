@@ -15,8 +15,8 @@ const HEAD_TOO_LARGE: &str = "the response of the target has more than 1000 head
 
 /// Why an upstream attempt produced no response.
 pub(super) enum AttemptError {
-    /// The endpoint closed the connection without sending any response bytes. `is_unsent`: no request bytes had been
-    /// sent either.
+    /// The upstream endpoint closed the connection without sending any response bytes. `is_unsent` is true if no
+    /// request bytes had been sent either.
     Stale {
         is_unsent: bool,
     },
@@ -27,8 +27,8 @@ pub(super) enum AttemptError {
     /// The upstream endpoint refused the HTTP/2 stream, possibly only because the connection had reached its limit on
     /// concurrent streams.
     TooManyStreams,
-    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have processed the
-    /// request.
+    /// The upstream endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed` is true if the endpoint
+    /// cannot have processed the request.
     Http1Required {
         is_unprocessed: bool,
     },

@@ -64,7 +64,8 @@ pub(super) struct Lease {
     table: Rc<Table>,
     id: u64,
     credentials: Option<Credentials>,
-    /// The client's existing dedicated upstream connection, held until the request's first attempt takes it.
+    /// The existing upstream connection that is dedicated to this client because of NTLM or Negotiate authentication.
+    /// It is held here until the request's first attempt takes it.
     existing: Option<IdleConnection>,
     /// Whether the current attempt reuses the client's existing dedicated upstream connection.
     is_reused: bool,
@@ -87,7 +88,8 @@ struct Entry {
     id: u64,
     scope: Scope,
     status: AuthStatus,
-    /// The upstream connection dedicated to this client, while it is idle; `None` while a request is using it.
+    /// The upstream connection dedicated to this client for NTLM or Negotiate authentication, while it is idle; `None`
+    /// while a request is using it.
     idle: Option<IdleConnection>,
     /// When a request last took this upstream connection, in milliseconds of the worker's clock.
     leased_at: u64,
@@ -150,7 +152,7 @@ impl UpstreamRequest<'_> {
 }
 
 impl Lease {
-    /// Leases an existing or new upstream connection that is dedicated to one client, as NTLM and Negotiate
+    /// Acquires an existing or new upstream connection that is dedicated to one client, as NTLM and Negotiate
     /// authentication require. Returns `None` if the request uses a shared, pooled connection.
     pub(super) async fn acquire(
         worker: &Worker,
@@ -196,7 +198,8 @@ impl Lease {
         Ok(Some(Box::new(Lease { table, id, credentials, existing, is_reused: false, http2: None })))
     }
 
-    /// The endpoint of the client's existing dedicated upstream connection, if any.
+    /// The endpoint of the upstream connection that is dedicated to this client for NTLM or Negotiate authentication,
+    /// if there is one.
     pub(super) fn endpoint(&self) -> Option<&LocalEndpoint> {
         self.existing.as_ref().map(|idle| &*idle.endpoint)
     }
@@ -258,8 +261,8 @@ impl Lease {
         entries.push(entry);
     }
 
-    /// Keeps the dedicated upstream connection for the same client's next request. `conn` is `None` if an HTTP/1.1
-    /// connection cannot be reused.
+    /// Keeps an upstream connection that is dedicated to one client (for NTLM or Negotiate) for that client's next
+    /// request. `conn` is `None` if an HTTP/1.1 connection cannot be reused.
     pub(super) fn release(&mut self, endpoint: &Rc<LocalEndpoint>, conn: Option<UpstreamConn>) {
         let connection = match conn {
             Some(conn) if conn.is_http2() => self.http2.take().map(Transport::Http2),

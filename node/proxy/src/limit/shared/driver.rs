@@ -47,7 +47,8 @@ impl InFlightLimit {
         Self { semaphore, limit }
     }
 
-    /// Waits for a permit of the concurrency limit; `None` if there is none within `pending_timeout`.
+    /// Waits for a permit under an app's fleet-wide concurrency limit in a simulation; `None` if none is available
+    /// within `pending_timeout`.
     pub async fn acquire(&self, pending_timeout: Duration) -> Option<Permit> {
         let try_acquire = || self.semaphore.try_acquire_leased(self.limit, self.limit);
         let granted = semaphore::wait(&self.semaphore.queue, try_acquire, |_| Poll::<()>::Pending);

@@ -39,7 +39,7 @@ pub(crate) enum Resource {
     /// The concurrent requests and sessions at one endpoint address of an upstream pool, which the `target_hard`
     /// setting limits.
     Target { pool: String, address: String },
-    /// The connections from one client address, limited by `max_connections_per_ip`.
+    /// A concurrency limit on the connections from one client address, set by `max_connections_per_ip`.
     Client(IpAddr),
 }
 
@@ -293,8 +293,8 @@ impl Lease {
 }
 
 impl Leases {
-    /// Returns the state of the permits allocated to this proxy under each fleet-wide concurrency limit, for its next
-    /// usage report to the node that coordinates those limits. Allocations that are no longer used are given up.
+    /// Returns the state of this proxy's allocated permits under each fleet-wide concurrency limit, to be sent to the
+    /// node that allocates them. Allocations that are no longer used are given up.
     pub(super) fn take_reports(&self, extent: Extent, now: u64) -> Vec<LeaseReport> {
         let mut ids = std::mem::take(&mut *lock(&self.changed));
         if extent == Extent::Full || now >= self.swept_at.load(Relaxed) + nanos(SWEEP_INTERVAL) {

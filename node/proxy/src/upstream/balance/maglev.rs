@@ -47,8 +47,8 @@ struct Permutation {
     endpoint: u32,
     next: usize,
     skip: usize,
-    /// Number of Maglev table slots that the endpoint takes per round of filling the table, where the endpoint with the
-    /// highest weight takes one. `credit` is the fractional remainder from earlier rounds.
+    /// The endpoint's weight relative to the highest one, which is the number of Maglev table slots that it takes per
+    /// round of filling the table. The field `credit` carries the fractional remainder between rounds.
     share: f64,
     credit: f64,
 }

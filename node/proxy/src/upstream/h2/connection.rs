@@ -48,7 +48,7 @@ const WINDOW_GROWTH_MAX: u64 = 16 * GROWN_BYTES_MAX;
 /// The pool's handle to an upstream HTTP/2 connection. Once it is dropped, the connection closes after its last request.
 pub(crate) struct ClientConn {
     state: Rc<RefCell<SharedState>>,
-    /// Whether the connection has been used since [`ClientConn::is_idle`] was last called.
+    /// Whether the upstream HTTP/2 connection has been used since the last idle check, [`ClientConn::is_idle`].
     is_used: bool,
     /// When the upstream HTTP/2 connection was last observed in use, as a timestamp in milliseconds.
     last_used_at: u64,
@@ -303,8 +303,9 @@ impl ConnTask {
         }
     }
 
-    /// Flushes the remaining output, and discards input until the endpoint closes too. If the socket were closed
-    /// earlier, a WINDOW_UPDATE from the endpoint would reset it and discard the end of an upload or a tunnel.
+    /// Closes an upstream HTTP/2 connection: flushes the remaining output, and discards input until the endpoint closes
+    /// too. If the socket were closed earlier, a WINDOW_UPDATE from the endpoint would cause a TCP reset, which
+    /// discards the end of an upload or a tunnel.
     async fn close(&mut self) -> io::Result<()> {
         poll_fn(|cx| poll_flush_frames(&mut self.state.borrow_mut().streams.mux, cx, &mut self.io)).await?;
         poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await?;

@@ -32,7 +32,8 @@ pub(super) struct HttpCheck<'a> {
 }
 
 impl HttpCheck<'_> {
-    /// Sends a GET request and checks the response. The error is the reason why the endpoint is unhealthy.
+    /// Runs an HTTP health check: sends a GET request and checks the response. The error is the reason why the endpoint
+    /// is unhealthy.
     pub(super) async fn run(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -20,8 +20,8 @@ fn file_stamps() -> [FileStamp; 2] {
     [HOSTS, RESOLV_CONF].map(|path| FileStamp::from_path(PathBuf::from(path)))
 }
 
-/// Reads `/etc/hosts` and `/etc/resolv.conf`, or only `/etc/hosts` if the DNS servers are given. A missing file counts
-/// as empty.
+/// Reads `/etc/hosts` and `/etc/resolv.conf`, or only `/etc/hosts` if the caller supplies the DNS servers. A missing
+/// file counts as empty.
 fn read(servers: Option<&ResolvConf>) -> SystemConfig {
     let text = |path: &str| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     let servers = servers.cloned().unwrap_or_else(|| {

@@ -82,7 +82,8 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion
     }
 }
 
-/// The current time on the cluster's monotonic clock, which differs between clusters, and on the wall clock.
+/// The current time on two clocks: the cluster's monotonic clock, whose readings are not comparable between clusters,
+/// and the wall clock.
 #[derive(Clone, Copy)]
 pub(super) struct Clocks {
     pub(super) fleet: Timestamp,

@@ -240,7 +240,7 @@ fn describe_scope(app: Option<&str>) -> String {
     app.unwrap_or("all apps").to_owned()
 }
 
-/// Names the first few networks and counts the rest, for the audit log.
+/// Formats a list of banned or unbanned IP networks for the audit log: the first few in full, and a count of the rest.
 fn summarize(networks: &[IpNet]) -> String {
     const NAMED_MAX: usize = 3;
     let named = networks.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");

@@ -69,7 +69,7 @@ pub(super) async fn set_maintenance(
 }
 
 /// Pauses an app or puts it in maintenance mode; a `duration_ms` of 0 ends the pause or maintenance. The end is
-/// recorded even if this node knows of neither, because other nodes may.
+/// recorded even if this node has no record of that pause or maintenance, because other nodes may have one.
 async fn write(
     call: &Call,
     key: Key,

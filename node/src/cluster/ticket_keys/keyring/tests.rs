@@ -113,8 +113,8 @@ struct Simulation {
     nodes: Vec<Node>,
     exchanges: Vec<Exchange>,
     loss: f64,
-    /// When each simulated TLS session ticket key was generated, and in which epoch (the period for which nodes may
-    /// share it), indexed by key number.
+    /// For each simulated TLS session ticket key, indexed by key number: when it was generated, and in which epoch.
+    /// Keys are valid only within their epoch.
     generated: Vec<(Duration, u8)>,
 }
 

@@ -16,7 +16,8 @@ fn request(headers: &str) -> Head {
     head
 }
 
-/// The client info for a request from the load balancer 10.0.0.1, with 10.0.0.0/8 and fd00::/8 trusted.
+/// Derives the client's details from the forwarding headers of a test request that came from the load balancer
+/// 10.0.0.1, with 10.0.0.0/8 and fd00::/8 as trusted proxies.
 fn client_info_of(head: &Head) -> ClientInfo {
     let trusted = Networks::new(&["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()]);
     let mut client_info = ClientInfo::new(SocketAddr::from(([10, 0, 0, 1], 4711)), 8080, false);

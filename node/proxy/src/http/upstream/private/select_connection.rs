@@ -8,8 +8,8 @@ pub(super) enum AuthStatus {
     /// The upstream server has sent an NTLM or Negotiate challenge on this connection, and waits for the client's
     /// reply.
     Challenged,
-    /// A multi-step NTLM or Negotiate handshake has succeeded on the connection. Repeating it on another connection
-    /// costs more than a short wait for this one.
+    /// A multi-step NTLM or Negotiate handshake has succeeded on the upstream connection. Repeating it on another
+    /// connection costs more than a short wait for this one to become free.
     LoggedIn,
     /// The connection's authentication status is unknown: the NTLM or Negotiate handshake took a single step, has
     /// failed, or has only just started.
@@ -38,15 +38,17 @@ pub(super) enum Choice {
     Pooled,
 }
 
-/// Chooses the upstream connection for a request from an HTTP/1 client. Such a client sends one request at a time, so
-/// it has one dedicated connection per pool, whatever its authentication status.
+/// Chooses the upstream connection for a request from an HTTP/1 client that may use NTLM or Negotiate, which
+/// authenticate a connection. Such a client sends one request at a time, so it has one dedicated connection per pool,
+/// whatever its authentication status.
 pub(super) fn for_http1(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     candidates.first().map_or(without_connection(credentials), |&(id, _, _)| Choice::Existing(id))
 }
 
 /// Chooses the upstream connection for a request from an HTTP/2 or HTTP/3 client, which may run several NTLM or
-/// Negotiate handshakes at once. A reply does not identify its challenge, so replies are paired with challenges in
-/// order, and no other request may come between the two. `candidates`: oldest first.
+/// Negotiate handshakes at once. The client's reply to an authentication challenge does not identify that challenge, so
+/// replies are paired with challenges in order, and no other request may use the connection in between. `candidates`
+/// are the client's dedicated connections, oldest first.
 pub(super) fn for_stream(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     use AuthStatus::{Challenged, LoggedIn, Unknown};
     use Usage::{Busy, Idle};

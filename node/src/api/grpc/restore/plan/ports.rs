@@ -7,8 +7,8 @@ use flotilla_spec::{AppName, Replicas};
 
 use super::{RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
-/// Maximum number of (app, node) pairs in one command that reserves ports during a backup restore, so that the command
-/// fits into a Raft log entry.
+/// Maximum number of (app, node) pairs in one command that sets aside the apps' former listening ports during a backup
+/// restore, so that the command fits into a Raft log entry.
 const RESERVATIONS_PER_CHANGE: usize = 4_096;
 
 impl RestorePlanner<'_> {
@@ -93,7 +93,7 @@ fn differences(
     found
 }
 
-/// Formats the ports of one `listen` entry on all nodes: `port 20000 on n1, port 20003 on n2`.
+/// Formats the port that one of an app's listeners has on each node, such as `port 20000 on n1, port 20003 on n2`.
 fn locations(by_node: &PortsByNode, entry: usize) -> String {
     let all =
         by_node.iter().filter_map(|(node, ports)| Some(format!("port {} on {node}", ports.get(entry)?)));

@@ -30,7 +30,8 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Attributes a change that restores a secret or certificate to the team that owns the object in the backup.
+    /// Marks a change that restores a secret or certificate as made for the team that owned it in the backup, so that
+    /// the team owns it again.
     pub(super) fn for_owner(&self, object: &Object, change: Change) -> Change {
         change.in_team(self.backup.teams.team_of(object), self.fleet.index)
     }
