@@ -1,8 +1,12 @@
 # Three nodes as a StatefulSet. Build the image with `deploy/package image` and push it to your registry.
 #   kubectl apply -f deploy/kubernetes.yaml
 #   kubectl exec flotilla-0 -- /flotilla cluster init --name fra
+#   kubectl exec flotilla-0 -- /flotilla cluster token create --uses 1000 --ttl 10y |
+#     kubectl create secret generic flotilla-join --from-file=token=/dev/stdin
 #   kubectl exec -i flotilla-0 -- /flotilla app apply -f - < web.toml
-# Pods become ready once the cluster exists. An app on port 8080 is then available on port 80 of the service `web`.
+# The other pods join when the kubelet has mounted that secret, within about a minute, and so does every pod that
+# `kubectl scale` adds later. Anyone who can read the secret can add a node. Before scaling down, run `flotilla node remove`.
+# An app on port 8080 is available on port 80 of the service `web`. Its targets may be "k8s:NAMESPACE/SERVICE:PORT".
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -15,6 +19,31 @@ data:
 
     [join]
     addresses = ["flotilla-0.flotilla:7400", "flotilla-1.flotilla:7400", "flotilla-2.flotilla:7400"]
+    token_file = "/etc/flotilla-join/token"
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: flotilla
+---
+# Allows `k8s:` targets in this namespace. Repeat the Role and its binding in other namespaces, or use a ClusterRole.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: flotilla
+rules:
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: flotilla
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: flotilla }
+subjects:
+  # In another namespace, add the `namespace` of the service account.
+  - { kind: ServiceAccount, name: flotilla }
 ---
 # DNS names for peer discovery, published even before the pods are ready.
 apiVersion: v1
@@ -56,6 +85,7 @@ spec:
     metadata:
       labels: { app: flotilla }
     spec:
+      serviceAccountName: flotilla
       # Longer than [traffic] drain.
       terminationGracePeriodSeconds: 60
       securityContext:
@@ -96,10 +126,14 @@ spec:
               drop: [ALL]
           volumeMounts:
             - { name: settings, mountPath: /etc/flotilla, readOnly: true }
+            - { name: join, mountPath: /etc/flotilla-join, readOnly: true }
             - { name: data, mountPath: /var/lib/flotilla }
       volumes:
         - name: settings
           configMap: { name: flotilla }
+        - name: join
+          # The secret is created after the first pod has started.
+          secret: { secretName: flotilla-join, optional: true }
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -6,6 +6,7 @@
 //!
 //! The invariants that are checked after every log entry and every step are in `history` and in `Simulation::check`.
 
+pub mod bans;
 pub mod disaster;
 pub mod disk;
 pub mod history;

@@ -29,6 +29,8 @@ use std::{
 
 use flotilla_chaos_tests::simulation::{self, RunSummary};
 
+#[path = "simulation/bans.rs"]
+mod bans;
 #[path = "simulation/limits.rs"]
 mod limits;
 
@@ -127,12 +129,15 @@ fn failure_reason(run: &Output) -> String {
 /// Returns the simulation seeds in the range given by the environment variable `SEEDS=FROM..TO`, or by default those
 /// that CI runs.
 fn seeds(scenario: Scenario) -> Vec<u64> {
-    let Ok(range) = std::env::var("SEEDS") else {
-        return match scenario {
-            Scenario::Faults => REGRESSION_SEEDS.iter().map(|(seed, _)| *seed).chain(SEEDS).collect(),
-            Scenario::Disaster => DISASTER_SEEDS.collect(),
-        };
-    };
+    match scenario {
+        Scenario::Faults => seeds_or(REGRESSION_SEEDS.iter().map(|(seed, _)| *seed).chain(SEEDS)),
+        Scenario::Disaster => seeds_or(DISASTER_SEEDS),
+    }
+}
+
+/// Returns the simulation seeds in the environment variable `SEEDS`, such as `0..100`, or `default` if it is not set.
+fn seeds_or(default: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let Ok(range) = std::env::var("SEEDS") else { return default.into_iter().collect() };
     let (from, to) = range.split_once("..").expect("SEEDS=FROM..TO");
     (from.parse().unwrap()..to.parse().unwrap()).collect()
 }

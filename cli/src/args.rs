@@ -4,8 +4,8 @@ use clap::{Command, CommandFactory as _, Parser, Subcommand};
 
 use crate::{
     app, audit, balancer, ban, bench, cert, check, cluster, complete, completion, context, debug, dev,
-    events, explain, globals::RawGlobalArgs, lb, logs, man, node, proxy, rollout, secret, sync, tap, target,
-    team, top, whoami,
+    events, explain, globals::RawGlobalArgs, lb, logs, man, node, proxy, rollout, secret, status, sync, tap,
+    target, team, top, whoami,
 };
 
 mod help;
@@ -20,7 +20,7 @@ mod help;
     after_help = "Examples:
   flotilla dev                              run three nodes and a demo app on this machine
   flotilla app apply -f web.toml            create or update apps and wait until they are serving
-  flotilla cluster status                   show the leader and the replication lag
+  flotilla status                           show the health of the whole fleet
 
 Exit codes:
   0 done         1 failed       2 usage or invalid spec    3 unreachable    4 no leader
@@ -92,6 +92,14 @@ pub(crate) enum CliCommand {
   flotilla ban remove 192.0.2.0/24"
     )]
     Ban(ban::BanCommand),
+    /// Purge the HTTP cache
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  flotilla cache purge shop --url https://shop.example/products/7
+  flotilla cache purge shop --tag product-7"
+    )]
+    Cache(crate::cache::CacheCommand),
     Sync(sync::Args),
     /// Keep external load balancers in sync with the nodes that serve each app
     #[command(
@@ -111,6 +119,7 @@ pub(crate) enum CliCommand {
   flotilla balancer export nginx --servers-only --file /etc/nginx/flotilla.conf --watch --exec 'nginx -s reload'"
     )]
     Lb(lb::LbCommand),
+    Status(status::Args),
     Top(top::Args),
     Tap(tap::Args),
     Check(check::Args),
@@ -184,7 +193,7 @@ pub(crate) enum CliCommand {
     Version,
 }
 
-/// Returns the command tree, with its aliases and its grouped help.
+/// Returns the CLI's clap command tree, with subcommand aliases and with the subcommands grouped in `--help`.
 pub(crate) fn command() -> Command {
     help::group_commands(with_aliases(Cli::command()))
 }

@@ -2,9 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use flotilla_api::v1::{
-    App, Finding, ListAppsRequest, ListTargetsRequest, NodeSurvey, SurveyRequest, Target,
-};
+use flotilla_api::v1::{Finding, HealthReply, ListTargetsRequest, NodeSurvey, SurveyRequest, Target};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -12,6 +10,7 @@ use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    health,
     humanize::plural,
     output::{OutputArg, Style},
 };
@@ -52,7 +51,8 @@ pub(crate) struct Args {
 #[derive(Debug, Default)]
 struct FleetSnapshot {
     surveys: Vec<NodeSurvey>,
-    apps: Vec<App>,
+    /// The health of the fleet; empty if `flotilla check` examines only one node.
+    health: HealthReply,
     targets: Vec<Target>,
     now_ms: u64,
     /// Whether `flotilla check` queried only one node (`--local`) instead of the whole cluster.
@@ -136,10 +136,10 @@ async fn fetch_snapshot(client: &Client, is_local: bool) -> Result<FleetSnapshot
     }
     snapshot.surveys.sort_by(|one, other| one.node.cmp(&other.node));
     if !is_local {
-        let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
+        snapshot.health = health::fetch(client).await?;
         let request = ListTargetsRequest::default();
         let targets = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await?;
-        (snapshot.apps, snapshot.targets, snapshot.now_ms) = (apps.apps, targets.targets, targets.now_ms);
+        (snapshot.targets, snapshot.now_ms) = (targets.targets, targets.now_ms);
     }
     Ok(snapshot)
 }

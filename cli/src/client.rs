@@ -118,7 +118,17 @@ impl Client {
     /// Creates a client for the nodes at `addresses`, which are tried in order and connected lazily. If `addresses` is
     /// empty, every request fails with a usage error.
     pub(crate) fn new(addresses: &[String]) -> Self {
-        Self::with_dialer(addresses, Dialer::new(Contexts::load()))
+        Self::with_context(addresses, None)
+    }
+
+    /// Creates a client that presents the certificate of the named CLI context, if the nodes at `addresses` accept it.
+    pub(crate) fn with_context(addresses: &[String], context: Option<&str>) -> Self {
+        Self::with_dialer(addresses, Dialer::new(Contexts::load_preferring(context)))
+    }
+
+    /// Creates a client that presents the certificate in `context`, and never falls back to another one or to none.
+    pub(crate) fn with_only(addresses: &[String], context: context::store::Context) -> Self {
+        Self::with_dialer(addresses, Dialer::with_only(context))
     }
 
     /// Creates a client for a node that is about to create or join a cluster, and may or may not be a member yet.
@@ -149,7 +159,8 @@ impl Client {
         Self { timeout, ..self }
     }
 
-    /// Address of the first node, which [`Client::call_first_node`] uses; empty if there are no nodes.
+    /// Address of the first node in the CLI's list, which [`Client::call_first_node`] calls; empty if the list is
+    /// empty.
     pub(crate) fn first_address(&self) -> &str {
         self.nodes.first().map_or("", |node| node.address.as_str())
     }
@@ -177,9 +188,9 @@ impl Client {
         }
     }
 
-    /// Sends a write, and retries it for up to `limit` while its outcome is unknown or there is no leader. `call` must
-    /// send the same request id each time. Does not retry if no node was ever reached, since there may be no cluster at
-    /// all.
+    /// Sends a request that changes the cluster state, and retries it for up to `limit` while its outcome is unknown or
+    /// there is no leader. The callback `call` must send the same request id each time. Does not retry if no node was
+    /// ever reached, since there may be no cluster at all.
     pub(crate) async fn write<T>(
         &self,
         limit: Duration,
@@ -409,7 +420,7 @@ impl Node {
         let result = attempt(limit, call, self.channel(handshake).await?).await;
         // The node does not process unauthenticated requests, so a retry is safe.
         let is_rejected = matches!(&result, Err(status) if status.code() == Code::Unauthenticated);
-        if is_authenticated || !is_rejected {
+        if is_authenticated || !is_rejected || self.dialer.is_for_token() {
             return Ok(result);
         }
         if let Err(reason) = self.enrol_with_token().await {

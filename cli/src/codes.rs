@@ -14,7 +14,7 @@ const fn explanation(code: &'static str, title: &'static str, text: &'static str
     CodeExplanation { code, title, text }
 }
 
-/// All error codes except the spec validation codes, in ascending order.
+/// The explanations of all Flotilla error codes except those for app spec validation, in ascending order of code.
 pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0100",
@@ -192,7 +192,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0332",
         "too many bans",
-        "A fleet holds up to 200,000 bans. A deployer or a member of a team can add up to 10,000 for each app. \
+        "A fleet holds up to 200,000 bans. Deployers and members of teams can add up to 10,000 per team, or per app \
+         without a team. Above 50,000 manual bans with --app, only operators can add more. \
          Remove bans with `flotilla ban remove`, or ban fewer and larger networks.",
     ),
     explanation(
@@ -628,6 +629,12 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          the app's other hosts are not affected. After a fix, `flotilla cert renew HOST` retries immediately.",
     ),
     explanation(
+        "W0718",
+        "a load balancer is not in sync",
+        "The leader fails to update the load balancer, or its state differs from the desired one. It keeps its current \
+         servers, and drains wait for it. `flotilla balancer describe NAME` shows the error and each server.",
+    ),
+    explanation(
         "W0720",
         "a node is unreachable",
         "The node is down, or cannot be reached from the node that handled the request. The other nodes keep serving. \
@@ -657,6 +664,12 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "the cluster has an alarm",
         "Replicas have diverged, or a node has set aside a store with changes that the cluster lacks. The message \
          names the command to run. `flotilla cluster alarm clear` clears an alarm that has an id.",
+    ),
+    explanation(
+        "W0725",
+        "a node is overloaded",
+        "The node is low on memory and rejects new connections until enough is free again. Give it more memory, or \
+         add nodes. `flotilla top nodes` shows how the traffic is spread.",
     ),
     explanation(
         "W0730",

@@ -165,14 +165,25 @@ async fn enrol(name: String, token: Token, globals: &GlobalArgs) -> Result<Exit,
     Ok(Exit::Done)
 }
 
-/// Generates a key locally and obtains a certificate for it with `token`. Returns the name of the saved
-/// context (`name`, or else the cluster's name) and the node's reply.
+/// Generates a user key locally and obtains a client certificate for it from a node with `token`. Returns the name
+/// under which the CLI saved the credentials (`name`, or else the cluster's name) and the node's reply.
 pub(crate) async fn redeem_token(
     token: &Token,
     name: Option<&str>,
     addresses: &[String],
     timeout: Duration,
 ) -> Result<(String, EnrolReply), Failure> {
+    let (context, reply) = request_certificate(token, addresses, timeout).await?;
+    let saved_name = Contexts::load().save(name.unwrap_or(&reply.cluster_name), &context)?;
+    token::record_use(token, &saved_name, &reply.user);
+    Ok((saved_name, reply))
+}
+
+async fn request_certificate(
+    token: &Token,
+    addresses: &[String],
+    timeout: Duration,
+) -> Result<(store::Context, EnrolReply), Failure> {
     // The token may be single-use, so it is not spent on a certificate that cannot be saved.
     store::writable_directory().map_err(|failure| Failure {
         message: format!("{} (the token was not used)", failure.message),
@@ -186,16 +197,16 @@ pub(crate) async fn redeem_token(
     let reply = client.call_first_node(timeout, call).await?;
     let mut addresses = vec![client.first_address().to_owned()];
     addresses.extend(reply.addresses.iter().filter(|address| *address != client.first_address()).cloned());
-    let saved_name = key.save_context(&IssuedCredentials {
+    let context = key.to_context(&IssuedCredentials {
         cluster: &reply.cluster_id,
-        name: name.unwrap_or(&reply.cluster_name),
+        name: &reply.cluster_name,
         user: &reply.user,
         is_insecure: false,
         addresses,
         ca_certificate: &reply.authority,
         certificate: &reply.certificate,
-    })?;
-    Ok((saved_name, reply))
+    });
+    Ok((context, reply))
 }
 
 fn find(name: &str) -> Result<store::Context, Failure> {

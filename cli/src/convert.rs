@@ -147,6 +147,7 @@ fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
             rollout: Default::default(),
 
             cors: None,
+            cache: None,
             request_headers: Default::default(),
         });
     }

@@ -4,6 +4,7 @@
 
 use std::{fmt, io, process::ExitCode};
 
+use flotilla_api::is_unknown_method;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -29,7 +30,7 @@ pub(crate) enum Exit {
     InProgress = 7,
     /// The exit code of `app plan --exit-code` when applying the specs would change something.
     Pending = 10,
-    /// The user pressed Ctrl-C. The value is 128 + SIGINT, following the shell convention.
+    /// Exit code when the user pressed Ctrl-C: 128 + SIGINT, following the shell convention.
     Interrupted = 130,
 }
 
@@ -57,7 +58,7 @@ const HELP_KEY: &str = "flotilla-help";
 /// gRPC metadata key for the help text sent by a node, in UTF-8. It is a binary key because gRPC text metadata is ASCII.
 const HELP_KEY_BINARY: &str = "flotilla-help-bin";
 
-/// Error code for a cluster that has no leader or no quorum.
+/// The CLI's error code for a cluster that has no leader or no quorum.
 const NO_LEADER: &str = "E0401";
 
 impl Failure {
@@ -143,7 +144,7 @@ impl From<Status> for Failure {
     }
 }
 
-/// Returns the error code sent by the node, or `None` if the status did not come from a node.
+/// Returns the error code that a node attached to a gRPC status, or `None` if the status did not come from a node.
 pub(crate) fn server_code(status: &Status) -> Option<&str> {
     status.metadata().get(CODE_KEY).and_then(|value| value.to_str().ok())
 }
@@ -159,8 +160,8 @@ pub(crate) fn is_final(status: &Status) -> bool {
     server_code(status).is_some() && !is_transient(status)
 }
 
-/// Returns the next message of a long-lived stream, or `None` if the stream ended or broke and should be reopened.
-/// Fails if the node closed it with a permanent error, as it does when the caller's access is revoked.
+/// Returns the next message of a long-lived gRPC stream from a node, or `None` if the stream ended or broke and should
+/// be reopened. Fails if the node closed it with a permanent error, as it does when the caller's access is revoked.
 pub(crate) async fn next_message<T>(stream: &mut tonic::Streaming<T>) -> Result<Option<T>, Failure> {
     match stream.message().await {
         Err(status) if is_final(&status) => Err(status.into()),
@@ -189,13 +190,6 @@ fn exit_for_status(status: &Status) -> Exit {
         | Code::DataLoss
         | Code::Unauthenticated => Exit::Failed,
     }
-}
-
-/// Whether a gRPC error means that the node does not implement the called method. Version 0.2 reports this to users as
-/// a permission error saying that only nodes may call the method.
-fn is_unknown_method(status: &Status) -> bool {
-    status.code() == Code::Unimplemented && status.message().is_empty()
-        || status.code() == Code::PermissionDenied && status.message().starts_with("this needs to be a node,")
 }
 
 fn status_message(status: &Status) -> String {

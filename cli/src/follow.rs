@@ -25,7 +25,7 @@ use crate::{
     client::{Client, fleet},
     exit::{self, Exit, Failure},
     globals::GlobalArgs,
-    output::{Format, Output},
+    output::Format,
 };
 
 /// Maximum number of rollouts that are watched concurrently. The others are queued.
@@ -35,7 +35,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// How long "not found" errors are retried, because the queried node may not have applied the change yet.
 const NOT_FOUND_GRACE: Duration = Duration::from_secs(5);
 
-/// Identifies a rollout by its app and the generation that it rolls out.
+/// Identifies a rollout by its app and the config version (generation) that it rolls out.
 #[derive(Clone, Debug)]
 pub(crate) struct RolloutRef {
     pub(crate) app: String,
@@ -98,7 +98,7 @@ pub(crate) async fn follow(
             next = watches.next() => next,
             _ = interrupt.recv() => {
                 screen.clear();
-                globals.output.note(detached_message(&names));
+                globals.output.note(detached_message(globals, &names));
                 return Ok(WatchResult { exit: Exit::Interrupted, ..result });
             }
         };
@@ -107,11 +107,13 @@ pub(crate) async fn follow(
             Ok(rollout) => rollout,
             Err(failure) => {
                 screen.clear();
-                return Err(failure
-                    .help(format!("the rollout continues; watch it with `{}`", reattach_command(&[app]))));
+                return Err(failure.help(format!(
+                    "the rollout continues; watch it with `{}`",
+                    reattach_command(globals, &[app])
+                )));
             }
         };
-        screen.finish(&rollout.app, || print_result(&globals.output, &rollout, started.elapsed()))?;
+        screen.finish(&rollout.app, || print_result(globals, &rollout, started.elapsed()))?;
         if rollout.finished && rollout_outcome(&rollout) != RolloutOutcome::Completed {
             result.exit = Exit::Failed;
         }
@@ -131,21 +133,22 @@ pub(crate) async fn wait_until_finished(
 
 /// Prints the result of a rollout. Success goes to stdout, unless the output format is JSON; everything else goes to
 /// stderr.
-fn print_result(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result<(), Failure> {
+fn print_result(globals: &GlobalArgs, rollout: &Rollout, elapsed: Duration) -> Result<(), Failure> {
+    let (output, flotilla) = (&globals.output, globals.invocation());
     if !rollout.finished {
         let (app, version) = (&rollout.app, rollout.to_version);
         output.note(format!(
             "✓ {app} {version} is ready on every live node; watch the rest of the rollout with: {}",
-            reattach_command(std::slice::from_ref(app))
+            reattach_command(globals, std::slice::from_ref(app))
         ));
         return Ok(());
     }
     match (rollout_outcome(rollout), output.format) {
         (RolloutOutcome::Completed, Format::Table | Format::Wide) => {
-            output.print(&render_result(rollout, elapsed, output.stdout))?;
+            output.print(&render_result(rollout, elapsed, &flotilla, output.stdout))?;
         }
         (RolloutOutcome::Completed, Format::Json) => {
-            output.note(render_result(rollout, elapsed, output.stderr))
+            output.note(render_result(rollout, elapsed, &flotilla, output.stderr))
         }
         (
             RolloutOutcome::RolledBack
@@ -154,7 +157,7 @@ fn print_result(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result
             | RolloutOutcome::Superseded,
             _,
         ) => {
-            output.eprint(&render_result(rollout, elapsed, output.stderr));
+            output.eprint(&render_result(rollout, elapsed, &flotilla, output.stderr));
         }
     }
     Ok(())
@@ -225,13 +228,14 @@ fn timeout_error(app: &str, last: Option<&Rollout>) -> Failure {
     )
 }
 
-fn detached_message(apps: &[String]) -> String {
-    format!("detached; the rollout continues. Watch it again with: {}", reattach_command(apps))
+fn detached_message(globals: &GlobalArgs, apps: &[String]) -> String {
+    format!("detached; the rollout continues. Watch it again with: {}", reattach_command(globals, apps))
 }
 
-fn reattach_command(apps: &[String]) -> String {
+fn reattach_command(globals: &GlobalArgs, apps: &[String]) -> String {
+    let flotilla = globals.invocation();
     match apps {
-        [app] => format!("flotilla rollout status {app} --watch"),
-        _ => "flotilla rollout status --watch".to_owned(),
+        [app] => format!("{flotilla} rollout status {app} --watch"),
+        _ => format!("{flotilla} rollout status --watch"),
     }
 }

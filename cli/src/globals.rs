@@ -54,11 +54,16 @@ pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
 pub(crate) struct GlobalArgs {
     pub(crate) output: Output,
     addresses: Vec<String>,
-    /// Whether the user has chosen neither addresses nor a context, so that `addresses` is the local node.
+    /// Whether the CLI connects to the local node by default, because the user has chosen neither node addresses nor a
+    /// saved cluster connection (context).
     is_default_address: bool,
     /// The CLI context name and node addresses of each cluster that the command runs against, if `--context` names
     /// several clusters.
     regions: Vec<(String, Vec<String>)>,
+    /// The CLI context that `--context` names, whose client certificate is used; `None` = the default context.
+    context: Option<String>,
+    /// The credentials obtained with the token in the environment, if they replace those of the user's contexts.
+    token_context: Option<store::Context>,
     /// The file to write the command's output to, if the CLI flag `-o` was given a path instead of an output format.
     pub(crate) output_file: Option<PathBuf>,
     /// The name of a CLI context (saved cluster connection) that the user requested but that does not exist.
@@ -78,6 +83,7 @@ impl RawGlobalArgs {
         let (regions, missing) =
             multiple.map(|names| resolve_regions(names, Contexts::load())).unwrap_or_default();
         let is_default_address = self.addr.is_none() && requested.is_none() && !store::is_default_chosen();
+        let context = requested.clone().filter(|_| !is_multiple);
         let (addresses, unknown_context) = match (&self.addr, requested.or_else(store::current)) {
             // Each region has its own addresses.
             _ if is_multiple => (Vec::new(), missing),
@@ -93,6 +99,8 @@ impl RawGlobalArgs {
             OutputTarget::File(output_file) => (OutputArg::default(), Some(output_file.clone())),
         };
         GlobalArgs {
+            context,
+            token_context: None,
             unknown_context,
             is_default_address,
             output: Output::new(output_arg.format(), self.quiet, !self.no_headers, self.color),
@@ -151,7 +159,30 @@ impl GlobalArgs {
     }
 
     pub(crate) fn client(&self) -> Client {
-        Client::new(&self.addresses).with_timeout(self.request_timeout())
+        let client = match &self.token_context {
+            Some(context) => Client::with_only(&self.addresses, context.clone()),
+            None => Client::with_context(&self.addresses, self.context()),
+        };
+        client.with_timeout(self.request_timeout())
+    }
+
+    pub(crate) fn with_token_context(self, context: store::Context) -> Self {
+        Self { token_context: Some(context), ..self }
+    }
+
+    pub(crate) fn with_context(self, name: String) -> Self {
+        Self { context: Some(name), ..self }
+    }
+
+    /// Returns the name of the CLI context that the user has chosen for this command; `None` = the default context.
+    pub(crate) fn context(&self) -> Option<&str> {
+        self.context.as_deref()
+    }
+
+    /// Returns the start of a suggested command line, with the `--context` of the current command. Without it, the
+    /// suggested command would change another cluster.
+    pub(crate) fn invocation(&self) -> String {
+        self.context().map_or_else(|| "flotilla".to_owned(), |name| format!("flotilla --context {name}"))
     }
 
     /// Whether the CLI command runs against several clusters.
@@ -159,7 +190,8 @@ impl GlobalArgs {
         !self.regions.is_empty()
     }
 
-    /// The clusters that the command applies to, each with global flags that address only that cluster.
+    /// The clusters that the CLI command applies to, each with a copy of the global flags that addresses only that
+    /// cluster.
     pub(crate) fn regions(&self) -> Vec<Region> {
         let without_regions = || Self { regions: Vec::new(), ..self.clone() };
         if self.regions.is_empty() {
@@ -167,7 +199,7 @@ impl GlobalArgs {
         }
         let region = |(name, addresses): &(String, Vec<String>)| Region {
             name: name.clone(),
-            globals: Self { addresses: addresses.clone(), ..without_regions() },
+            globals: Self { addresses: addresses.clone(), context: Some(name.clone()), ..without_regions() },
         };
         self.regions.iter().map(region).collect()
     }
@@ -180,6 +212,8 @@ impl GlobalArgs {
             is_default_address: false,
             regions: Vec::new(),
             output_file: None,
+            context: None,
+            token_context: None,
             unknown_context: None,
             timeout: None,
             verbose: 0,
@@ -203,7 +237,7 @@ impl GlobalArgs {
         }
     }
 
-    /// How long to wait for one response: `--timeout`, or 30 s by default.
+    /// How long the CLI waits for one response from a node: `--timeout`, or 30 s by default.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
     }

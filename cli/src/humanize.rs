@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub(crate) use flotilla_api::with_versions;
 use jiff::{Timestamp, tz::TimeZone};
 
 /// Formats an elapsed time in stopwatch style: `0:38`, `1:02:09`.
@@ -75,22 +76,6 @@ pub(crate) fn printable(text: &str) -> String {
     text.replace(crate::output::sanitize::is_unsafe, "\u{fffd}")
 }
 
-/// Replaces each `generation N` in a node's message with the app's version. `version` maps a generation to its version;
-/// a generation without one is left as it is.
-pub(crate) fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> String {
-    let mut parts = message.split("generation ");
-    let mut text = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let rest = part.trim_start_matches(|character: char| character.is_ascii_digit());
-        let generation = part[..part.len() - rest.len()].parse().ok();
-        text += &match generation.and_then(&version).filter(|version| *version > 0) {
-            Some(version) => format!("version {version}{rest}"),
-            None => format!("generation {part}"),
-        };
-    }
-    text
-}
-
 pub(crate) fn plural(count: usize, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
@@ -142,5 +127,8 @@ mod tests {
                 (generation == 19).then_some(2)
             });
         assert_eq!(text, "version 2: worse than generation 190, or a generation ago");
+        let text =
+            with_versions("generation 20 is rolling back to 10: slow", |generation| Some(generation / 10));
+        assert_eq!(text, "version 2 is rolling back to version 1: slow");
     }
 }

@@ -8,7 +8,7 @@ use flotilla_api::v1::{
 };
 use serde_json::{Value, json};
 
-use crate::humanize::rfc3339;
+use crate::{health, humanize::rfc3339};
 
 pub(crate) fn app(app: &App) -> Value {
     json!({
@@ -34,6 +34,7 @@ pub(crate) fn app(app: &App) -> Value {
         "nodesFit": app.nodes_fit,
         "reported": !app.unreported,
         "troubles": app.troubles,
+        "health": app.health.as_ref().map(health::app_json),
         "targetSettings": list(&app.target_settings, target_setting),
         "scaledTo": app.scaled_to.map(|count| if count == 0 { json!("all") } else { json!(count) }),
     })
@@ -73,8 +74,11 @@ pub(crate) fn target(target: &Target) -> Value {
             "node": node.node,
             "endpoints": node.endpoints,
             "available": node.available,
+            "ejected": node.ejected,
+            "failing": node.failing,
             "detail": node.detail,
         })),
+        "unknownNodes": target.unknown_nodes,
     })
 }
 
@@ -157,7 +161,7 @@ pub(crate) fn description(description: &AppDescription) -> Value {
     })
 }
 
-/// Converts the state of one app generation on one node to JSON.
+/// Converts the state of one version (generation) of an app's configuration on one node to JSON.
 fn node_generation(node: &NodeGeneration) -> Value {
     json!({
         "node": node.node,
@@ -173,6 +177,8 @@ fn node_generation(node: &NodeGeneration) -> Value {
             "resolution": target.resolution,
             "endpoints": target.endpoints,
             "available": target.available,
+            "ejected": target.ejected,
+            "failing": target.failing,
             "detail": target.detail,
         })),
         "pins": node.pins,
@@ -288,6 +294,7 @@ pub(crate) fn node(node: &Node) -> Value {
         "clusterAddress": node.cluster_address,
         "adminAddress": node.admin_address,
         "role": node.role,
+        "health": node.health.as_ref().map(health::node_json),
         "state": node.state,
         "diskTrouble": node.disk_trouble,
         "version": node.version,

@@ -27,6 +27,7 @@ mod audit;
 mod balancer;
 mod ban;
 mod bench;
+mod cache;
 mod cert;
 mod check;
 mod cluster;
@@ -44,6 +45,7 @@ mod node;
 mod proxy;
 mod rollout;
 mod secret;
+mod status;
 mod sync;
 mod tap;
 mod target;
@@ -56,6 +58,7 @@ mod whoami;
 mod codes;
 mod exit;
 mod follow;
+mod health;
 mod humanize;
 mod json;
 mod output;
@@ -78,8 +81,8 @@ use crate::{
 
 pub use node::{Extensions, proxy as data_plane};
 
-/// Runs the program with custom extensions: layers, signers and balancing strategies that specs can refer to on nodes
-/// that run this binary.
+/// Runs the `flotilla` program with custom extensions: middleware layers, request signers and load balancing strategies
+/// that app specs can refer to on nodes that run this binary.
 pub fn main_with(extensions: Extensions) -> ExitCode {
     node::extend(extensions);
     main()
@@ -143,7 +146,7 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if globals.has_regions() && !supports_multiple_regions(&command) {
         return Err(Failure::usage("--context names several clusters, but this command supports only one")
             .help(
-                "`app apply`, `app plan`, `app rollback`, `app list`, `node list`, `cluster status` and `top` support several clusters",
+                "`app apply`, `app plan`, `app rollback`, `app list`, `node list`, `cluster status`, `status` and `top` support several clusters",
             ));
     }
     if let Some(name) = &globals.unknown_context
@@ -151,7 +154,10 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     {
         return Err(context::not_found(name));
     }
-    let globals = &if uses_only_context(&command) { globals.or_only_context()? } else { globals.clone() };
+    let globals = &match uses_only_context(&command) {
+        true => context::token::apply(globals.or_only_context()?)?,
+        false => globals.clone(),
+    };
     match command {
         CliCommand::Dev(args) => dev::run(args, globals),
         CliCommand::Node(command) => node::run(command, globals),
@@ -161,6 +167,7 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
         CliCommand::Rollout(command) => rollout::run(command, globals),
         CliCommand::Target(command) => target::run(command, globals),
         CliCommand::Ban(command) => globals.block_on(ban::run(command, globals)),
+        CliCommand::Cache(command) => globals.block_on(cache::run(command, globals)),
         CliCommand::Sync(args) => globals.block_on(sync::run(args, globals)),
         CliCommand::Balancer(command) => balancer::run(command, globals),
         CliCommand::Lb(command) => lb::run(command, globals),
@@ -170,6 +177,7 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
         CliCommand::Audit(args) => globals.block_on(audit::run(args, globals)),
         CliCommand::Context(command) => context::run(command, globals),
         CliCommand::Whoami(_) => globals.block_on(whoami::run(globals)),
+        CliCommand::Status(args) => globals.block_on(status::run(args, globals)),
         CliCommand::Top(args) => globals.block_on(top::run(args, globals)),
         CliCommand::Tap(args) => globals.block_on(tap::run(args, globals)),
         CliCommand::Check(args) if args.pre => node::run_preflight(&args, globals),
@@ -202,6 +210,7 @@ fn supports_multiple_regions(command: &CliCommand) -> bool {
             | CliCommand::Cluster(cluster::ClusterCommand::Status(_))
             | CliCommand::Context(_)
             | CliCommand::Complete(_)
+            | CliCommand::Status(_)
             | CliCommand::Top(_)
     )
 }

@@ -13,7 +13,7 @@ use crate::{
     client::fleet,
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    humanize::{local_time, plural, rfc3339},
+    humanize::{local_time, plural, rfc3339, with_versions},
     output::{Format, Output, json_line},
     table::{self, number, or_dash, text},
 };
@@ -184,6 +184,7 @@ pub(crate) fn json(record: &LogRecord) -> Value {
         ("path", &record.path),
         ("target", &record.target),
         ("tls", &record.tls),
+        ("cache", &record.cache),
         ("route", &record.route),
         ("request_id", &record.request_id),
         ("trace_id", &record.trace_id),
@@ -234,6 +235,8 @@ impl LogTable {
             let time =
                 format!("{}.{:03}", local_time(record.time_us / 1000, zone), record.time_us / 1000 % 1000);
             let is_event = record.kind() == Kind::Event;
+            let (summary, version) =
+                (describe_record(record), |generation| record.versions.get(&generation).copied());
             let status = if record.status == 0 { "-".to_owned() } else { record.status.to_string() };
             let duration = if is_event { "-".to_owned() } else { format_duration(record.took_us) };
             vec![
@@ -243,7 +246,11 @@ impl LogTable {
                 text(format!("{:client$}", or_dash(&record.client))),
                 number(format!("{status:>6}")),
                 number(format!("{duration:>8}")),
-                text(describe_record(record)),
+                text(if self.output.format == Format::Wide {
+                    summary
+                } else {
+                    with_versions(&summary, version)
+                }),
             ]
         };
         let rows = records.iter().map(row).collect();

@@ -107,8 +107,8 @@ fn document(results: &[RegionResult<'_>]) -> Value {
     json!({ "regions": results.iter().map(region_json).collect::<Vec<_>>() })
 }
 
-/// Runs `action` in one region after another, and stops at the first failure, leaving the remaining regions unchanged.
-/// `resume_command` is the command line that is suggested for resuming.
+/// Runs `action` on one regional cluster after another, and stops at the first failure, leaving the remaining clusters
+/// unchanged. `resume_command` is the command line that is suggested to the user for resuming.
 pub(crate) async fn run_sequentially(
     globals: &GlobalArgs,
     resume_command: &str,
@@ -141,7 +141,7 @@ pub(crate) async fn run_sequentially(
         }
         globals.output.eprint(&message);
         globals.output.eprint(&format!(
-            "  once {} is healthy, resume with: flotilla --context {} {resume_command}",
+            "  after fixing the error in {}, resume with: flotilla --context {} {resume_command}",
             region.name,
             names(&regions[index..])
         ));

@@ -160,8 +160,8 @@ impl Syncer<'_> {
         }
     }
 
-    /// Applies the spec directories to the cluster once. `snapshot` is the state of their files at the start; pruning
-    /// is skipped if they have changed since.
+    /// Applies the app specs in the synced directories to the cluster once. `snapshot` is the state of their files at
+    /// the start; if they have changed since, apps that are missing from them are not deleted.
     async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
@@ -181,12 +181,14 @@ impl Syncer<'_> {
             check_not_pruning_all(&specs, &listed.apps, &prunable, name.as_deref())?;
         }
         if *dry_run {
-            if !specs.is_empty() {
-                plan::show(client, self.globals, folders, apply::app_changes(&specs, None)?, &modules)
-                    .await?;
+            if specs.is_empty() {
+                return Ok(Exit::Done);
             }
+            let changes = apply::app_changes(&specs, None)?;
             if *prune {
-                self.globals.output.note(prune::render_deletions(&prunable));
+                prune::print_plan(self.globals, &plan::fetch(client, changes, &modules).await?, &prunable)?;
+            } else {
+                plan::show(client, self.globals, folders, changes, &modules).await?;
             }
             return Ok(Exit::Done);
         }

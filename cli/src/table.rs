@@ -24,6 +24,8 @@ pub(crate) fn number(text: impl Into<String>) -> TableCell {
 pub(crate) fn state(state: &str) -> TableCell {
     // "unreachable for 3m12s" gets the same colour as "unreachable".
     let base_state = state.split_once(" for ").map_or(state, |(base_state, _)| base_state);
+    // In "rolled back, down" the last part is the current health.
+    let base_state = base_state.rsplit(", ").next().unwrap_or(base_state);
     TableCell { text: or_dash(state), color: state_color(base_state), is_numeric: false }
 }
 
@@ -75,7 +77,8 @@ fn aligned(cell: Cell, is_numeric: bool) -> Cell {
 fn state_color(state: &str) -> Option<Color> {
     match state {
         "serving" | "ready" | "healthy" | "completed" | "done" => Some(Color::Green),
-        "down" | "failed" | "rejected" | "unreachable" | "no quorum" | "rolled back" => Some(Color::Red),
+        "down" | "critical" | "stopped" | "failed" | "rejected" | "unreachable" | "no quorum"
+        | "rolled back" => Some(Color::Red),
         "degraded" | "overloaded" | "rolling out" | "rolling back" | "deleting" | "draining" | "cordoned"
         | "paused" | "progressing" => Some(Color::Yellow),
         _ => None,

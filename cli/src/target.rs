@@ -1,6 +1,7 @@
 //! `flotilla target …`: lists, drains and reweights individual targets of an app, for example for maintenance.
 
 mod drain_and_weight;
+mod endpoints;
 mod list;
 
 use clap::Subcommand;

@@ -71,6 +71,13 @@ struct Sample {
     limits: Option<limits::LimitSample>,
 }
 
+impl Sample {
+    /// Whether any node has counted a request for a target, which it does only for apps with per-target metrics.
+    fn has_target_requests(&self) -> bool {
+        self.surveys.iter().flat_map(|survey| &survey.targets).any(|target| target.served + target.failed > 0)
+    }
+}
+
 /// One row of the `flotilla top` table, as cells and as JSON, with the request rate to sort by.
 struct Row {
     rate: f64,
@@ -122,6 +129,7 @@ async fn sample(client: &Client, view: TopView) -> Result<Sample, Failure> {
     while let Some(survey) = stream.message().await? {
         sample.surveys.push(survey);
     }
+    sample.surveys.sort_by(|one, other| one.node.cmp(&other.node));
     // The remaining requests only add detail and may fail without a leader, so their errors are ignored.
     if view == TopView::Apps {
         let result = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
@@ -202,6 +210,10 @@ fn show(
     let mut rendered = table::render(output.stdout, output.headers.then_some(&columns[..]), cells);
     if hidden > 0 {
         rendered += &format!("and {hidden} more: flotilla top --once shows all\n");
+    }
+    if args.what == TopView::Targets && !now.iter().flatten().any(Sample::has_target_requests) {
+        problems
+            .push("SUCCESS and RPS need `metrics = { detail = \"target\" }` in the app's spec".to_owned());
     }
     if args.once || !output.stdout.animate {
         output.print(&rendered)?;

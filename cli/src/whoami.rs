@@ -20,12 +20,8 @@ pub(crate) struct Args {}
 pub(crate) async fn run(globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     let result = client.read(async |channel| cluster(channel).who_am_i(WhoAmIRequest {}).await).await;
-    let reply = result.map_err(|failure| match failure.exit {
-        Exit::Failed => {
-            failure.help("`whoami` needs a node of version 0.3 or later; see also `flotilla context list`")
-        }
-        _ => failure,
-    })?;
+    let reply =
+        result.map_err(|failure| failure.help("`flotilla context list` shows your saved certificates"))?;
     globals.output.emit(
         "Identity",
         || {

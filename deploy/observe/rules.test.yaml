@@ -225,3 +225,29 @@ tests:
             exp_annotations:
               summary: replicas in region fra have diverged, or a node has set aside changes that the cluster lacks
               runbook: docs/backup.md#alarms
+
+  - name: the leader reports a shared target and a node that is cut off, but not a dead node again
+    interval: 15s
+    input_series:
+      - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="target_down",severity="critical"}', values: 2x20 }
+      - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="rollout_failed",severity="info"}', values: 1x20 }
+      - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="node_down",severity="warning"}', values: 1x20 }
+      - { series: 'flotilla_fleet_nodes{instance="n1",region="fra",state="down"}', values: 1x20 }
+      - { series: 'up{job="flotilla",instance="n3",region="fra"}', values: 1x20 }
+      - { series: 'flotilla_fleet_nodes{instance="a1",region="ams",state="down"}', values: 1x20 }
+      - { series: 'up{job="flotilla",instance="a3",region="ams"}', values: 0x20 }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: FlotillaFleetProblem
+        exp_alerts:
+          - exp_labels: { severity: critical, region: fra, kind: target_down }
+            exp_annotations:
+              summary: "region fra has 2 problems of kind target_down: see `flotilla status`"
+              runbook: docs/health.md#problems
+      - eval_time: 3m
+        alertname: FlotillaNodeNotReporting
+        exp_alerts:
+          - exp_labels: { severity: critical, region: fra }
+            exp_annotations:
+              summary: "1 nodes of region fra do not report to the leader: see `flotilla status`"
+              runbook: docs/troubleshooting.md#a-node-is-unhealthy

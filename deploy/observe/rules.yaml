@@ -34,6 +34,24 @@ groups:
         annotations:
           summary: "region {{ $labels.region }} cannot tolerate another voter failure: {{ $value }} are left"
           runbook: docs/operations.md#replace-a-failed-node
+      # The problems of `flotilla status` that have no alert of their own. Each keeps its severity.
+      - alert: FlotillaFleetProblem
+        expr: |
+          max by (region, kind, severity) (flotilla_fleet_problems{severity!="info",
+            kind=~"target_down|node_connectivity|discovery_error|app_down|app_degraded|rollout_failed"}) > 0
+        for: 2m
+        annotations:
+          summary: "region {{ $labels.region }} has {{ $value }} problems of kind {{ $labels.kind }}: see `flotilla status`"
+          runbook: docs/health.md#problems
+      # A node that Prometheus reaches may still be cut off from the leader.
+      - alert: FlotillaNodeNotReporting
+        expr: |
+          max by (region) (flotilla_fleet_nodes{state="down"}) > 0 unless on (region) up{job="flotilla"} == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} nodes of region {{ $labels.region }} do not report to the leader: see `flotilla status`"
+          runbook: docs/troubleshooting.md#a-node-is-unhealthy
       - alert: FlotillaLeaderFlapping
         expr: max by (region) (increase(flotilla_raft_leader_changes_total[1h])) > 3
         labels: { severity: warning }

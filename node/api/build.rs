@@ -9,8 +9,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "proto/flotilla/v1/backup.proto",
         "proto/flotilla/v1/balancer.proto",
+        "proto/flotilla/v1/cache.proto",
         "proto/flotilla/v1/certificate.proto",
         "proto/flotilla/v1/fleet.proto",
+        "proto/flotilla/v1/health.proto",
         "proto/flotilla/v1/limits.proto",
         "proto/flotilla/v1/logs.proto",
         "proto/flotilla/v1/peer.proto",

@@ -21,6 +21,7 @@ use tracing::{debug, error, info, warn};
 use self::translate::NodeSettings;
 use crate::{
     agent::{
+        paused_apps::PausedAppUpdater,
         plan::{Action, Assignments, CompiledDigests},
         probe::Probes,
         startup::SharedPorts,
@@ -36,12 +37,12 @@ use crate::{
 
 mod acme_challenges;
 mod crash_journal;
-pub(crate) mod docker;
 mod drain;
 pub(crate) mod extensions;
 pub(crate) mod last_known_good;
 pub(crate) mod load;
 mod path_prefixes;
+pub(crate) mod paused_apps;
 pub(crate) mod plan;
 mod probe;
 mod report;
@@ -152,6 +153,7 @@ pub(crate) struct Agent {
     inherited_at: Instant,
     /// The ACME challenge responses that this node serves, and the ports that it serves them on.
     acme_challenges: acme_challenges::ChallengeResponder,
+    paused_apps: PausedAppUpdater,
     /// WebAssembly modules of the filters that run on this node.
     modules: ModuleCache,
     /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
@@ -184,6 +186,7 @@ impl Agent {
                 probes: Probes::new(proxy.clone(), probes),
                 inherited: BTreeSet::new(),
                 inherited_at: Instant::now(),
+                paused_apps: PausedAppUpdater::new(proxy.clone(), config, secrets.clone()),
                 proxy,
                 node_settings: NodeSettings::new(config, &secrets),
                 secrets,
@@ -263,6 +266,12 @@ impl Agent {
             let fleet = self.applied_fleet.clone();
             let mut apps: BTreeSet<AppName> =
                 std::iter::from_fn(|| self.pending.pop_first()).take(RECONCILE_BATCH_SIZE).collect();
+            let was_draining = self.draining_apps();
+            for app in was_draining.iter().filter(|app| self.proxy.is_suspended(app.as_str())) {
+                if self.paused_apps.update_leaving(&fleet, self.me, app).await {
+                    apps.insert(app.clone());
+                }
+            }
             self.reconcile(&fleet, &apps).await;
             self.deferred_ports.release(&self.pending);
             self.proxy.defer_listening(self.deferred_ports.waiting());
@@ -270,6 +279,11 @@ impl Agent {
             let wanted = drain::desired_mode(fleet.members.get(&self.me).map(AsRef::as_ref));
             drain::apply(&self.proxy, wanted, &mut self.drain_mode);
             self.publish(&fleet, &apps);
+            // An app may have begun to drain just now, after its successor has started to serve on other nodes.
+            let is_paused = |app: &&AppName| self.proxy.is_suspended(app.as_str());
+            let began: Vec<_> =
+                self.draining_apps().difference(&was_draining).filter(is_paused).cloned().collect();
+            self.pending.extend(began);
             // Cancel-safe: watch channels and intervals keep their state.
             tokio::select! {
                 changed = self.desired_state.changed() => changed?,
@@ -369,7 +383,7 @@ impl Agent {
 
     /// Returns the apps that have a draining config generation. They are polled, because no event is raised when a
     /// session ends.
-    fn draining_apps(&self) -> Vec<AppName> {
+    fn draining_apps(&self) -> BTreeSet<AppName> {
         let running = self.running.borrow();
         let draining =
             running.generations.iter().filter(|(_, report)| report.readiness == Readiness::Draining);
@@ -479,8 +493,8 @@ impl Agent {
         }
     }
 
-    /// Removes from `desired` the config generations that are waiting for a certificate. The previous generation keeps
-    /// serving.
+    /// Removes the config generations that are still waiting for a TLS certificate from `desired`, the set that this
+    /// node should run. The app's previous generation keeps serving.
     fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assignments) {
         self.records.update(apps, |_, record| record.waiting = None);
         let missing = |key: &GenerationKey| certificates::blocking_host(fleet, self.me, key);
@@ -497,9 +511,8 @@ impl Agent {
         }
     }
 
-    /// Takes over the apps that were running before the node joined the cluster and that the cluster now wants it to
-    /// run. Their running config generations are prepared again, which only verifies that they match the cluster's
-    /// desired configuration.
+    /// Keeps serving the apps that were already running before this node joined the cluster, if the cluster now wants
+    /// it to run them. Their running configuration is only verified against the cluster's desired one.
     async fn adopt_inherited(&mut self, fleet: &Fleet, desired: &Assignments, apps: &BTreeSet<AppName>) {
         if self.inherited_at.elapsed() > INHERITED_GRACE_PERIOD {
             self.inherited.clear();

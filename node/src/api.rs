@@ -5,6 +5,7 @@ pub(crate) mod auth;
 pub(crate) mod context;
 pub(crate) mod convert;
 pub(crate) mod diagnostics;
+mod fleet_health;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod scrape;

@@ -16,6 +16,7 @@ use flotilla_spec::{Diagnostic, decode_text};
 use serde::Deserialize;
 
 pub(crate) mod check;
+mod discovery;
 pub(crate) mod log_filter;
 mod metrics;
 mod otlp;
@@ -23,6 +24,7 @@ mod paths;
 mod regions;
 
 pub use crate::host::http_client::{Remote, Roots};
+pub use discovery::{ConsulSection, KubernetesSection};
 use log_filter::log_filter;
 pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
@@ -54,6 +56,8 @@ pub struct ConfigFile {
     pub ports: PortsSection,
     pub limits: LimitsSection,
     pub probes: ProbesSection,
+    pub kubernetes: KubernetesSection,
+    pub consul: ConsulSection,
     pub raft: RaftSection,
     pub log: LogSection,
     pub metrics: MetricsSection,
@@ -161,6 +165,9 @@ pub struct LimitsSection {
     /// below 90 %. Default: the limit of the machine and the process's cgroups; 0 = no limit.
     #[serde(with = "bytes")]
     pub memory_budget_bytes: Option<u64>,
+    /// Memory of the HTTP caches of all apps, in bytes. Default: 256 MiB, or an eighth of the memory budget if that is less.
+    #[serde(with = "bytes")]
+    pub cache_bytes: Option<u64>,
     /// How long a client may take to send its PROXY header, counted from accept.
     #[serde(with = "duration")]
     pub proxy_header_timeout: Option<Duration>,
@@ -200,7 +207,7 @@ pub struct LimitsSection {
     pub free_space_min_bytes: Option<u64>,
 }
 
-/// `[probes]`: which probe commands apps may run on this node.
+/// The `[probes]` section of the node config: which commands apps may run as health probes on this node.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProbesSection {
@@ -269,8 +276,8 @@ pub struct Config {
     /// Address at which load balancers reach the node's apps: an IP address, or the configured host name if resolving it
     /// failed at startup.
     pub traffic_advertise: String,
-    /// Whether [`Config::traffic_advertise`] was derived from [`Config::cluster_advertise`], whose host may be a name
-    /// that later resolves to another address.
+    /// Whether the node's address for load balancers ([`Config::traffic_advertise`]) was derived from its address for
+    /// other nodes ([`Config::cluster_advertise`]), whose host may be a name that later resolves to another address.
     pub is_traffic_advertise_derived: bool,
     pub nginx: Option<NginxConfig>,
     pub drain: Duration,
@@ -282,6 +289,8 @@ pub struct Config {
     /// (`max_connections_per_source`) starts to apply.
     pub source_bound_from: usize,
     pub memory_budget: Option<u64>,
+    /// Memory of the HTTP caches, in bytes; `None` = the proxy's default.
+    pub cache_bytes: Option<u64>,
     pub proxy_header_timeout: Duration,
     pub hello_timeout: Duration,
     pub aggregator_timeout: Duration,
@@ -289,6 +298,8 @@ pub struct Config {
     pub workers: usize,
     pub free_space_min_bytes: u64,
     pub probe_commands: Option<PathBuf>,
+    pub kubernetes: KubernetesSection,
+    pub consul: ConsulSection,
     pub raft: Timings,
     pub log_level: String,
     pub log_format: LogFormat,
@@ -321,7 +332,7 @@ impl ConfigFile {
         self.data_dir.clone().unwrap_or_else(|| PathBuf::from("/var/lib/flotilla"))
     }
 
-    /// Applies the defaults and validates the settings. The error lists all problems, one per line.
+    /// Applies the defaults to a node's config file and validates it. The error lists all problems, one per line.
     pub fn resolve(self) -> anyhow::Result<Config> {
         let mut problems = Problems::default();
         let config = self.resolve_with_fallbacks(&mut problems);
@@ -331,8 +342,8 @@ impl ConfigFile {
         }
     }
 
-    /// Applies the defaults and validates every setting. An invalid setting is recorded in `problems` and replaced by a
-    /// valid fallback, so that validation can continue.
+    /// Applies the defaults to the node's config file and validates every setting. An invalid setting is recorded in
+    /// `problems` and replaced by a valid fallback, so that validation can continue.
     pub(crate) fn resolve_with_fallbacks(self, problems: &mut Problems) -> Config {
         let data_dir = self.data_dir();
         let (cluster_listen, cluster_advertise) = cluster_addresses(&self.cluster, problems);
@@ -405,6 +416,7 @@ impl ConfigFile {
             max_connections_per_source,
             source_bound_from,
             memory_budget: self.limits.memory_budget_bytes,
+            cache_bytes: self.limits.cache_bytes,
             proxy_header_timeout: problems.value_or(proxy_header_timeout, defaults.proxy_header_timeout),
             hello_timeout: problems.value_or(hello_timeout, defaults.hello_timeout),
             aggregator_timeout: problems.value_or(aggregator_timeout, AGGREGATOR_TIMEOUT),
@@ -412,6 +424,8 @@ impl ConfigFile {
             workers,
             free_space_min_bytes: self.limits.free_space_min_bytes.unwrap_or(64 << 20),
             probe_commands: self.probes.commands,
+            kubernetes: self.kubernetes,
+            consul: problems.value_or(self.consul.validate(), ConsulSection::default()),
             raft,
             log_level: problems.value_or(log_level, "info".to_owned()),
             log_format: self.log.format.unwrap_or_default(),

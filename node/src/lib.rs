@@ -24,14 +24,18 @@ mod cluster;
 
 mod agent;
 mod balancer;
+mod cache_purges;
 mod certificates;
 mod coordinator;
+mod discovery;
 #[cfg_attr(
     not(feature = "simulation"),
     allow(unreachable_pub, reason = "the simulation exports these types")
 )]
 mod limits;
 mod restrictions;
+
+mod health;
 
 mod api;
 

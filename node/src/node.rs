@@ -5,7 +5,7 @@
 //! and reopened while traffic continues. The control plane has its own runtime and threads, so neither a slow disk nor
 //! an election delays traffic.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
@@ -26,6 +26,7 @@ use crate::{
     agent::{
         self, Agent, CrashJournal, extensions,
         last_known_good::{self, ServingState},
+        paused_apps::PausedAppUpdater,
         wasm_modules,
     },
     api::context::{Components, ControlPlane, NodeContext},
@@ -103,6 +104,7 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
         max_connections_per_source: config.max_connections_per_source,
         source_bound_from: config.source_bound_from,
         memory_budget: config.memory_budget,
+        cache_bytes: config.cache_bytes,
         proxy_header_timeout: config.proxy_header_timeout,
         hello_timeout: config.hello_timeout,
         http2: config.http2,
@@ -112,16 +114,18 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
         // The control plane has already validated host name ownership, and numbers generations by log index.
         names: NamesPolicy::NewestGeneration,
     };
-    let proxy = Proxy::start_with(settings, extensions::registered())
+    let proxy = Proxy::start_with(settings, extensions::registered(Some(&config)))
         .context("failed to start the traffic workers")?;
+    // The node serves its saved state before it can learn of cache purges.
+    proxy.caches().set_synced(None);
     let control = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(CONTROL_THREADS)
         .thread_name(security::CONTROL_THREAD)
         .enable_all()
         .build()
         .context("failed to start the control plane runtime")?;
-    let supervisor_signals =
-        control.block_on(async { Node::start(config, proxy, exporter, old_process).await?.run().await })?;
+    let supervisor_signals = control
+        .block_on(async { Box::pin(Node::start(config, proxy, exporter, old_process)).await?.run().await })?;
     match supervisor_signals {
         Some(signals) => supervisor::exec_supervisor(control, signals),
         None => Ok(()),
@@ -178,8 +182,8 @@ struct Node {
     /// Cancelled when the cluster has removed this node.
     removed: CancellationToken,
     upgrades: UpgradeState,
-    /// The task that exchanges the state of fleet-wide limits. It outlives all other tasks, because draining sessions still
-    /// count towards those limits.
+    /// The task that exchanges the usage of cluster-wide rate and concurrency limits with other nodes. It outlives all
+    /// other tasks, because draining sessions still count towards those limits.
     limits_task: JoinSet<()>,
 }
 
@@ -200,14 +204,18 @@ impl Node {
         };
         let shared_limits = proxy.shared_limits();
         shared_limits.enable(config.aggregator_timeout);
+        let secrets = Arc::new(DecryptedSecrets::new(credentials.clone(), security::PREFIX.into()));
+        // The proxy polls the secrets' files until the process ends, and would report them as deleted.
+        std::mem::forget(Arc::clone(&secrets));
         let components = Components {
             limits: Arc::new(FleetLimits::new(shared_limits)),
             restrictions: Arc::new(Restrictions::new(proxy.clone())),
+            applied_purges: watch::Sender::default(),
             audit_queue: Arc::default(),
             config,
             ticket_keys: Arc::new(SharedTicketKeys::new(proxy.clone())),
             proxy,
-            secrets: Arc::new(DecryptedSecrets::new(credentials.clone(), security::PREFIX.into())),
+            secrets,
             credentials,
             membership,
             control_plane: control_plane_watch,
@@ -290,7 +298,14 @@ impl Node {
         self.wait_for_balancers().await;
         let remaining = self.shared.config.drain.saturating_sub(started.elapsed());
         self.closing.cancel();
-        tokio::join!(self.shared.proxy.clone().shutdown(remaining), self.announce_shutdown());
+        let drained =
+            async { tokio::join!(self.shared.proxy.clone().shutdown(remaining), self.announce_shutdown()) };
+        // Cancel-safe: once the proxy has stopped, no request is held any more.
+        tokio::select! {
+            biased;
+            ((), ()) = drained => {}
+            never = self.update_paused_apps() => match never {},
+        }
         self.stop.cancel();
         let ended = async {
             while next_member_task(&mut self.member_tasks).await.is_some() {}
@@ -306,6 +321,29 @@ impl Node {
             warn!(error = %err, "Raft did not stop cleanly");
         }
         info!("stopped");
+    }
+
+    /// While the node drains its connections before it stops, switches paused apps to their new versions.
+    async fn update_paused_apps(&self) -> Infallible {
+        let Some(mut served) = self.serving.borrow().as_ref().map(|serving| serving.desired.subscribe())
+        else {
+            return std::future::pending().await;
+        };
+        let (mut updater, mut suspended) =
+            (self.paused_app_updater(), self.shared.restrictions.suspended.subscribe());
+        loop {
+            let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
+            updater.update(&fleet, identity.node, &self.shared.restrictions.paused_apps()).await;
+            // Cancel-safe: watch channels lose nothing. Their senders are owned by `self`.
+            tokio::select! {
+                _ = served.changed() => {}
+                _ = suspended.changed() => {}
+            }
+        }
+    }
+
+    fn paused_app_updater(&self) -> PausedAppUpdater {
+        PausedAppUpdater::new(self.shared.proxy.clone(), &self.shared.config, self.shared.secrets.clone())
     }
 
     /// If this node is the Raft leader, transfers leadership to another voter, so that the cluster can still commit
@@ -392,6 +430,10 @@ impl Node {
         self.limits_task = JoinSet::new();
         let connector = self.shared.membership.connector.clone();
         self.limits_task.spawn(self.shared.limits.clone().run(connector, desired.subscribe()));
+        self.spawn(
+            "served state",
+            upgrade::state_sync::publish(self.shared.config.data_dir.clone(), desired.subscribe()),
+        );
         self.spawn("agent", agent.run(self.closing.clone()));
         if let Some(file) = self.last_known_good_file.take() {
             self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()));
@@ -479,7 +521,7 @@ impl Node {
             None => security::read_bootstrap_trust(&config)?,
             Some(_) => None,
         };
-        credentials.track_fleet(&replica.fleet, &config);
+        credentials.track_fleet(replica.me(), &replica.fleet, &config);
         self.stop_replica().await;
         let serving =
             self.start_agent(LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() });
@@ -524,6 +566,8 @@ impl Node {
             ),
         );
         tasks.spawn("modules", wasm_modules::run(replica.clone()));
+        let applied_purges = self.shared.applied_purges.clone();
+        tasks.spawn("cache purges", crate::cache_purges::run(replica.clone(), proxy.clone(), applied_purges));
         let restricted = &self.shared.restrictions;
         tasks.spawn("restrictions", restrictions::upkeep::run(restricted.clone(), replica.clone()));
         tasks.spawn("restriction peers", restrictions::replication::run(restricted.clone(), replica.clone()));

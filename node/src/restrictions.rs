@@ -11,7 +11,8 @@ use std::{
 
 use flotilla_api::v1::{self, RestrictionDetails, RestrictionRun};
 use flotilla_proxy::{Maintenance, Pause, Proxy, Suspension};
-use flotilla_raft_store::{Fleet, NodeId};
+use flotilla_raft_store::{Fleet, NodeId, Timestamp};
+use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 use tracing::info;
 
@@ -38,11 +39,14 @@ pub(crate) struct Restrictions {
     proxy: Proxy,
     /// The zero point of the monotonic clock by which bans, app pauses and maintenance expire.
     epoch: Instant,
+    /// Reads the wall clock, which is used to order concurrent changes that different nodes make to client bans, app
+    /// pauses and maintenance mode.
+    wall_clock: Box<dyn Fn() -> Timestamp + Send + Sync>,
     /// The random id that identifies this process as the writer of entries in the replicated map of bans, pauses and
     /// maintenance.
     origin: u64,
-    /// The map of bans, paused apps and apps in maintenance. It is locked only on the blocking pool, because an
-    /// operation on many bans takes too long for a control plane thread.
+    /// The replicated map of client bans, paused apps and apps in maintenance mode. It is locked only on tokio's
+    /// blocking thread pool, because an operation on many bans takes too long for a control plane thread.
     map: Mutex<Map>,
     /// A copy of the version vector of the replicated map of bans, pauses and maintenance, which can be read while that
     /// map is locked.
@@ -113,10 +117,20 @@ impl Transaction<'_> {
 
 impl Restrictions {
     pub(crate) fn new(proxy: Proxy) -> Self {
-        let origin = rand::random();
+        Self::with_clock(proxy, rand::random(), clock::now)
+    }
+
+    /// Creates an empty set of client bans, app pauses and maintenance settings. `origin` is the unique id of this
+    /// process, which identifies its writes when they are replicated.
+    pub(crate) fn with_clock(
+        proxy: Proxy,
+        origin: u64,
+        wall_clock: impl Fn() -> Timestamp + Send + Sync + 'static,
+    ) -> Self {
         Self {
             proxy,
             epoch: Instant::now(),
+            wall_clock: Box::new(wall_clock),
             origin,
             map: Mutex::new(Map::new(origin)),
             suspended: watch::Sender::default(),
@@ -149,6 +163,15 @@ impl Restrictions {
         self.suspended.borrow().get(app)?.to_pb(Instant::now())
     }
 
+    pub(crate) fn paused_apps(&self) -> Vec<AppName> {
+        let suspended = self.suspended.borrow().clone();
+        suspended
+            .keys()
+            .filter(|app| self.is_paused(app))
+            .filter_map(|app| AppName::parse(app).ok())
+            .collect()
+    }
+
     pub(crate) fn is_paused(&self, app: &str) -> bool {
         self.suspension(app).is_some_and(|suspension| suspension.pause.is_some())
     }
@@ -173,7 +196,7 @@ impl Restrictions {
 
     fn transact_blocking<T>(&self, work: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
         let mut map = self.map.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Now { monotonic: millis(self.epoch.elapsed()), wall: clock::now().0 };
+        let now = Now { monotonic: millis(self.epoch.elapsed()), wall: (self.wall_clock)().0 };
         let mut transaction = Transaction { map: &mut map, now, changed: Vec::new(), written: None };
         let result = work(&mut transaction);
         let Transaction { mut changed, written, .. } = transaction;
@@ -192,7 +215,7 @@ impl Restrictions {
 
     fn update_bans(&self, map: &Map, changed: Vec<Key>, now: u64) {
         let change = |key: Key| {
-            let expires = map.get(&key, now).map(|entry| self.expiry(entry, now));
+            let expires = map.get(&key, now).map(|entry| self.instant_at(entry.expires, now));
             match key {
                 Key::Ban(ban) => Some((ban, expires)),
                 Key::Pause(_) | Key::Maintenance(_) => None,
@@ -212,7 +235,8 @@ impl Restrictions {
             let details = Arc::clone(&entry.details);
             match key {
                 Key::Pause(app) => {
-                    apps.entry(Arc::clone(app)).or_default().pause = Some((self.expiry(entry, now), details));
+                    apps.entry(Arc::clone(app)).or_default().pause =
+                        Some((self.instant_at(entry.expires, now), details));
                 }
                 Key::Maintenance(app) => apps.entry(Arc::clone(app)).or_default().maintenance = Some(details),
                 Key::Ban(_) => {}
@@ -233,8 +257,8 @@ impl Restrictions {
         self.suspended.send_replace(Arc::new(apps));
     }
 
-    fn expiry(&self, entry: &Entry, now: u64) -> Instant {
-        self.epoch + Duration::from_millis(entry.expires.min(now + millis(BAN_DURATION_MAX)))
+    fn instant_at(&self, monotonic: u64, now: u64) -> Instant {
+        self.epoch + Duration::from_millis(monotonic.min(now + millis(BAN_DURATION_MAX)))
     }
 }
 
@@ -276,7 +300,7 @@ impl SuspendedApp {
 /// Returns the metadata for a new ban, pause or maintenance entry whose author is `by`. The entry applies to `app`, or
 /// to all apps if that is `None`.
 pub(crate) fn details(fleet: &Fleet, app: Option<&str>, by: String) -> RestrictionDetails {
-    let app = app.and_then(|app| fleet.apps.get(&flotilla_spec::AppName::parse(app).ok()?));
+    let app = app.and_then(|app| fleet.apps.get(&AppName::parse(app).ok()?));
     let generation = app.map_or(0, |app| app.wanted.0);
     RestrictionDetails { by, since_ms: clock::now().0, index: fleet.index, generation, ..Default::default() }
 }

@@ -42,6 +42,8 @@ use crate::{
     },
 };
 
+#[cfg(feature = "simulation")]
+pub mod bans;
 pub(crate) mod convergence;
 pub(crate) mod fake_proxy;
 
@@ -83,7 +85,8 @@ pub enum Verdict {
 #[derive(Clone)]
 pub struct Poller<R> {
     pub seeds: Vec<String>,
-    /// Sends a `Recall` request, which queries what a peer has recorded about this member, to the node at an address.
+    /// Sends a `Recall` request to the node at an address, to query what that peer has recorded about this simulated
+    /// member's Raft state.
     pub recall: R,
 }
 
@@ -130,7 +133,7 @@ pub struct Store {
 /// A status report that a simulated cluster member sends to the leader.
 pub struct NodeReport(Report);
 
-/// Builds the configuration of a node with the given name and zone.
+/// Builds the configuration of a simulated node with the given name and zone.
 fn config(name: &str, zone: &str) -> Config {
     let text = format!(
         "name = \"{name}\"\nregion = \"sim\"\nzone = \"{zone}\"\ndata_dir = \"/nowhere\"\n\
@@ -198,7 +201,8 @@ impl Member {
         Verdict::of(consistency::check_at_start(&self.replica, poller).await)
     }
 
-    /// Starts the member's tasks. `pre_vote` sends a pre-vote request with the given last log id to a peer.
+    /// Starts the background tasks of a simulated cluster member. The callback `pre_vote` sends a Raft pre-vote request
+    /// with the given last log id to a peer.
     pub fn run<C, F, R>(
         &mut self,
         pre_vote: impl Fn(NodeId, Option<LogId>) -> C + Send + Sync + 'static,
@@ -232,8 +236,8 @@ impl Member {
         });
     }
 
-    /// Why this simulated node's cluster membership was ended by the periodic comparison of its Raft state with its
-    /// peers; `None` if that has not happened.
+    /// Why this simulated node is no longer a cluster member, as found by periodically comparing its Raft state with
+    /// its peers'; `None` if no comparison has ended its membership.
     pub fn verdict(&self) -> Option<Verdict> {
         self.verdict.borrow().clone()
     }
@@ -325,7 +329,8 @@ impl Member {
         self.replica.progress_of(node)
     }
 
-    /// The highest log index that each other member is known to have stored, as this member would persist it.
+    /// Returns the highest Raft log index that each other member is known to have stored, according to this simulated
+    /// member.
     pub fn progress(&self) -> Vec<Reached> {
         self.replica.progress.all()
     }
@@ -346,7 +351,8 @@ impl Member {
 /// A simulated cluster member's handlers for node-to-node RPCs, equivalent to the real gRPC handlers in
 /// `api::grpc::peers`.
 impl Member {
-    /// Handles AppendEntries. Returns `None` if the request was rejected or Raft has stopped.
+    /// Handles a Raft AppendEntries request on a simulated cluster member. Returns `None` if the request was rejected
+    /// or Raft has stopped.
     pub async fn append_entries(
         &self,
         request: AppendEntriesRequest<TypeConfig>,

@@ -28,7 +28,7 @@ use crate::{
 /// How long a configuration change waits for the first health check of its upstream targets. This bounds how long one
 /// unresponsive target can delay traffic to the others.
 const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the target status is polled while a change waits for the first health checks.
+/// How often the status of upstream targets is polled while a configuration change waits for their first health checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A proxy without a cluster, and the apps that it serves.
@@ -65,7 +65,7 @@ impl Standalone {
         fd_limit::raise_nofile();
         let proxy = Proxy::start_with(
             ProxyConfig { give_back: allocator::release_memory, ..config },
-            extensions::registered(),
+            extensions::registered(None),
         )?;
         // `check_shared_ports` compares the settings that the apps end up with.
         proxy.allow_mixed_port_settings();

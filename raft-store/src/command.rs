@@ -5,9 +5,10 @@ use std::time::Duration;
 use flotilla_spec::{AppName, AppSpec, ModuleDigest, Replicas};
 
 use crate::fleet::{
-    Availability, Balancer, CertificateChange, ClusterId, Desired, DrainPhase, GenerationId, HistoryEntry,
-    Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember, RestoreChange, RolloutAction, Step,
-    TargetOverride, TeamChange, Timestamp, Trust, TrustChange, VoterPreference, WallClockOffset,
+    Availability, Balancer, CachePurge, CertificateChange, ClusterId, Desired, DrainPhase, GenerationId,
+    HistoryEntry, Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember, RestoreChange,
+    RolloutAction, Step, TargetOverride, TeamChange, Timestamp, Trust, TrustChange, VoterPreference,
+    WallClockOffset,
 };
 
 /// The payload of one log entry: commands from several writers, applied in order, each with its own result.
@@ -73,7 +74,7 @@ pub enum Change {
     /// Scopes a change of apps, secrets, certificates or users to a team. The team owns what the change creates.
     InTeam {
         team: String,
-        /// Raft log index of the cluster state against which the team's change was authorized.
+        /// Raft log index of the cluster state that was used to check the team's permission to make this change.
         authorized_at: u64,
         change: Box<Change>,
     },
@@ -109,7 +110,7 @@ pub enum Change {
         deadline: Duration,
         /// How long a draining node must receive no new session before its existing connections start to be closed.
         quiet: Duration,
-        /// Whether the node leaves the cluster after the drain.
+        /// Whether the node leaves the cluster once it has been drained.
         leaves: bool,
         /// Whether the node drain skips to its final phase because the node is already down.
         cut: bool,
@@ -123,14 +124,15 @@ pub enum Change {
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
-    /// Stores settings from a backup that take effect later in the restore: ports reserved for apps, or a load balancer
-    /// that is added once its node joins.
+    /// Stores settings from a backup that take effect later in the restore: ports reserved for apps, or an external
+    /// load balancer that is added once the node that its settings refer to has joined.
     Restore(RestoreChange),
     DeleteApp {
         app: AppName,
         if_version: Option<u64>,
     },
-    /// Creates a new generation of an app from the spec of version `to`; `None` means the version before the latest.
+    /// Rolls an app back by creating a new config generation from the spec of its earlier version `to`; `None` means
+    /// the version before the latest.
     Rollback {
         app: AppName,
         to: Option<u64>,
@@ -162,6 +164,8 @@ pub enum Change {
         target: String,
         order: TargetOverride,
     },
+    /// Removes responses from the HTTP caches of all nodes.
+    PurgeCache(CachePurge),
     /// Registers an external load balancer, which is then kept in sync with the nodes that serve each app.
     PutBalancer {
         name: String,
@@ -173,7 +177,8 @@ pub enum Change {
     RemoveBalancer {
         name: String,
     },
-    /// Records an event from an external program that syncs specs to the cluster. Changes nothing else.
+    /// Adds a message to the cluster's event log on behalf of an external program that syncs app specs to the cluster.
+    /// Changes no other state.
     Tell {
         /// Human-readable name of the source from which an external program syncs app specs to the cluster.
         source: String,
@@ -238,7 +243,7 @@ pub struct ApplyApp {
 #[derive(Clone, Debug, PartialEq)]
 pub struct RestoreApp {
     pub apply: ApplyApp,
-    /// Version of the restored app, counted from 1.
+    /// Version number of an app that is restored from a backup, counted from 1.
     pub version: u64,
     /// Earlier versions of an app that is restored from a backup, oldest first. Their config generations existed only
     /// in the cluster that was backed up, so each has generation number 0.
@@ -279,8 +284,8 @@ pub enum Transition {
     JoinRollout { app: AppName, generation: GenerationId, node: NodeId },
     /// A Raft command that adds a node's message about an app to the cluster's event log, and changes nothing else.
     Note { app: AppName, node: NodeId, message: String },
-    /// Reallocates the ports of `listen` entries with `port = 0` whose current ports are in use by other processes.
-    /// `taken` lists the ports that such processes use on the node.
+    /// Allocates new ports on a node for an app's listeners with automatically allocated ports (`port = 0`), if their
+    /// current ports are in use by other processes. `taken` lists the ports that such processes use on the node.
     ChoosePorts { node: NodeId, app: AppName, generation: GenerationId, taken: Vec<u16> },
     /// Moves the drain of a node to its next phase.
     AdvanceDrain { node: NodeId, phase: DrainPhase, why: String },
@@ -316,7 +321,7 @@ impl Transition {
 /// The result of a Raft command that the state machine accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The command was applied and returns no data.
+    /// The Raft command was applied and returns no data.
     Done,
     Member {
         node: NodeId,
@@ -326,7 +331,7 @@ pub enum Reply {
     },
 }
 
-/// The effect of a command on one app.
+/// The result of a Raft command for one app: the outcome, and the app's version and config generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppChanged {
     pub app: AppName,

@@ -34,6 +34,7 @@ mod member;
 mod module;
 mod node_view;
 mod port;
+mod purge;
 mod recover;
 mod rejoin;
 mod released_wording;
@@ -60,6 +61,7 @@ pub use liveness::{Absence, Presence};
 pub use member::{Availability, Member, VoterPreference};
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
 pub use port::{PortId, PortOwners};
+pub use purge::{CachePurge, CachePurges};
 pub use recover::FORMER_MAX;
 pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember};
 pub use restore::{DeferredBalancer, PortReservations, PortsByNode, RestoreChange};
@@ -134,6 +136,7 @@ pub struct Fleet {
     pub issuer: Option<Arc<Issuer>>,
     /// ACME order state, by host.
     pub orders: OrdMap<String, Arc<Order>>,
+    pub cache_purges: CachePurges,
     /// The audit log: recent changes requested by users, oldest first.
     pub audit: Vector<Arc<Audit>>,
     /// Recent cluster events, oldest first.
@@ -146,7 +149,7 @@ pub struct Fleet {
 pub struct Cluster {
     /// Random id of the cluster; empty until the cluster is initialised.
     pub id: ClusterId,
-    /// Human-readable name of the region.
+    /// Human-readable name of the cluster, which is also the name of its region.
     pub name: String,
     pub schema_version: u32,
     /// The leader that may advance rollouts, and its Raft term. Rollout commands from the leader of an older term are
@@ -303,6 +306,7 @@ impl Fleet {
             }
             Change::ScaleApp { app, replicas, if_version } => self.scale_app(at, app, *replicas, *if_version),
             Change::SetTarget { app, target, order } => self.set_target(at, app, target, *order),
+            Change::PurgeCache(purge) => self.purge_cache(purge),
             Change::SetServingTarget { app, target, order } => {
                 self.set_serving_target(at, app, target, *order)
             }

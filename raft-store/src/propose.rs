@@ -56,7 +56,8 @@ pub enum ProposeError {
     /// The command was not proposed to Raft because it is too large.
     #[error("the change is too large: {bytes} bytes, but the limit is {max}")]
     TooLarge { bytes: usize, max: usize },
-    /// The change may or may not have been applied. Check the state, or retry with the same request id.
+    /// The change proposed to Raft may or may not have been applied. Check the cluster state, or retry with the same
+    /// request id.
     #[error("the outcome of the change is unknown")]
     Unknown,
     /// Raft has stopped on this node; the process has to exit.
@@ -262,6 +263,7 @@ fn conflict_keys(change: &Change) -> (EntrySharing, Vec<ConflictKey>) {
         Change::PutBalancer { .. }
         | Change::RemoveBalancer { .. }
         | Change::Tell { .. }
+        | Change::PurgeCache(_)
         | Change::ClearAlarms { .. }
         | Change::Restore(_)
         | Change::Trust(_)

@@ -15,12 +15,14 @@
 
 use std::fmt;
 
-use flotilla_spec::{AppSpec, Balance, CheckKind, HeaderEdits, MaxParallel, Pool, Protocol, Route};
+use flotilla_spec::{
+    AppSpec, Balance, CheckKind, HeaderEdits, MaxParallel, Pool, Protocol, Reference, Resource, Route,
+};
 use serde_json::Value;
 
 use crate::{
-    Availability, CERTIFICATES_MAX, CertificateChange, Change, Fleet, Member, OrderChange, Transition,
-    TrustChange, fleet::targets_of,
+    CERTIFICATES_MAX, CertificateChange, Change, Fleet, OrderChange, Transition, TrustChange,
+    fleet::targets_of,
 };
 
 /// A version of the log and spec format. There is one for each release that extended the format.
@@ -83,6 +85,7 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("listen.tls.client_crl", None, SchemaVersion::V0_3),
     ("request_headers", None, SchemaVersion::V0_3),
     ("cors", None, SchemaVersion::V0_3),
+    ("cache", None, SchemaVersion::V0_3),
     ("response_headers.hsts_subdomains", None, SchemaVersion::V0_3),
     ("response_headers.hsts_preload", None, SchemaVersion::V0_3),
     ("upstream.host", None, SchemaVersion::V0_3),
@@ -96,6 +99,7 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("route.timeouts", None, SchemaVersion::V0_3),
     ("route.retry", None, SchemaVersion::V0_3),
     ("route.cors", None, SchemaVersion::V0_3),
+    ("route.cache", None, SchemaVersion::V0_3),
     ("route.compression", None, SchemaVersion::V0_3),
     ("route.log", None, SchemaVersion::V0_3),
     ("route.filter", None, SchemaVersion::V0_3),
@@ -130,7 +134,8 @@ struct RequiredVersion {
 /// Why a change cannot be written to the Raft log until a node is upgraded to a newer software version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooNew {
-    /// Some cluster members, listed with their versions, are too old to support the feature that `what` names.
+    /// Some cluster members run a version that is too old for the requested feature. `members` holds their names and
+    /// versions, and `what` describes the feature.
     #[error("{}, which {} not support {what}: upgrade {} first", MemberVersions(.members), if .members.len() == 1 { "does" } else { "do" },
         if .members.len() == 1 { "it" } else { "them" })]
     ForMembers { members: Vec<(String, String)>, what: String },
@@ -156,7 +161,7 @@ impl Fleet {
     /// The newest schema version of the Raft log and cluster state that every cluster member supports.
     pub fn supported_schema_version(&self) -> SchemaVersion {
         self.current_members()
-            .map(|member| SchemaVersion::of(&member.binary_version))
+            .map(|(_, member)| SchemaVersion::of(&member.binary_version))
             .min()
             .unwrap_or(SchemaVersion::V0_1)
     }
@@ -176,8 +181,8 @@ impl Fleet {
         let Some(RequiredVersion { since, feature }) = required_by_change(change) else { return Ok(()) };
         let members: Vec<_> = self
             .current_members()
-            .filter(|member| SchemaVersion::of(&member.binary_version) < since)
-            .map(|member| (member.name.clone(), member.binary_version.clone()))
+            .filter(|(_, member)| SchemaVersion::of(&member.binary_version) < since)
+            .map(|(_, member)| (member.name.clone(), member.binary_version.clone()))
             .collect();
         if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: feature }) }
     }
@@ -206,11 +211,6 @@ impl Fleet {
         if let Some(required) = required_by_change(change) {
             self.cluster.schema_version = self.cluster.schema_version.max(required.since.into());
         }
-    }
-
-    fn current_members(&self) -> impl Iterator<Item = &Member> {
-        let members = self.members.values().map(AsRef::as_ref);
-        members.filter(|member: &&Member| member.availability != Availability::Left)
     }
 }
 
@@ -266,6 +266,9 @@ fn required_by_change(change: &Change) -> Option<RequiredVersion> {
             since: SchemaVersion::V0_3,
             feature: "overriding a target that is not in the newest spec".to_owned(),
         }),
+        Change::PurgeCache(_) => {
+            Some(RequiredVersion { since: SchemaVersion::V0_3, feature: "the HTTP cache".to_owned() })
+        }
         Change::Tell { .. } => {
             Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "sync events".to_owned() })
         }
@@ -336,13 +339,14 @@ fn required_by_transition(transition: &Transition) -> Option<RequiredVersion> {
     }
 }
 
-/// The schema version that a spec requires; `None` if every version supports it.
+/// The minimum Raft log schema version that an app spec requires; `None` if every version supports the spec.
 fn required_by_spec(spec: &AppSpec) -> Option<RequiredVersion> {
     required_by_fields(spec).into_iter().chain(required_by_values(spec)).max_by_key(|required| required.since)
 }
 
-/// Returns the log and spec format version that an app spec requires because it sets an existing field to a value that
-/// older releases do not support. Newer versions are checked first.
+/// Returns the oldest version of the replicated state's format that can hold an app spec, judging only by field values
+/// that older releases do not support, such as a percentage in `rollout.max_parallel`. Newer versions are checked
+/// first.
 fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     match spec.rollout.parallelism() {
         MaxParallel::Percent(_) => {
@@ -431,9 +435,14 @@ fn new_route_or_pool_value(spec: &AppSpec) -> Option<&'static str> {
         let HeaderEdits { set, add, remove: _ } = &route.request_headers;
         set.values().chain(add.values()).any(|value| value.contains(flotilla_spec::CLAIM_PLACEHOLDER_PREFIX))
     };
+    // This includes the targets of authorization services.
+    let is_in_registry = |reference: &Reference<'_>| {
+        matches!(reference.resource, Resource::KubernetesService(_) | Resource::ConsulService(_))
+    };
     [
         (spec.pool.values().any(Pool::has_overrides), "settings on a pool"),
         (spec.check.kind == CheckKind::Http && !spec.check.body.is_empty(), "`body` in an HTTP check"),
+        (flotilla_spec::resources(spec).iter().any(is_in_registry), "`k8s:` and `consul:` targets"),
         (spec.has_path_prefix(), "a path prefix in `hosts`"),
         (!spec.limits.other_rates.is_empty(), "a list in `limits.rate`"),
         (any_route(|route| route.name.is_empty()), "routes without a name"),
@@ -482,7 +491,7 @@ mod tests {
     use flotilla_spec::{Format, parse};
 
     use super::*;
-    use crate::{ApplyApp, ClusterId, Command, NodeId, Timestamp, fleet::testing::member};
+    use crate::{ApplyApp, Availability, ClusterId, Command, NodeId, Timestamp, fleet::testing::member};
 
     fn apply(timeouts: &str) -> Change {
         let text = format!(
@@ -539,6 +548,21 @@ mod tests {
         let two = Log::new(&["0.1.0", "0.1.9", "0.2.0-rc1"]);
         let expected_error = "n1 runs 0.1.0 and n2 runs 0.1.9, which do not support `timeouts.stream_idle`: upgrade them first";
         two.check(&new, expected_error);
+    }
+
+    #[test]
+    fn kubernetes_and_consul_targets_require_version_0_3() {
+        let too_new = "n2 runs 0.2.0, which does not support `k8s:` and `consul:` targets: upgrade it first";
+        for (fields, expected_error) in [
+            ("targets = ['k8s:shop/web']", too_new),
+            ("targets = ['a:80']\naccess.forward.targets = ['consul:auth']", too_new),
+            ("targets = ['consul:8500', 'custom:consul:web']", ""),
+        ] {
+            let text = format!("[[app]]\nname = 'web'\nlisten = ['http:80']\n{fields}");
+            let spec = parse(&text, Format::Toml).unwrap().remove(0);
+            let apps = vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }];
+            Log::new(&["0.3.0", "0.2.0"]).check(&Change::ApplyApps { apps }, expected_error);
+        }
     }
 
     #[test]
@@ -619,6 +643,8 @@ mod tests {
             "limits.rate = { per_second = 1, scope = 'fleet' }",
             "limits.rate = { per_second = 1, dry_run = true }",
             "cors.origins = ['*']",
+            "cache = {}",
+            "route = [{ cache = {} }]",
             "upstream.host = 'target'",
             "check = { path = '/', body = 'ok' }",
             "pool.b = { targets = ['b:80'], limits.target_hard = 1 }",

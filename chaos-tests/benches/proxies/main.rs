@@ -5,7 +5,7 @@
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --peers flotilla,logging h1-64   # what access logs cost
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # save the ratios as a baseline
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fail on a significant 5 % regression
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|limits|http3|dns|filters|grpc|compression
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|limits|http3|dns|filters|grpc|compression|cache
 //!
 //! Every proxy has one worker on CPU 0. This program runs the targets and clients in one thread on CPU 1. The proxies
 //! are measured alternately, and the result is the median over the rounds of Flotilla's value divided by the other
@@ -24,6 +24,7 @@ use std::{
 
 use clap::Parser as _;
 
+mod cache;
 mod client;
 mod compression;
 mod control;
@@ -55,13 +56,13 @@ const PINNED_VARIABLE: &str = "FLOTILLA_BENCH_PINNED";
 
 /// Number of rounds for benchmark cases that need a fresh proxy process. Memory varies much less than CPU time.
 const FRESH_ROUNDS: usize = 3;
-/// Number of runs after which the proxies are restarted, so that no result depends on a single process.
+/// Number of benchmark runs after which the proxies are restarted, so that no result depends on a single process.
 const RUNS_PER_PROCESS: usize = 8;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
     /// Benchmark cases (rows of the result table) to run, by name, or one of the experiments thesis, workers, control,
-    /// limits, http3, dns, filters, grpc, compression; by default all cases
+    /// limits, http3, dns, filters, grpc, compression, cache; by default all cases
     rows: Vec<String>,
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -112,6 +113,7 @@ fn main() -> ExitCode {
         [row] if row == "http3" => return http3::run(args.rounds, args.seconds),
         [row] if row == "grpc" => return grpc::run(args.rounds, args.seconds),
         [row] if row == "compression" => return compression::run(args.rounds, args.seconds),
+        [row] if row == "cache" => return cache::run(args.rounds, args.seconds),
         [row] if row == "filters" => return filters::run(args.rounds, args.seconds),
         _ => {}
     }

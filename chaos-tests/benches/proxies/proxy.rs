@@ -42,7 +42,7 @@ pub(crate) struct Ports {
     pub(crate) tls: u16,
 }
 
-/// The inputs from which a proxy's configuration is generated.
+/// The inputs from which the configuration of a benchmarked proxy is generated.
 pub(crate) struct ProxySettings<'a> {
     pub(crate) directory: &'a Path,
     pub(crate) targets: &'a Targets,
@@ -160,7 +160,7 @@ impl RunningProxy {
         running
     }
 
-    /// Starts a proxy that keeps its files in `directory`, without waiting for it.
+    /// Starts a proxy for a benchmark, with its files in `directory`, and does not wait until it is ready.
     pub(crate) fn launch(command: &Command, directory: TempDir, cpus: Option<&str>) -> RunningProxy {
         // This process is pinned, and a child would inherit that.
         let mut pinned = Command::new("taskset");
@@ -376,7 +376,7 @@ fn nginx(settings: &ProxySettings<'_>) -> Command {
         ports.echo,
         ports.source,
     );
-    nginx_with(directory, *workers, &targets.http, &server, &stream)
+    nginx_with(directory, *workers, &targets.http, ["", &server], &stream)
 }
 
 fn nginx_servers(targets: &[SocketAddr]) -> String {
@@ -389,7 +389,7 @@ pub(crate) fn nginx_with(
     directory: &Path,
     workers: usize,
     targets: &[SocketAddr],
-    server: &str,
+    [directives, server]: [&str; 2],
     more: &str,
 ) -> Command {
     let (dir, http) = (directory.display(), nginx_servers(targets));
@@ -409,7 +409,7 @@ pub(crate) fn nginx_with(
             random two least_conn; {http}
             keepalive 512; keepalive_requests 1000000000; keepalive_timeout 300s;
           }}
-          server {{ {server} }}
+          {directives} server {{ {server} }}
         }}
         {more}",
         temporary.concat(),

@@ -55,8 +55,22 @@ impl SinglePortSetup<'_> {
     /// Returns the command that runs nginx for a benchmark. `listen` holds the options of nginx's `listen` directive,
     /// and `location` the body of its `location /` block. The upstream is named `app`.
     pub(crate) fn nginx(&self, listen: &str, location: &str) -> Command {
+        self.nginx_with("", listen, location)
+    }
+
+    /// Like [`SinglePortSetup::nginx`], with further `directives` in the `http` block.
+    pub(crate) fn nginx_with(&self, directives: &str, listen: &str, location: &str) -> Command {
         let server = format!("listen 127.0.0.1:{} {listen}; location / {{ {location} }}", self.port);
-        nginx_with(self.directory, 1, self.targets, &server, "")
+        nginx_with(self.directory, 1, self.targets, [directives, &server], "")
+    }
+
+    /// Configures Varnish with its default VCL, one thread pool and the first target.
+    pub(crate) fn varnish(&self) -> Command {
+        let mut command = Command::new("varnishd");
+        command.args(["-F", "-j", "none", "-s", "malloc,256m", "-p", "thread_pools=1", "-n"]);
+        command.arg(self.directory).arg("-a").arg(format!("127.0.0.1:{}", self.port));
+        command.arg("-b").arg(self.targets[0].to_string());
+        command
     }
 
     /// Configures HAProxy to use `protocol` with both clients and targets.
@@ -68,8 +82,8 @@ impl SinglePortSetup<'_> {
         haproxy_with(self.directory, 1, &app)
     }
 
-    /// Configures Envoy. `filter` is inserted before the router, and `cluster` holds extra settings of the upstream
-    /// cluster.
+    /// Configures Envoy for a benchmark. The HTTP filter `filter` is inserted before the router filter, and `cluster`
+    /// holds extra settings of the upstream cluster.
     pub(crate) fn envoy(&self, filter: Option<Value>, mut cluster: Value) -> Command {
         let SinglePortSetup { directory, port, targets } = *self;
         let socket = |address: SocketAddr| json!({ "socket_address": { "address": address.ip(), "port_value": address.port() } });

@@ -37,7 +37,11 @@ pub use skip::{skip, skipped_list};
 /// test and does not run it again: a second run could hide a rare loss.
 #[allow(clippy::print_stdout, reason = "the harness shows it if the test fails")]
 pub fn counts_failures() {
-    println!("this test counts failures, and must pass the first time");
+    // A test that runs itself again in a namespace prints this even if it passes, so it has to name itself.
+    match std::env::args().skip_while(|argument| argument != "--exact").nth(1) {
+        Some(test) => println!("this test counts failures, and must pass the first time: {test}"),
+        None => println!("this test counts failures, and must pass the first time"),
+    }
 }
 
 /// The environment variable with the file to which child processes append their panics.

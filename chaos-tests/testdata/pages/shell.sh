@@ -46,7 +46,8 @@ lose() {
   for number; do
     pid=$(<"n$number.pid")
     kill -9 "$pid" 2>/dev/null
-    while [ -e "/proc/$pid/exe" ]; do sleep 0.05; done
+    # The ports stay open until the last thread has exited.
+    while grep -qs '^State:[[:space:]]*[^Z[:space:]]' "/proc/$pid"/task/*/status; do sleep 0.05; done
     rm -rf "$(sed -n 's/^data_dir = "\(.*\)"/\1/p' "n$number.toml")"
   done
 }

@@ -142,7 +142,7 @@ async fn an_app_without_a_healthy_target_is_not_reported_as_serving() {
         other => Err(format!("{other:?}")),
     })
     .await;
-    fleet.cli(["cluster", "status"]).await.assert_exit(0).assert_contains("app web: 0 of 1 nodes serve it");
+    fleet.cli(["cluster", "status"]).await.assert_exit(0).assert_contains("no healthy target is left");
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use flotilla_chaos_tests::{
 
 use crate::{
     PROGRAM,
-    machines::{as_user, as_user_with_env, assert_output, setup_machines, start_nodes},
+    machines::{address, as_user, as_user_with_env, assert_output, setup_machines, start_nodes},
 };
 
 /// Runs the CLI with the test cluster's directory as `HOME`. `FLOTILLA_ADDR` is unset, unless it is among the variables
@@ -62,12 +62,62 @@ async fn a_token_may_be_a_variable_or_utf_16_and_is_not_spent_without_a_writable
     }
     let expected = "user     ci\nrole     deployer\nteam     shop\n";
     assert_output(as_user_with_env(&fleet, "ci", [variable], "whoami"), 0, expected);
+    assert!(!as_user_with_env(&fleet, "ci", [variable], "whoami").1.contains("is not used"));
+    let other = add("other").await;
+    let other_variable = ("FLOTILLA_TOKEN", Path::new(&other));
+    // A second job in the same home has its own rights, also once its single-use token is spent.
+    for _ in 0..2 {
+        assert_output(as_user_with_env(&fleet, "ci", [other_variable], "whoami"), 0, "user     other");
+    }
+    assert_output(as_user(&fleet, "ci", "whoami"), 0, "user     ci");
+    let chosen = as_user_with_env(&fleet, "ci", [other_variable], "--context fra whoami");
+    assert_output(chosen, 0, "the token in the environment is not used, because a context was chosen");
+    // Neither an invalid token nor that of a removed user gets the rights of the first job.
+    let invalid = as_user_with_env(&fleet, "ci", [("FLOTILLA_TOKEN", Path::new("garbage"))], "whoami");
+    assert_output(invalid, 2, "invalid token");
+    fleet.cli(["cluster", "user", "remove", "other"]).await.assert_exit(0);
+    assert_output(as_user_with_env(&fleet, "ci", [other_variable], "whoami"), 1, "E0602");
+
+    // The token file is a pipe, and root on a node's machine needs no token, but has only its rights.
+    let (piped, home) = (add("piped").await, fleet.directory().join("root"));
+    let script = format!(
+        "ip netns exec m1 env XDG_CONFIG_HOME={} {PROGRAM} --addr {} whoami",
+        home.display(),
+        address(1)
+    );
+    let with_token = format!("echo {} | FLOTILLA_TOKEN_FILE=/dev/stdin {script}", piped.trim());
+    let shell = |script: &str| {
+        let output = Command::new("sh").args(["-c", script]).output().unwrap();
+        (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    };
+    assert_output(shell(&with_token), 0, "user     piped");
+    assert_output(shell(&script), 0, "user     root");
+    fleet.cli(["cluster", "user", "remove", "piped"]).await.assert_exit(0);
+    assert_output(shell(&with_token), 1, "the certificate of user piped is no longer valid");
+    assert_output(shell(&format!("FLOTILLA_TOKEN={} {script}", other.trim())), 1, "failed to use the token");
 
     let file = fleet.directory().join("ann.token");
     let text = format!("\u{feff}{}\r\n", add("ann").await.trim());
     fs::write(&file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).unwrap();
     let add_context = format!("context add fra --token-file {}", file.display());
     assert_output(as_user(&fleet, "ann", &add_context), 0, "you are ann");
+
+    // Each of two contexts for one cluster uses its own certificate, whichever sorts first.
+    let file = fleet.file("zoe.token", &add("zoe").await);
+    assert_output(
+        as_user(&fleet, "ann", &format!("context add second --token-file {file}")),
+        0,
+        "you are zoe",
+    );
+    assert_output(as_user(&fleet, "ann", "context use second"), 0, "");
+    assert_output(as_user(&fleet, "ann", "whoami"), 0, "user     zoe");
+    for (context, user) in [("fra", "user     ann"), ("second", "user     zoe")] {
+        assert_output(
+            as_user_with_env(&fleet, "ann", [("FLOTILLA_CONTEXT", Path::new(context))], "whoami"),
+            0,
+            user,
+        );
+    }
 }
 
 #[tokio::test]
@@ -88,7 +138,7 @@ async fn an_edit_is_applied_unless_it_is_invalid_or_the_app_has_changed_meanwhil
     let (code, text) = edit(&format!("{PROGRAM} app apply -f {other} && sed -i s/second/third/"));
     assert_eq!(code, Some(5), "{text}");
     let kept =
-        text.lines().find_map(|line| line.split_once("apply it with: flotilla app apply -f ")).unwrap().1;
+        text.lines().find_map(|line| line.split_once("current spec: flotilla app plan -f ")).unwrap().1;
     assert!(fs::read_to_string(kept).unwrap().contains("third"));
     fleet.cli(["app", "get", "web"]).await.assert_contains("other");
 }
@@ -107,13 +157,27 @@ async fn tables_list_nodes_by_name_and_show_versions_instead_of_generations() {
     let origin = Echo::start("origin");
     let applied = fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
     assert!(!applied.stderr.contains("generation"), "{applied}");
-    for command in ["node ls", "cluster status", "app describe web", "app ports", "rollout status web"] {
+    for command in
+        ["status", "node ls", "cluster status", "app describe web", "app ports", "rollout status web"]
+    {
         let output = fleet.cli(command.split(' ')).await.assert_exit(0);
         let position = |name| output.stdout.rfind(name).unwrap_or_else(|| panic!("{output}"));
         assert!(position("alfa") < position("zulu"), "{output}");
         assert!(!output.stdout.to_lowercase().contains("generation"), "{output}");
     }
     fleet.cli(["events", "web"]).await.assert_contains("version 1 is serving");
+    let logs = fleet.cli(["logs", "web"]).await.assert_contains("version 1 is serving");
+    assert!(!logs.stdout.contains("generation"), "{logs}");
+    fleet.cli(["logs", "web", "-o", "wide"]).await.assert_contains("generation");
+    for command in ["status", "node ls", "app describe web", "app ports", "rollout status web", "target list"]
+    {
+        let output = fleet.cli(command.split(' ').chain(["-o", "json"])).await.assert_exit(0);
+        assert!(
+            output.stdout.rfind("\"alfa\"").unwrap() < output.stdout.rfind("\"zulu\"").unwrap(),
+            "{output}"
+        );
+    }
+    assert!(fleet.node(0).status().await.unwrap().nodes.iter().map(|node| &node.name).eq(["alfa", "zulu"]));
     fleet.cli(["app", "history", "web", "-o", "wide"]).await.assert_contains("GENERATION");
 
     let described = fleet.cli(["node", "describe", "alfa", "-o", "json"]).await.assert_exit(0).json();

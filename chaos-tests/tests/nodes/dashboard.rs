@@ -1,4 +1,4 @@
-//! Tests the dashboard in a real browser: the status headline, actions, a thousand apps, and node failures.
+//! Tests the dashboard in a real browser: health, actions, a thousand apps, signing in, and regions.
 //!
 //! `PICTURES=DIR` saves screenshots in that directory.
 
@@ -10,9 +10,10 @@ use flotilla_chaos_tests::{
     process::{NodeSettings, TestFleet},
     spec,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 mod browser;
+mod pages;
 
 use browser::Browser;
 
@@ -28,91 +29,100 @@ fn dashboard_url(fleet: &TestFleet, node: usize) -> String {
     format!("http://{}/", fleet.node(node).admin_address())
 }
 
-fn headline_is(text: &str) -> String {
-    format!("document.querySelector('#headline').innerText === {text:?}")
+/// Navigates the already loaded dashboard to another page, as a click on a link does.
+async fn go_to(browser: &mut Browser, page: &str) {
+    browser.evaluate(&format!("location.hash = {:?}", format!("#/{page}"))).await;
+}
+
+async fn sign_in(browser: &mut Browser, token: &str) {
+    browser.click("#token").await;
+    browser.type_text(token.trim()).await;
+    browser.press("Enter").await;
+}
+
+/// Sends a GET request to the HTTP API from the dashboard in the browser, with the dashboard's token. Returns the JSON
+/// body, or the HTTP status of an error.
+async fn fetch(browser: &mut Browser, path: &str) -> Value {
+    let script = format!(
+        "import('/dashboard/api.js').then((api) => api.request('GET', {path:?})).catch((error) => error.status)"
+    );
+    browser.evaluate(&script).await
 }
 
 #[tokio::test]
-async fn the_headline_shows_the_health_of_the_fleet() {
+async fn a_node_that_is_down_is_reported_once_and_a_lost_connection_is_shown_as_unknown() {
     let Some(mut browser) = Browser::start("").await else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let web = origin::Http::start("web");
     fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.assert_exit(0);
-    fleet
-        .apply(&spec::app("lost", "\"http:8081\"", &["127.0.0.1:9"], "check = \"none\""))
-        .await
-        .assert_exit(0);
     let load = Load::http(fleet.port(8080), "/").per_second(50).clients(4).start();
     let leader = fleet.leader().await;
     browser.set_viewport(1280, 1100, "light").await;
     browser.open(&dashboard_url(&fleet, leader)).await;
-    browser.wait_until("the fleet is healthy", &headline_is("Healthy")).await;
-    browser
-        .wait_until("the rate is shown", "document.querySelector('[data-app=web]').innerText.includes('/s')")
-        .await;
-    save_screenshot(&mut browser, "calm").await;
+    browser.wait_for_text("#headline", "Healthy").await;
+    browser.wait_for_text("#apps [data-key=web]", "/s").await;
+    save_screenshot(&mut browser, "healthy").await;
 
-    // One click opens the app's details, with each node's view of the targets, and updates the URL.
-    browser.click("[data-app=web] button").await;
-    browser
-        .wait_until(
-            "each node reaches the target",
-            "document.querySelectorAll('#app .cell[data-tone=good]').length === 3",
-        )
-        .await;
-    browser
-        .wait_until("requests appear", "document.querySelector('#app .feed li')?.innerText.includes('GET')")
-        .await;
+    browser.click("#apps [data-key=web] a").await;
+    browser.wait_for_count("#pools .cell[data-tone=good]", 3).await;
     save_screenshot(&mut browser, "app").await;
-    assert!(browser.evaluate("location.hash").await.as_str().unwrap().contains("web"));
-    browser.press("Escape").await;
-    browser.wait_until("the app details are closed", "!document.querySelector('#app').open").await;
+    browser.click("a[href='#/apps/web/requests']").await;
+    browser.wait_for_text("#requests .feed li", "200 GET").await;
+    load.stop().await;
 
     let follower = (leader + 1) % 3;
     let name = fleet.node(follower).name().to_owned();
-    load.stop().await;
     fleet.node_mut(follower).kill();
-    browser.wait_until("the fleet is degraded", &headline_is("Degraded")).await;
-    assert!(browser.text("#reasons").await.contains(&format!("{name} is unreachable")));
-    save_screenshot(&mut browser, "morning").await;
+    go_to(&mut browser, "").await;
+    browser.wait_for_text("#headline", "Degraded").await;
+    browser.wait_for_text(&format!("[data-node={name}] .status"), "down").await;
+    browser.wait_for_text("#apps [data-key=web]", "1 unknown").await;
+    browser.wait_for_text("#traffic", &format!("without the traffic of {name}")).await;
+    assert_eq!(browser.text("#apps [data-key=web] .status").await, "healthy");
+    let health = fetch(&mut browser, "/v1/health").await;
+    let problems = health["problems"].as_array().unwrap();
+    browser.wait_for_count("#banner li", problems.len()).await;
+    browser.wait_for_text("#banner li", problems[0]["message"].as_str().unwrap()).await;
+    save_screenshot(&mut browser, "node-down").await;
+    browser.click(&format!("#banner a[href='#/nodes/{name}']")).await;
+    browser.wait_for_text("#page-heading", "down").await;
+    browser.wait_for_text("#apps [data-key=web]", "unknown").await;
+    go_to(&mut browser, "apps/web").await;
+    browser.wait_for_count("#pools .cell[data-tone=neutral]", 1).await;
     fleet.node_mut(follower).start().await;
-    browser.wait_until("the fleet is healthy again", &headline_is("Healthy")).await;
+    browser.wait_for_text("#cluster", "healthy").await;
 
-    // Kill the node that serves the dashboard.
-    fleet.node_mut(leader).kill();
-    browser.wait_until("the lost connection is shown", &headline_is("Node unreachable")).await;
-    fleet.node_mut(leader).start().await;
-    browser.wait_until("the dashboard reconnects", &headline_is("Healthy")).await;
+    // The node that serves the page stops responding, without closing the connection.
+    fleet.node(leader).pause();
+    browser.wait_for_text("#headline", "Status unknown").await;
+    browser.wait_for_count(".status[data-tone=good], .cell[data-tone=good]", 0).await;
+    save_screenshot(&mut browser, "disconnected").await;
+    fleet.node(leader).resume();
+    browser.wait_for_text("#cluster", "healthy").await;
+    browser.wait_for_count("#pools .cell[data-tone=good]", 3).await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn an_unreachable_target_is_shown_as_a_red_row() {
+async fn an_app_whose_only_target_refuses_connections_is_critical() {
     let Some(mut browser) = Browser::start("").await else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let target = origin::Http::start("web");
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[target.address()], "")).await.assert_exit(0);
+    let address = target.address();
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[address], "")).await.assert_exit(0);
     browser.set_viewport(1280, 1100, "light").await;
-    browser.open(&dashboard_url(&fleet, 0)).await;
-    browser
-        .wait_until(
-            "all targets are reachable",
-            "document.querySelector('#reach-none').innerText.includes('every target')",
-        )
-        .await;
-    browser.click("#reach-all").await;
-    browser
-        .wait_until("all are shown", "document.querySelectorAll('#reach .cell[data-tone=good]').length === 3")
-        .await;
-    browser.click("#reach-all").await;
+    browser.open(&format!("{}#/nodes", dashboard_url(&fleet, 0))).await;
+    browser.wait_for_text("#target-health", "No node reports a failing target").await;
+    browser.click("#target-health [data-key=all]").await;
+    browser.wait_for_count("#target-health .cell[data-tone=good]", 3).await;
+    browser.click("#target-health [data-key=failing]").await;
     drop(target);
-    browser
-        .wait_until(
-            "all cells are red",
-            "document.querySelectorAll('#reach .cell[data-tone=bad]').length === 3",
-        )
-        .await;
-    save_screenshot(&mut browser, "reach").await;
+    browser.wait_for_count("#target-health .cell[data-tone=bad]", 3).await;
+    go_to(&mut browser, "").await;
+    browser.wait_for_text("#headline", "Critical").await;
+    browser.wait_for_text("#banner li", &address.to_string()).await;
+    browser.wait_for_text("#apps [data-key=web] .status", "down").await;
+    save_screenshot(&mut browser, "target-down").await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
 
@@ -135,25 +145,30 @@ async fn each_action_needs_one_confirmation() {
     let rollout_is =
         |state: &str| format!("document.querySelector('[data-rollout=web]')?.innerText.includes({state:?})");
     browser.wait_until("the rollout is in progress", &rollout_is("progressing")).await;
+    for label in ["version 1 → 2", "Prepare", "Shift traffic", "Monitor", "Done", "bake"] {
+        browser.wait_for_text("[data-rollout=web]", label).await;
+    }
     save_screenshot(&mut browser, "rollout").await;
 
     browser.click("[aria-label='Pause the rollout of web']").await;
-    browser.wait_until("the confirmation dialog opens", "document.querySelector('#ask').open").await;
-    save_screenshot(&mut browser, "question").await;
+    browser.wait_until("the confirmation dialog opens", "document.querySelector('#confirm').open").await;
+    save_screenshot(&mut browser, "confirm").await;
     // Pressing Enter cancels the action.
     browser.press("Enter").await;
-    browser.wait_until("the confirmation dialog closes", "!document.querySelector('#ask').open").await;
+    browser.wait_until("the confirmation dialog closes", "!document.querySelector('#confirm').open").await;
     let listed = fleet.cli(["rollout", "list", "-o", "json"]).await.assert_exit(0);
     assert!(!listed.stdout.contains("paused"), "{listed}");
     browser.click("[aria-label='Pause the rollout of web']").await;
-    browser.click("#ask-yes").await;
+    browser.click("#confirm-yes").await;
     browser.wait_until("the rollout is paused", &rollout_is("paused")).await;
     browser.click("[aria-label='Abort the rollout of web']").await;
-    browser.click("#ask-yes").await;
-    browser.wait_until("the rollout has ended", "document.querySelector('#rollouts-part').hidden").await;
+    browser.click("#confirm-yes").await;
+    browser.wait_until("the rollout has ended", "!document.querySelector('#rollouts')").await;
+    browser.wait_for_text("#events", "rolled back to version 1").await;
+    assert!(!browser.text("#page").await.contains("generation"));
 
     browser.click("[aria-label='Drain n2']").await;
-    browser.click("#ask-yes").await;
+    browser.click("#confirm-yes").await;
     browser
         .wait_until(
             "n2 is draining",
@@ -161,7 +176,7 @@ async fn each_action_needs_one_confirmation() {
         )
         .await;
     browser.click("[aria-label='Undrain n2']").await;
-    browser.click("#ask-yes").await;
+    browser.click("#confirm-yes").await;
     browser
         .wait_until("n2 is ready", "document.querySelector('[data-node=n2] [aria-label=\"Drain n2\"]')")
         .await;
@@ -176,51 +191,63 @@ async fn a_thousand_apps_can_be_searched_with_the_keyboard() {
     fleet.add(NodeSettings { log_level: "warn".to_owned(), ..NodeSettings::default() }).await;
     fleet.init(0).await;
     let file = (0..APPS).fold("version = 1\n".to_owned(), |mut file, number| {
-        write!(file, "[[app]]\nname = \"app-{number:04}\"\nlisten = [0]\ntargets = [\"127.0.0.1:9\"]\ncheck = \"none\"\n")
-            .unwrap();
+        let hosts = format!("hosts = [\"site-{number}.example\"]");
+        writeln!(file, "[[app]]\nname = \"app-{number:04}\"\nlisten = [\"http:8080\"]\n{hosts}").unwrap();
+        writeln!(file, "targets = [\"127.0.0.1:9\"]\ncheck = \"none\"").unwrap();
         file
     });
     let file = fleet.file("many.toml", &file);
     fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
     browser.set_viewport(390, 844, "light").await;
     browser.open(&dashboard_url(&fleet, 0)).await;
-    browser.wait_until("all are counted", "document.querySelector('#apps-count').innerText === '1000'").await;
-    assert_eq!(browser.evaluate("document.querySelectorAll('#apps tr').length").await, 50);
-    assert!(browser.text("#apps-more").await.contains("950"));
-    save_screenshot(&mut browser, "phone").await;
+    browser.wait_for_text("#apps", "All 1000 apps").await;
     browser.press("/").await;
-    browser.type_text("app-07").await;
-    browser.wait_until("the list is filtered", "document.querySelectorAll('#apps tr').length === 50").await;
-    browser.type_text("31").await;
-    browser.wait_until("one app matches", "document.querySelectorAll('#apps tr').length === 1").await;
-    // Measure how long a full re-render blocks the browser.
-    let render_script = "new Promise(done => { const at = performance.now(); \
-                 document.querySelector('#apps-find').dispatchEvent(new Event('input')); \
-                 requestAnimationFrame(() => setTimeout(() => done(performance.now() - at))); })";
-    let took = browser.evaluate(render_script).await.as_f64().unwrap();
-    eprintln!("rendered in {took:.0} ms");
+    browser.wait_until("the search box has the focus", "document.activeElement.id === 'search'").await;
+    browser.wait_for_count(".apps tbody tr", 50).await;
+    browser.wait_for_text(".more", "50 of 1000").await;
+    save_screenshot(&mut browser, "phone").await;
+    assert_eq!(browser.evaluate("document.documentElement.scrollWidth").await, 390);
+    browser.type_text("SITE-73").await;
+    browser.wait_for_count(".apps tbody tr", 11).await;
+    browser.type_text("1.").await;
+    browser.wait_for_count(".apps tbody tr", 1).await;
+    browser.wait_for_text("[data-key=app-0731]", "site-731.example").await;
+    // The search is part of the URL, so it is restored on the way back.
+    browser.click("[data-key=app-0731] a").await;
+    browser.wait_for_text("#page-heading", "app-0731").await;
+    browser.evaluate("history.back()").await;
+    browser.wait_for_text("#page-heading", "1 of 1000").await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn unauthenticated_users_need_a_token_and_cross_origin_requests_are_refused() {
+async fn a_deep_link_survives_signing_in_and_cross_origin_requests_are_refused() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let node = fleet.node(0).admin_address();
     // Two host names that both resolve to the node's address.
     let hosts = format!("MAP fleet.example {0}, MAP evil.example {0}", node.ip());
     let Some(mut browser) = Browser::start(&hosts).await else { return };
     browser.set_viewport(1000, 700, "light").await;
-    browser.open("http://fleet.example:7401/").await;
-    browser.wait_until("the login form is shown", "document.querySelector('#enter').offsetParent").await;
-    save_screenshot(&mut browser, "enter").await;
+    let web = origin::Http::start("web");
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.assert_exit(0);
+    browser.open("http://fleet.example:7401/#app=web").await;
+    browser.wait_for_text("#sign-in-reason", "A token is required").await;
+    save_screenshot(&mut browser, "sign-in").await;
     let token = fleet.cli(["cluster", "user", "add", "ann", "--role", "viewer"]).await.assert_exit(0).stdout;
-    browser.click("#token").await;
-    browser.type_text(token.trim()).await;
-    browser.press("Enter").await;
-    browser.wait_until("the fleet is shown", "document.querySelector('[data-node=n1]')").await;
-    assert!(browser.text("#who").await.contains("ann"));
+    sign_in(&mut browser, "flotilla-wrong").await;
+    let is_rejected =
+        "document.querySelector('#sign-in-reason')?.innerText.match(/^(?!A token is required)./)";
+    browser.wait_until("the token is rejected", is_rejected).await;
+    sign_in(&mut browser, &token).await;
+    browser.wait_for_text("#page-heading", "web").await;
+    browser.wait_for_text("#user", "ann").await;
     // A viewer has no action buttons.
-    assert_eq!(browser.evaluate("document.querySelector('[data-node=n1] button').hidden").await, true);
+    go_to(&mut browser, "").await;
+    browser.wait_for_text("[data-node=n1]", "healthy").await;
+    browser.wait_for_count("[data-node=n1] button", 0).await;
+    fleet.cli(["cluster", "user", "remove", "ann"]).await.assert_exit(0);
+    browser.wait_until("the form is shown again", "document.querySelector('#sign-in').offsetParent").await;
+    assert_eq!(browser.text("#page").await, "");
 
     // Cross-origin requests that need no CORS preflight, sent from a machine that has admin access.
     let other_origin = origin::Http::start("elsewhere");
@@ -267,23 +294,15 @@ async fn regions_are_listed_whether_they_are_healthy_unresponsive_or_not_a_fleet
     };
     browser.set_viewport(1280, 800, "light").await;
     browser.open(&dashboard_url(&fleet, 0)).await;
-    for (region, text) in [
-        ("test", "Healthy"),
-        ("ams", "serves 1 app"),
-        ("sin", "no response"),
-        ("syd", "not a Flotilla dashboard"),
-    ] {
+    for (region, text) in
+        [("test", "healthy"), ("ams", "1 app"), ("sin", "no response"), ("syd", "not a Flotilla dashboard")]
+    {
         browser.wait_until(text, &region_contains(region, text)).await;
     }
     save_screenshot(&mut browser, "regions").await;
     drop(web);
-    browser
-        .wait_until(
-            "the other region's problem is shown",
-            &region_contains("ams", "web is down on all nodes"),
-        )
-        .await;
+    browser.wait_until("the other region's problem is shown", &region_contains("ams", "critical")).await;
     ams.cli(["cluster", "user", "remove", "fra"]).await.assert_exit(0);
-    browser.wait_until("the token is revoked", &region_contains("ams", "Status unknown")).await;
+    browser.wait_until("the token is revoked", &region_contains("ams", "unknown")).await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }

@@ -318,8 +318,8 @@ async fn a_node_whose_port_is_already_in_use_does_not_count_as_serving() {
         .cli(["cluster", "status"])
         .await
         .assert_exit(0)
-        .assert_contains("healthy")
-        .assert_contains("app web: 2 of 3 nodes serve it");
+        .assert_contains("degraded   3/3 voters")
+        .assert_contains("! app web on node ");
     drop(foreign);
     wait_for_state("serving", 3, "").await;
     eventually("no node lags in an idle fleet", SOON, async || {

@@ -4,12 +4,13 @@ use std::{collections::BTreeSet, path::Path};
 
 use crate::architecture::{root, sources};
 
-/// Modules that are exempt from the check of dependency layers: they exist for tests, benchmarks and deprecated names.
+/// Rust modules that are exempt from the test that each module imports only its own or lower layers: they exist for
+/// tests, benchmarks and deprecated names.
 const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 
 #[test]
 fn the_node_is_layered() {
-    let layers = "host config telemetry error security raft cluster limits certificates balancer restrictions agent coordinator api explain standalone node";
+    let layers = "host config telemetry error security raft cluster cache_purges limits certificates balancer restrictions discovery agent coordinator health api explain standalone node";
     check("node/src", &layers.split(' ').collect::<Vec<_>>());
 }
 
@@ -26,7 +27,7 @@ fn the_proxy_is_layered() {
             "limit",
             "app_group",
             "metrics",
-            "bans suspension",
+            "bans cache suspension",
             "worker_services",
             "tls",
             "quic",

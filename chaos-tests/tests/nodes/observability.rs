@@ -172,7 +172,7 @@ impl Prometheus {
         if status == 200 { Ok(response["data"].clone()) } else { Err(format!("{status}: {text}")) }
     }
 
-    /// Runs an instant query and returns the resulting series.
+    /// Runs a Prometheus instant query and returns the resulting series.
     async fn query(&self, query: &str) -> Result<Vec<Value>, String> {
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let data = self
@@ -261,7 +261,8 @@ async fn the_dashboard_and_the_alerts_work_in_a_real_prometheus() {
         let alerts = alerts().await?;
         let raised: BTreeSet<&str> =
             alerts.iter().filter_map(|alert| alert["metric"]["alertname"].as_str()).collect();
-        let expected = ["FlotillaNoHealthyTargets", "FlotillaNodeDown", "FlotillaQuorumAtRisk"];
+        let expected =
+            ["FlotillaFleetProblem", "FlotillaNoHealthyTargets", "FlotillaNodeDown", "FlotillaQuorumAtRisk"];
         if raised == BTreeSet::from(expected) { Ok(()) } else { Err(format!("{raised:?}")) }
     })
     .await;

@@ -167,7 +167,7 @@ async fn check_reports_problems_and_passes_on_a_healthy_fleet() {
     drop(origin);
     let found = eventually("the target is reported as unreachable", SOON, async || {
         let found = fleet.cli(["check", "-o", "short"]).await;
-        let is_found = found.code == Some(1) && found.stdout.contains("no node reaches target");
+        let is_found = found.code == Some(1) && found.stdout.contains("no healthy target is left");
         if is_found { Ok(found) } else { Err(found.to_string()) }
     })
     .await;
@@ -175,7 +175,7 @@ async fn check_reports_problems_and_passes_on_a_healthy_fleet() {
     fleet.node_mut(2).kill();
     eventually("the node is reported as unreachable", SOON, async || {
         let found = fleet.cli(["check"]).await;
-        if found.stdout.contains("no diagnostics from n3") { Ok(()) } else { Err(found.to_string()) }
+        if found.stdout.contains("node n3 is down") { Ok(()) } else { Err(found.to_string()) }
     })
     .await;
     fleet.cli_at(0, ["check", "--local"]).await.assert_exit(0).assert_contains("machine of n1");

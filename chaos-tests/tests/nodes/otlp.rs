@@ -87,8 +87,10 @@ async fn start_node(otlp: String) -> TestFleet {
 /// Sends a GET request with the given `traceparent` header, and asserts that the response status is 200.
 async fn send_traced(address: SocketAddr, path: &str, parent: &str) {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let request =
-        format!("GET {path} HTTP/1.1\r\nhost: web:81\r\nconnection: close\r\ntraceparent: {parent}\r\n\r\n");
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nhost: web:81\r\nconnection: close\r\ntraceparent: {parent}\r\n\
+                 tracestate: a=1\r\nuser-agent: test\r\ntracestate: b=2\r\n\r\n"
+    );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
@@ -187,6 +189,8 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
     );
     let server = ["server.address", "server.port"].map(|key| attribute(&request.attributes, key).unwrap());
     assert_eq!(server, ["web", "81"]);
+    assert_eq!(request.trace_state, "a=1,b=2");
+    assert_eq!(attribute(&request.attributes, "user_agent.original").as_deref(), Some("test"));
     assert_eq!(target.traceparent("/sampled"), Some(format!("00-{TRACE}-{}-01", hex(&request.span_id))));
     assert_eq!(target.traceparent("/not"), Some(unsampled), "the header is forwarded unchanged");
     let paths = collector.spans();

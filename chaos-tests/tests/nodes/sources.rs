@@ -130,6 +130,9 @@ async fn sync_can_run_once_or_as_a_dry_run() {
     fs::remove_file(folder.join("web.toml")).unwrap();
     let prune = ["sync", at, "--once", "--name", "shop", "--prune"];
     fleet.cli([&prune[..], &["--dry-run"]].concat()).await.assert_exit(0).assert_contains("1 app deleted");
+    let plan =
+        fleet.cli([&prune[..], &["--dry-run", "-q", "-o", "json"]].concat()).await.assert_exit(0).json();
+    assert_eq!(plan["appsDeleted"].as_array().map(Vec::len), Some(1), "{plan}");
     fleet.cli(prune).await.assert_exit(0).assert_contains("web is being deleted");
     wait_until_deleted(&fleet, "web").await;
     // Simulate syncing the wrong directory by mistake.
@@ -181,10 +184,14 @@ impl Podman {
     }
 
     fn start(directory: &Path) -> Self {
+        Self { directory: directory.to_owned(), service: Self::start_service(directory) }
+    }
+
+    fn start_service(directory: &Path) -> Child {
         let address = format!("unix://{}", directory.join("api.sock").display());
         let mut service = Self::command(directory);
         service.args(["system", "service", "--time=0", &address]).stdout(Stdio::null()).stderr(Stdio::null());
-        Self { directory: directory.to_owned(), service: service.spawn().unwrap() }
+        service.spawn().unwrap()
     }
 
     #[track_caller]
@@ -236,14 +243,14 @@ async fn containers_are_targets_while_their_engine_reports_them_healthy() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let podman = Podman::start(directory.path());
-    let origins = ["one", "two"].map(origin::Http::start);
+    let mut podman = Podman::start(directory.path());
+    let origins = ["one", "two", "three"].map(origin::Http::start);
     let free = |_| std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let ports = [0, 1].map(free);
+    let ports = [0, 1, 2].map(free);
     podman.run("one", ports[0], origins[0].address(), &[]);
     let socket = format!("unix://{}", directory.path().join("api.sock").display());
     let web = directory.path().join("web.toml");
-    let listen = free(2);
+    let listen = free(3);
     fs::write(&web, format!("[[app]]\nname = \"web\"\nlisten = [\"http:127.0.0.1:{listen}\"]\ntargets = [\"docker:app=web\"]\n"))
         .unwrap();
     let mut proxy = Command::new(PROGRAM);
@@ -269,5 +276,11 @@ async fn containers_are_targets_while_their_engine_reports_them_healthy() {
     wait_for_origins(&["one", "two"]).await;
     podman.execute(&["stop", "--time=0", "one"]);
     wait_for_origins(&["two"]).await;
+    // A container that starts while the API is down is found when the API is back.
+    podman.service.kill().and_then(|()| podman.service.wait()).unwrap();
+    podman.run("three", ports[2], origins[2].address(), &[]);
+    wait_for_origins(&["two"]).await;
+    podman.service = Podman::start_service(directory.path());
+    wait_for_origins(&["three", "two"]).await;
     proxy.kill().and_then(|()| proxy.wait()).unwrap();
 }

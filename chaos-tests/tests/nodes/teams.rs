@@ -13,7 +13,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use crate::PROGRAM;
 
-/// A user with a separate home directory, whose CLI connects to one node.
+/// A test user with a separate home directory, whose CLI connects to one node.
 struct User(Cli);
 
 impl User {
@@ -132,7 +132,9 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
         if has("\"web\"") && has("\"bank\"") { Ok(()) } else { Err(logs) }
     })
     .await;
-    for command in ["app list", "app ports", "rollout list", "target list", "events", "logs", "team list"] {
+    for command in
+        ["status", "app list", "app ports", "rollout list", "target list", "events", "logs", "team list"]
+    {
         let stdout = viewer.run(&format!("{command} -o json")).await.assert_exit(0).stdout;
         assert!(stdout.contains("web") && !stdout.contains("bank"), "{command}: {stdout}");
     }

@@ -388,9 +388,7 @@ async fn a_client_has_exactly_its_connections_on_all_nodes_and_can_move_one() {
 
 #[tokio::test(start_paused = true)]
 async fn all_bounds_hold_again_after_random_faults() {
-    let seeds =
-        std::env::var("SEEDS").map_or(vec![0, 1, 2, 3, 4, 5], |_| super::seeds(super::Scenario::Faults));
-    for seed in seeds {
+    for seed in super::seeds_or(0..6) {
         println!("SEEDS={seed}..{}", seed + 1);
         let random = Random::new(seed);
         let size = random.pick(&SIZES);

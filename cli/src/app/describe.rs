@@ -1,7 +1,7 @@
 //! `flotilla app describe`: shows one app and its state on each node.
 
 use flotilla_api::v1::{
-    App, AppDescription, HistoryEntry, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout,
+    App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout,
 };
 
 use super::{describe, failed_apply, history, suspension};
@@ -10,6 +10,7 @@ use crate::{
     exit::{Exit, Failure},
     follow,
     globals::GlobalArgs,
+    health,
     humanize::printable,
     json,
     output::{Format, Style},
@@ -27,7 +28,15 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let description = describe(&globals.client(), &args.app).await?;
+    let client = globals.client();
+    let mut description = describe(&client, &args.app).await?;
+    // A leader older than version 0.3 returns the last report of a node that is down.
+    let down = health::add_if_missing(&client, description.app.as_mut_slice()).await;
+    for stale in description.nodes.iter_mut().filter(|node| down.contains(&node.node)) {
+        let NodeGeneration { node, generation, desired, ports, .. } = std::mem::take(stale);
+        let readiness = "unknown".to_owned();
+        *stale = NodeGeneration { node, generation, desired, ports, readiness, ..NodeGeneration::default() };
+    }
     let zone = jiff::tz::TimeZone::system();
     let hosts = host_certificates(&description, globals).await;
     globals.output.emit(
@@ -76,7 +85,7 @@ fn render(description: &AppDescription, style: Style, format: Format, zone: &jif
     let mut parts = vec![format!("{}\n{}", style.bold(&app.name), table::render(style, None, summary_rows))];
 
     if !description.nodes.is_empty() {
-        parts.push(render_nodes(&description.nodes, &description.history, style, format));
+        parts.push(render_nodes(description, style, format));
     }
     parts.extend(
         suspension::describe(&app).iter().map(|sentence| format!("{} {sentence}\n", style.yellow("!"))),
@@ -122,8 +131,10 @@ fn targets_summary(app: &App) -> String {
 /// Formats how many nodes serve the app, and any manual scaling: `1 of 3 serve; scaled to 2; to undo: flotilla app
 /// scale web --auto`.
 fn nodes_summary(app: &App) -> String {
-    let serve = if app.unreported { "are assigned to serve" } else { "serve" };
-    let nodes = format!("{} of {} {serve}", app.nodes_serving, app.nodes_placed);
+    let nodes = match health::nodes_serving(app) {
+        Some(serving) => format!("{serving} of {} serve", app.nodes_placed),
+        None => format!("{} assigned; how many serve is unknown", app.nodes_placed),
+    };
     let to = match app.scaled_to {
         None => return nodes,
         Some(0) => "all nodes".to_owned(),
@@ -133,7 +144,7 @@ fn nodes_summary(app: &App) -> String {
     format!("{nodes}; scaled to {to}; to undo: flotilla app scale {} --auto", app.name)
 }
 
-fn render_nodes(nodes: &[NodeGeneration], history: &[HistoryEntry], style: Style, format: Format) -> String {
+fn render_nodes(description: &AppDescription, style: Style, format: Format) -> String {
     const COLUMNS: [&str; 10] = [
         "NODE",
         "VERSION",
@@ -146,6 +157,12 @@ fn render_nodes(nodes: &[NodeGeneration], history: &[HistoryEntry], style: Style
         "PROBES",
         "GENERATION",
     ];
+    let AppDescription { app, nodes, history, .. } = description;
+    let unhealthy = app.as_ref().and_then(|app| app.health.as_ref()).map_or(&[][..], |health| &health.nodes);
+    let node_state = |node: &NodeGeneration| match unhealthy.iter().find(|health| health.node == node.node) {
+        Some(health) if node.readiness == "serving" => state(&health.state),
+        Some(_) | None => state(&node.readiness),
+    };
     let column_count = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 1 };
     let row = |node: &NodeGeneration| {
         let entry = history.iter().find(|entry| entry.generation == node.generation);
@@ -153,10 +170,10 @@ fn render_nodes(nodes: &[NodeGeneration], history: &[HistoryEntry], style: Style
             text(&node.node),
             text(entry.map_or("-".to_owned(), |entry| entry.version.to_string())),
             text(or_dash(&node.desired)),
-            state(&node.readiness),
+            node_state(node),
             text(digest_cell(node)),
             text(node.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")),
-            text(node.pins.to_string()),
+            text(if node.readiness == "unknown" { "-".to_owned() } else { node.pins.to_string() }),
             text(targets_cell(node)),
             text(probes_cell(node)),
             text(node.generation.to_string()),
@@ -165,6 +182,15 @@ fn render_nodes(nodes: &[NodeGeneration], history: &[HistoryEntry], style: Style
         row
     };
     let mut rendered = table::render(style, Some(&COLUMNS[..column_count]), nodes.iter().map(row).collect());
+    // The details below explain most other states.
+    let has_detail = |node: &NodeGeneration| {
+        !node.detail.is_empty() || node.targets.iter().any(|one| !one.detail.is_empty())
+    };
+    for health in unhealthy.iter().filter(|health| health.state != "pending") {
+        if !nodes.iter().any(|node| node.node == health.node && has_detail(node)) {
+            rendered += &format!("{} {}: {}\n", style.yellow("!"), health.node, printable(&health.reason));
+        }
+    }
     for node in nodes {
         if !node.detail.is_empty() {
             rendered += &format!("{} {}: {}\n", style.yellow("!"), node.node, node.detail);
@@ -215,7 +241,11 @@ fn targets_cell(node: &NodeGeneration) -> String {
     }
     let sum = |count: fn(&flotilla_api::v1::TargetStatus) -> u32| node.targets.iter().map(count).sum::<u32>();
     let unresolved = node.targets.iter().filter(|target| target.resolution != "resolved").count();
-    let up = format!("{}/{} up", sum(|target| target.available), sum(|target| target.endpoints));
+    let up = format!(
+        "{}/{} up",
+        sum(|target| target.available.min(target.endpoints.saturating_sub(target.ejected + target.failing))),
+        sum(|target| target.endpoints)
+    );
     if unresolved > 0 { format!("{up}, {unresolved} unresolved") } else { up }
 }
 
@@ -232,6 +262,8 @@ mod tests {
             resolution: "resolved".to_owned(),
             endpoints: 1,
             available,
+            failing: 0,
+            ejected: 0,
             detail: detail.to_owned(),
         };
         let description = AppDescription {

@@ -21,7 +21,7 @@ use crate::{
 /// Edit the spec of an app, apply it and wait until it is serving
 ///
 /// The editor is the command in VISUAL or EDITOR, or else vi. Nothing is applied if the app has changed in the meantime.
-/// If the edited spec is not applied, its file is kept.
+/// If the edited spec is rejected or its rollout fails, its file is kept.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app edit web")]
@@ -51,11 +51,18 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     // The earlier connection may have timed out while the editor was open.
     let mut client = globals.client();
     match submit(&client, globals, &file, &spec, version).await {
-        Ok(reply) => apply::wait_and_report(globals, &mut client, &reply.apps, Wait::Serving).await,
+        Ok(reply) => {
+            let exit = apply::wait_and_report(globals, &mut client, &reply.apps, Wait::Serving).await?;
+            if exit == Exit::Failed {
+                let kept = file.keep().map_err(|error| error.error)?;
+                globals.output.eprint(&format!("your edit is saved in {}", kept.display()));
+            }
+            Ok(exit)
+        }
         Err(failure) => {
             let kept = file.keep().map_err(|error| error.error)?;
             globals.output.eprint(&format!(
-                "your edit is saved; apply it with: flotilla app apply -f {}",
+                "your edit is saved; compare it with the current spec: flotilla app plan -f {}",
                 kept.display()
             ));
             Err(failure)
@@ -78,8 +85,8 @@ fn run_editor(file: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Applies the spec file that the user has edited. Fails if it no longer describes only the same app as the unedited
-/// spec `original`, or if that app is no longer at `version`.
+/// Applies an app spec file that the user has edited. Fails unless it contains only the app of the unedited spec
+/// `original`, and that app is still at `version` in the cluster.
 async fn submit(
     client: &Client,
     globals: &GlobalArgs,

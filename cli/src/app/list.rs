@@ -1,17 +1,22 @@
 //! `flotilla app list`
 
-use flotilla_api::v1::{App, ListAppsReply, ListAppsRequest};
+use std::collections::BTreeSet;
+
+use flotilla_api::{
+    health::list_names,
+    v1::{App, ListAppsReply, ListAppsRequest},
+};
 use serde_json::json;
 
 use super::{failed_apply, suspension};
 use crate::{
-    client::fleet,
+    client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    json,
+    health, json,
     output::{Format, Output},
     regions::{self, RegionOutput},
-    table::{self, TableCell, number, text},
+    table::{self, TableCell, number, or_dash, text},
     watch::{CommandOutput, watch},
 };
 
@@ -30,9 +35,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if globals.has_regions() {
         return regions::show(globals, "AppList", args.watch, async |region| {
-            let client = region.globals.client();
-            let call = async |channel| fleet(channel).list_apps(ListAppsRequest {}).await;
-            let reply = client.read(call).await?;
+            let reply = fetch(&region.globals.client()).await?;
             let (columns, rows) = rows(&reply, globals.output.format);
             let json = json!({ "index": reply.index, "items": json::list(&reply.apps, json::app) });
             let (header, footer, exit) = (String::new(), String::new(), Exit::Done);
@@ -41,27 +44,45 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         .await;
     }
     let client = globals.client();
-    let list = async || client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
     let to_output = |reply: &ListAppsReply| CommandOutput {
         kind: "AppList",
         json: json!({ "index": reply.index, "items": json::list(&reply.apps, json::app) }),
         text: render(reply, &globals.output),
     };
     if args.watch {
-        return watch(&globals.output, async || Ok(to_output(&list().await?))).await;
+        return watch(&globals.output, async || Ok(to_output(&fetch(&client).await?))).await;
     }
-    let reply = list().await?;
+    let reply = fetch(&client).await?;
     let empty = reply.apps.is_empty();
     let unreported = reply.apps.first().is_some_and(|app| app.unreported);
     let exit = to_output(&reply).print(&globals.output)?;
     failed_apply::warn_of_failed_applies(&globals.output, &reply.apps);
     if unreported {
         globals.output.note("no leader is reachable: showing the desired state, not what the nodes report");
+    } else if let Some(note) = unknown_nodes_note(&reply.apps) {
+        globals.output.note(note);
     }
     if empty {
         globals.output.note("no apps yet: create one with `flotilla app apply -f FILE`");
     }
     Ok(exit)
+}
+
+async fn fetch(client: &Client) -> Result<ListAppsReply, Failure> {
+    let mut reply = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
+    health::add_if_missing(client, &mut reply.apps).await;
+    Ok(reply)
+}
+
+/// Returns a note for the app list that names the nodes with no recent status report, which explains why apps show
+/// fewer serving nodes than expected.
+fn unknown_nodes_note(apps: &[App]) -> Option<String> {
+    let nodes = apps.iter().filter_map(|app| app.health.as_ref()).flat_map(|health| &health.nodes);
+    let unknown: BTreeSet<_> =
+        nodes.filter(|node| node.state == "unknown").map(|node| node.node.clone()).collect();
+    let names = Vec::from_iter(unknown);
+    (!names.is_empty())
+        .then(|| format!("no current report from {}: see `flotilla status`", list_names("node", &names)))
 }
 
 fn render(reply: &ListAppsReply, output: &Output) -> String {
@@ -70,7 +91,7 @@ fn render(reply: &ListAppsReply, output: &Output) -> String {
 }
 
 fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<Vec<TableCell>>) {
-    const COLUMNS: &[&str; 9] = &[
+    const COLUMNS: &[&str; 10] = &[
         "APP",
         "VERSION",
         "STATE",
@@ -80,8 +101,9 @@ fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<
         "POLICY",
         "GENERATION",
         "SERVING-GENERATION",
+        "HOSTS",
     ];
-    let column_count = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 2 };
+    let column_count = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 3 };
     let row = |app: &App| {
         let mut row = vec![
             text(&app.name),
@@ -93,6 +115,7 @@ fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<
             text(&app.policy),
             number(app.wanted.to_string()),
             number(if app.serving == 0 { "-".to_owned() } else { app.serving.to_string() }),
+            text(or_dash(&app.hosts.join(", "))),
         ];
         row.truncate(column_count);
         row
@@ -102,7 +125,8 @@ fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<
 
 /// Formats serving nodes out of assigned nodes, as `2/3`, followed by the node count if the app was scaled manually.
 fn nodes_cell(app: &App) -> String {
-    let nodes = format!("{}/{}", app.nodes_serving, app.nodes_placed);
+    let serving = health::nodes_serving(app).map_or("?".to_owned(), |count| count.to_string());
+    let nodes = format!("{serving}/{}", app.nodes_placed);
     match app.scaled_to {
         None => nodes,
         Some(0) => format!("{nodes}, scaled to all"),
@@ -110,7 +134,8 @@ fn nodes_cell(app: &App) -> String {
     }
 }
 
-/// Formats the first two targets and the number of remaining ones; the wide table shows all targets.
+/// Formats an app's upstream targets for `app list`: the first two and the number of remaining ones, or all of them in
+/// the wide output format.
 fn targets_cell(targets: &[String], format: Format) -> String {
     match (targets, format) {
         ([first, second, rest @ ..], Format::Table) if !rest.is_empty() => {
@@ -143,7 +168,11 @@ mod tests {
         let reply = ListAppsReply {
             apps: vec![
                 app("web", 41, "serving", &["10.0.0.11:3000", "10.0.0.12:3000", "10.0.0.13:3000"]),
-                App { scaled_to: Some(9), ..app("mail", 0, "rolling out", &["m:25"]) },
+                App {
+                    scaled_to: Some(9),
+                    hosts: vec!["mail.test".to_owned()],
+                    ..app("mail", 0, "rolling out", &["m:25"])
+                },
             ],
             index: 7,
         };
@@ -165,8 +194,8 @@ mail       12  rolling out  2/3, scaled to 9  http:8080  m:25                   
         assert_eq!(
             render(&reply, &output(Format::Wide, false)),
             "\
-web   12  serving      2/3               http:8080  10.0.0.11:3000, 10.0.0.12:3000, 10.0.0.13:3000  p2c  41  41
-mail  12  rolling out  2/3, scaled to 9  http:8080  m:25                                            p2c  41   -
+web   12  serving      2/3               http:8080  10.0.0.11:3000, 10.0.0.12:3000, 10.0.0.13:3000  p2c  41  41  -
+mail  12  rolling out  2/3, scaled to 9  http:8080  m:25                                            p2c  41   -  mail.test
 "
         );
     }

@@ -66,12 +66,14 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     };
     let text = match (state, changed.was_active) {
         (State::On, true) => {
-            let allowed =
-                if request.allow.is_empty() { "nobody".to_owned() } else { request.allow.join(", ") };
+            let allowed = suspension::allowed_clients(&request.allow);
             format!("✓ replaced the maintenance settings of {app}, which now serves {allowed}")
         }
         (State::On, false) => {
-            format!("✓ {app} is in maintenance. Undo with: flotilla app maintenance {app} off")
+            format!(
+                "✓ {app} is in maintenance. Undo with: {} app maintenance {app} off",
+                globals.invocation()
+            )
         }
         (State::Off, true) => format!("✓ {app} is no longer in maintenance"),
         (State::Off, false) => format!("✓ {app} was not in maintenance"),

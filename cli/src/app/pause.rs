@@ -131,7 +131,7 @@ pub(crate) async fn pause(args: PauseArgs, globals: &GlobalArgs) -> Result<Exit,
         value
     };
     output.emit("AppSuspension", to_json, |_| {
-        format!("✓ {app} is paused, and {open}. Continue with: flotilla app resume {app}")
+        format!("✓ {app} is paused, and {open}. Continue with: {} app resume {app}", globals.invocation())
     })?;
     let down = activity.nodes.iter().filter(|node| node.down).map(|node| node.node.clone());
     warn_of_unconfirmed(output, &down.collect::<Vec<_>>());
@@ -175,8 +175,8 @@ async fn wait_for_targets(client: &Client, app: &str, timeout: Duration, output:
     }
 }
 
-/// Whether the nodes run new health checks on an app's targets when the CLI polls them while pausing or resuming the
-/// app.
+/// Whether the CLI's status requests during `app pause` or `app resume` make the nodes health-check the app's targets
+/// again.
 #[derive(Clone, Copy)]
 enum Targets {
     Ignore,
@@ -215,7 +215,8 @@ fn has_resumed(activity: &Activity) -> bool {
     responded.peek().is_some() && responded.all(|node| !node.paused)
 }
 
-/// Describes each node on which the app may still send traffic to its targets. Nodes that are down are ignored.
+/// Describes each node that keeps an app's pause from completing, because the app may still send traffic to its targets
+/// there. Nodes that are down are ignored.
 fn blockers(activity: &Activity, sessions: Sessions) -> Vec<String> {
     let describe = |node: &NodeActivity| {
         let open = if sessions == Sessions::Keep { 0 } else { node.sessions };

@@ -95,7 +95,7 @@ fn print(globals: &GlobalArgs, reply: &PlanAppsReply) -> Result<(), Failure> {
     )
 }
 
-pub(super) async fn fetch(
+pub(crate) async fn fetch(
     client: &Client,
     apps: Vec<AppChange>,
     modules: &Modules,

@@ -50,7 +50,7 @@ pub(crate) fn render(ports: &[PortAssignment], output: &Output) -> String {
     let row = |port: &PortAssignment| {
         let mut row = vec![
             text(&port.node),
-            text(or_dash(&port.address)),
+            text(address(port)),
             number(port.port.to_string()),
             text(protocol(port)),
             text(&port.app),
@@ -66,6 +66,15 @@ pub(crate) fn render(ports: &[PortAssignment], output: &Output) -> String {
         output.headers.then_some(&COLUMNS[..column_count]),
         ports.into_iter().map(row).collect(),
     )
+}
+
+/// Returns `*` for a listener without an address of its own, which uses the node's `[traffic] address` or else all its
+/// addresses.
+fn address(port: &PortAssignment) -> String {
+    match port.address.parse::<std::net::IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => "*".to_owned(),
+        Ok(_) | Err(_) => or_dash(&port.address),
+    }
 }
 
 /// Returns the protocol as written in a spec's `listen`: with TLS, `http` becomes `https` and `tcp` becomes `tls`.

@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use flotilla_api::v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest};
+use flotilla_api::v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest, PlanAppsReply};
 use flotilla_spec::Specs;
 use serde_json::json;
 
@@ -17,7 +17,9 @@ use crate::{
     exit::{Exit, Failure},
     globals::GlobalArgs,
     humanize::plural,
-    json, spec_file,
+    json,
+    output::Style,
+    spec_file,
 };
 
 /// The apps that `--prune` will delete, each at the version that was shown to the user.
@@ -84,11 +86,19 @@ pub(super) async fn plan(
         _ => failure,
     }
     })?;
-    let text = |style| format!("{}\n{}", plan::render(&reply, style), render_deletions(&to_delete));
-    if !dry_run {
-        let plan = text(globals.output.stderr);
-        return Ok(PrunePlan { to_delete, plan });
+    if dry_run {
+        print_plan(globals, &reply, &to_delete)?;
     }
+    let plan = render_plan(&reply, &to_delete, globals.output.stderr);
+    Ok(PrunePlan { to_delete, plan })
+}
+
+/// Prints the changes and the deletions that a dry run with `--prune` has found.
+pub(crate) fn print_plan(
+    globals: &GlobalArgs,
+    reply: &PlanAppsReply,
+    to_delete: &[App],
+) -> Result<(), Failure> {
     globals.output.emit(
         "Plan",
         || {
@@ -97,15 +107,18 @@ pub(super) async fn plan(
                 "index": reply.index,
                 "apps": json::list(&reply.apps, json::plan),
                 "appsUnchanged": reply.apps_unchanged,
-                "appsDeleted": json::list(&to_delete, |app| json!({ "app": app.name, "version": app.version })),
+                "appsDeleted": json::list(to_delete, |app| json!({ "app": app.name, "version": app.version })),
             })
         },
-        text,
-    )?;
-    Ok(PrunePlan { to_delete, plan: String::new() })
+        |style| render_plan(reply, to_delete, style),
+    )
 }
 
-pub(crate) fn render_deletions(to_delete: &[App]) -> String {
+fn render_plan(reply: &PlanAppsReply, to_delete: &[App], style: Style) -> String {
+    format!("{}\n{}", plan::render(reply, style), render_deletions(to_delete))
+}
+
+fn render_deletions(to_delete: &[App]) -> String {
     if to_delete.is_empty() {
         return "No app is deleted: all of them are in the directory.".to_owned();
     }
@@ -153,7 +166,8 @@ impl PrunePlan {
     }
 }
 
-/// Deletes apps. Fails at the first app that was modified in the meantime.
+/// Deletes the apps that `app apply --prune` has selected. Fails at the first app that was modified since it was
+/// selected.
 pub(crate) async fn delete(
     to_delete: Vec<App>,
     client: &Client,

@@ -6,18 +6,26 @@ use serde_json::{Value, json};
 use crate::{
     ban::warn_of_unconfirmed,
     exit::{Exit, Failure},
+    health,
     humanize::{age, printable},
     json,
     output::Output,
     table::{TableCell, state, text},
 };
 
-/// Returns the state of an app for a table, followed by its pause and maintenance: `serving, maintenance`.
+/// Formats an app's state for a table, and appends whether it is paused or in maintenance mode, as in `serving,
+/// maintenance`.
 pub(super) fn state_cell(app: &App) -> TableCell {
-    let Some(suspension) = &app.suspension else { return state(&app.state) };
+    let app_state = health::app_state(app);
+    let Some(suspension) = &app.suspension else { return state(&app_state) };
     let paused = suspension.pause.as_ref().map(|_| "traffic paused");
     let maintenance = suspension.maintenance.as_ref().map(|_| "maintenance");
-    text([Some(app.state.as_str()), paused, maintenance].into_iter().flatten().collect::<Vec<_>>().join(", "))
+    text([Some(app_state.as_str()), paused, maintenance].into_iter().flatten().collect::<Vec<_>>().join(", "))
+}
+
+/// Lists the client networks that an app in maintenance still serves.
+pub(super) fn allowed_clients(networks: &[String]) -> String {
+    if networks.is_empty() { "no clients".to_owned() } else { networks.join(", ") }
 }
 
 /// Returns one sentence that describes an app's traffic pause and one that describes its maintenance mode, for those
@@ -29,8 +37,7 @@ pub(super) fn describe(app: &App) -> Vec<String> {
         format!("traffic paused by {} for another {left}; to end it: flotilla app resume {name}", pause.by)
     });
     let maintenance = suspension.maintenance.map(|maintenance| {
-        let allowed =
-            if maintenance.allow.is_empty() { "nobody".to_owned() } else { maintenance.allow.join(", ") };
+        let allowed = allowed_clients(&maintenance.allow);
         format!(
             "maintenance turned on by {}, serving {allowed}; to end it: flotilla app maintenance {name} off",
             maintenance.by

@@ -6,21 +6,24 @@ use clap::{Command, builder::StyledStr};
 
 /// The groups in which `--help` lists the subcommands, each with its heading and its subcommand names.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Commands for apps and traffic", &["app", "rollout", "sync", "target", "ban", "balancer"]),
-    ("Commands for monitoring", &["top", "logs", "tap", "events", "check", "bench", "debug"]),
-    ("Commands for clusters", &["cluster", "node"]),
-    ("Commands for security and access", &["cert", "secret", "team", "audit", "context", "whoami"]),
-    ("Commands for one machine", &["dev", "proxy"]),
-    ("Commands for help", &["explain", "completion", "man", "version"]),
+    ("Apps and traffic", &["app", "rollout", "sync", "target", "ban", "cache", "balancer"]),
+    ("Monitoring", &["status", "top", "logs", "tap", "events", "check", "bench", "debug"]),
+    ("Clusters", &["cluster", "node"]),
+    ("Security and access", &["cert", "secret", "team", "audit", "context", "whoami"]),
+    ("One machine", &["dev", "proxy"]),
+    ("Help", &["explain", "completion", "man", "version"]),
 ];
 
 /// Replaces the flat list of subcommands in the help of `root` with [`GROUPS`].
+///
+/// The groups stay in one `Commands:` section without blank lines, because scripts find the subcommands there.
 pub(super) fn group_commands(root: Command) -> Command {
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
     let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
     let mut template = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    let _infallible = writeln!(template, "\n{header}Commands:{header:#}");
     for (heading, names) in GROUPS {
-        let _infallible = writeln!(template, "\n{header}{heading}:{header:#}");
+        let _infallible = writeln!(template, " {header}{heading}:{header:#}");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
             let _infallible = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");

@@ -9,7 +9,7 @@ use crate::{
     globals::GlobalArgs,
 };
 
-/// Stop syncing a load balancer
+/// Stop syncing an external load balancer with the cluster
 ///
 /// The balancer keeps its current servers. If it should stop sending traffic to the nodes, remove those servers first.
 #[derive(Debug, clap::Args)]
@@ -18,6 +18,9 @@ use crate::{
 pub(crate) struct Args {
     /// Name of the balancer in the fleet
     name: String,
+    /// Accepted as by the other `remove` commands; this one needs no confirmation
+    #[arg(short, long, hide = true)]
+    yes: bool,
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {

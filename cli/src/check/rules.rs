@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_api::v1::{App, Finding, NodeSurvey, Target, TargetSetting};
+use flotilla_api::{
+    health::{ProblemKind, Severity},
+    v1::{Finding, HealthProblem, NodeSurvey, Target, TargetSetting},
+};
 
 use super::{Check, FleetSnapshot, Section};
 use crate::humanize::{age, plural, printable};
@@ -15,6 +18,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Diagnostic code for a closed app port. The `flotilla check` report lists it in its data plane section rather than in
 /// the section of an individual machine.
 const PORT_CLOSED: &str = "W0711";
+const CERTIFICATE_EXPIRY: &str = "W0706";
 /// The codes of the `flotilla check` diagnostics that concern app specs, ACME orders and teams, and so are the same on
 /// every node.
 const FLEET_WIDE: [&str; 5] = ["W0715", "W0716", "W0717", "W0740", "W0741"];
@@ -28,7 +32,8 @@ pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
         let machine_findings = survey
             .findings
             .iter()
-            .filter(|finding| finding.code != PORT_CLOSED && !FLEET_WIDE.contains(&finding.code.as_str()));
+            .filter(|finding| finding.code != PORT_CLOSED && !FLEET_WIDE.contains(&finding.code.as_str()))
+            .filter(|finding| !is_reported_for_fleet(finding, &snapshot.health.problems));
         let mut checks: Vec<Check> = machine_findings.map(Check::from).collect();
         if checks.is_empty() {
             checks.push(Check::pass("open file limit, disk, kernel settings and certificates are OK"));
@@ -38,8 +43,25 @@ pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
     sections
 }
 
+/// Whether a node's diagnostic finding is the expiry of a certificate that is already listed as a fleet-wide problem,
+/// so that it is reported only once.
+fn is_reported_for_fleet(finding: &Finding, problems: &[HealthProblem]) -> bool {
+    let is_same = |problem: &HealthProblem| {
+        problem.subject_type == "certificate"
+            && finding.message.starts_with(&format!("certificate {} ", problem.subject))
+    };
+    finding.code == CERTIFICATE_EXPIRY && problems.iter().any(is_same)
+}
+
 fn check_cluster(snapshot: &FleetSnapshot) -> Vec<Check> {
-    let mut checks: Vec<Check> = snapshot.surveys.iter().filter_map(check_responded).collect();
+    let mut checks: Vec<Check> = snapshot.health.problems.iter().filter_map(check_node_problem).collect();
+    let is_known_to_be_off = |survey: &&NodeSurvey| {
+        let node = snapshot.health.nodes.iter().find(|node| node.name == survey.node);
+        node.is_some_and(|node| matches!(node.state.as_str(), "down" | "stopped" | "drained"))
+    };
+    checks.extend(
+        snapshot.surveys.iter().filter(|survey| !is_known_to_be_off(survey)).filter_map(check_responded),
+    );
     let responses: Vec<&NodeSurvey> =
         snapshot.surveys.iter().filter(|survey| survey.silent.is_empty()).collect();
     checks.push(check_leader(&responses));
@@ -141,69 +163,81 @@ fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
         .map(|finding| (finding.message.as_str(), finding))
         .collect();
     checks.extend(fleet_findings.into_values().map(Check::from));
-    let apps: Vec<Check> = snapshot.apps.iter().filter_map(check_app).collect();
-    let targets: Vec<Check> =
-        snapshot.targets.iter().filter_map(|known| check_target(known, snapshot.now_ms)).collect();
-    if !snapshot.is_local && apps.is_empty() {
-        checks.push(Check::pass(format!("{} in the desired state", plural(snapshot.apps.len(), "app"))));
+    if snapshot.is_local {
+        return checks;
     }
-    if !snapshot.is_local && targets.is_empty() {
+    if snapshot.health.source == "local" {
+        let message = "the health of apps and targets is unknown without a leader";
+        checks.push(Check::warning("W0721", message, "flotilla cluster status"));
+        return checks;
+    }
+    let problems: Vec<Check> = snapshot.health.problems.iter().filter_map(check_traffic_problem).collect();
+    let has = |code| problems.iter().any(|check| check.code == code);
+    let apps = &snapshot.health.apps;
+    if !has("W0713") && apps.iter().all(|app| !matches!(app.state.as_str(), "down" | "degraded")) {
+        checks.push(Check::pass(format!("{} in the desired state", plural(apps.len(), "app"))));
+    }
+    if !has("W0712")
+        && snapshot.targets.iter().all(|target| !matches!(target.state.as_str(), "down" | "partly up"))
+    {
+        let is_partial = snapshot.targets.iter().any(|target| !target.unknown_nodes.is_empty());
+        let nodes = if is_partial { "that reports" } else { "that needs them" };
         let count = plural(snapshot.targets.len(), "target");
-        checks.push(Check::pass(format!("{count} reachable from every node that needs them")));
+        checks.push(Check::pass(format!("{count} reachable from every node {nodes}")));
     }
-    checks.extend(apps);
-    checks.extend(targets);
+    checks.extend(problems);
+    checks.extend(snapshot.targets.iter().filter_map(|target| check_drained(target, snapshot.now_ms)));
     checks
 }
 
-fn check_app(app: &App) -> Option<Check> {
-    let first_problem = app.troubles.iter().map(|problem| format!(": {problem}")).next().unwrap_or_default();
-    let message = format!(
-        "app {} {}{}",
-        app.name,
-        if app.state == "failed" { "failed to roll out".to_owned() } else { format!("is {}", app.state) },
-        printable(&first_problem)
-    );
-    let help = format!("flotilla app describe {}", app.name);
-    match app.state.as_str() {
-        "down" | "degraded" | "failed" => Some(Check::problem("W0713", message, &help)),
-        "paused" | "rolled back" => Some(Check::warning("W0713", message, &help)),
+/// Converts a health problem of a node or of the quorum to a result of `flotilla check`. Alarms and disk problems are
+/// skipped, because each node's diagnostics report them.
+fn check_node_problem(problem: &HealthProblem) -> Option<Check> {
+    let message = printable(&problem.message);
+    match problem.known_kind()? {
+        ProblemKind::NodeDown | ProblemKind::NodeStopped | ProblemKind::NodeUnreachable => {
+            Some(Check::problem("W0720", message, &problem.hint))
+        }
+        ProblemKind::NodeOverloaded => Some(Check::problem("W0725", message, &problem.hint)),
+        ProblemKind::QuorumAtRisk => Some(Check::warning("W0721", message, &problem.hint)),
         _ => None,
     }
 }
 
-fn check_target(target: &Target, now_ms: u64) -> Option<Check> {
+/// Converts a health problem of apps, targets, certificates or external load balancers to a result of `flotilla check`.
+fn check_traffic_problem(problem: &HealthProblem) -> Option<Check> {
+    let severity = problem.known_severity();
+    let is_critical = severity == Severity::Critical;
+    let (code, fails) = match problem.known_kind()? {
+        ProblemKind::TargetDown | ProblemKind::NodeConnectivity => ("W0712", true),
+        ProblemKind::DiscoveryError => ("W0712", false),
+        ProblemKind::AppDown | ProblemKind::AppDegraded => ("W0713", true),
+        ProblemKind::RolloutFailed | ProblemKind::RolloutStuck => ("W0713", is_critical),
+        ProblemKind::RolloutPaused if problem.message.ends_with("by a user") => ("W0713", false),
+        ProblemKind::CertificateExpired | ProblemKind::CertificateExpiring => {
+            (CERTIFICATE_EXPIRY, is_critical)
+        }
+        // The findings of the nodes report a failed order until the certificate is about to expire.
+        ProblemKind::CertificateError if is_critical => (CERTIFICATE_EXPIRY, true),
+        ProblemKind::BalancerError => ("W0718", false),
+        _ => return None,
+    };
+    let (message, help) = (printable(&problem.message), printable(&problem.hint));
+    Some(if fails { Check::problem(code, message, &help) } else { Check::warning(code, message, &help) })
+}
+
+fn check_drained(target: &Target, now_ms: u64) -> Option<Check> {
     let (name, app) = (printable(&target.target), &target.app);
-    let help = format!("flotilla target list {app}");
-    if let Some(TargetSetting { drained_ms: Some(since), .. }) = target.setting {
-        let for_ms = now_ms.saturating_sub(since);
-        let message = format!("target {name} of {app} has been drained for {}", age(for_ms));
-        let help = format!("when it is repaired: flotilla target undrain {app} {name}");
-        return (for_ms >= DRAINED_WARNING_DAYS * DAY_MS).then(|| Check::warning("W0714", message, &help));
-    }
-    let unreachable_from = target.nodes.iter().filter(|node| node.available == 0);
-    let nodes: Vec<&str> = unreachable_from.clone().map(|node| node.node.as_str()).collect();
-    let reason = unreachable_from
-        .map(|node| printable(&node.detail))
-        .find(|reason| !reason.is_empty())
-        .unwrap_or_default();
-    let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
-    match target.state.as_str() {
-        "down" => {
-            Some(Check::problem("W0712", format!("no node reaches target {name} of {app}{reason}"), &help))
-        }
-        "partly up" => {
-            let from = if nodes.is_empty() { "every node".to_owned() } else { nodes.join(", ") };
-            let message = format!("target {name} of {app} is not fully reachable from {from}{reason}");
-            Some(Check::problem("W0712", message, &help))
-        }
-        _ => None,
-    }
+    let TargetSetting { drained_ms, .. } = target.setting.as_ref()?;
+    let for_ms = now_ms.saturating_sub((*drained_ms)?);
+    let message = format!("target {name} of {app} has been drained for {}", age(for_ms));
+    let help = format!("when it is repaired: flotilla target undrain {app} {name}");
+    (for_ms >= DRAINED_WARNING_DAYS * DAY_MS).then(|| Check::warning("W0714", message, &help))
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_api::v1::TargetOnNode;
+    use flotilla_api::v1::NodeHealth;
 
     use super::*;
 
@@ -266,6 +300,14 @@ mod tests {
             };
         };
         check(&with(silent), &[("W0720", "no diagnostics from n3: it does not answer")]);
+        let mut down = with(silent);
+        down.health.nodes =
+            vec![NodeHealth { name: "n3".into(), state: "drained".into(), reason: String::new() }];
+        check(&down, &[]);
+        down.health.nodes[0].state = "down".into();
+        down.health.problems =
+            vec![HealthProblem::new(ProblemKind::NodeDown, Severity::Warning, "n3", "n3 is down".into())];
+        check(&down, &[("W0720", "n3 is down")]);
         let old = |snapshot: &mut FleetSnapshot| {
             snapshot.surveys[2].silent = "it runs 0.1.0, which cannot be asked that".into();
             snapshot.surveys[2].version = "0.1.0".into();
@@ -288,21 +330,17 @@ mod tests {
         };
         check(&with(dangerous), &[("W0715", "app web")]);
         let targets = |snapshot: &mut FleetSnapshot| {
-            let node = |node: &str, available| TargetOnNode {
-                node: node.into(),
-                endpoints: 1,
-                available,
-                ..TargetOnNode::default()
-            };
-            let nodes = vec![node("n1", 1), node("n2", 0)];
+            let message = "a:1 is down on node n2".into();
+            snapshot.health.problems =
+                vec![HealthProblem::new(ProblemKind::TargetDown, Severity::Warning, "a:1", message)];
             let setting = TargetSetting { drained_ms: Some(0), ..TargetSetting::default() };
             let target = Target { app: "web".into(), target: "a:1".into(), ..Target::default() };
             snapshot.targets = vec![
-                Target { state: "partly up".into(), nodes, ..target.clone() },
+                Target { state: "partly up".into(), ..target.clone() },
                 Target { state: "drained".into(), setting: Some(setting), ..target },
             ];
             snapshot.now_ms = 3 * DAY_MS;
         };
-        check(&with(targets), &[("W0712", "not fully reachable from n2"), ("W0714", "drained for 3d")]);
+        check(&with(targets), &[("W0712", "down on node n2"), ("W0714", "drained for 3d")]);
     }
 }

@@ -47,8 +47,8 @@ pub(super) struct Dialer {
     tls: Option<TlsConnector>,
     /// Whether the CLI's connections to nodes must use TLS and never fall back to plaintext.
     require_tls: bool,
-    /// Whether plaintext is allowed even for an address of a known secured (mTLS) cluster, because the node may not
-    /// have joined yet.
+    /// Whether the CLI may connect in plaintext even to an address that it has saved for an mTLS cluster, because the
+    /// node there may not have joined yet.
     allow_plaintext: bool,
 }
 
@@ -70,10 +70,20 @@ impl Dialer {
         Ok(Self { contexts: Arc::default(), tls, require_tls: true, allow_plaintext: false })
     }
 
-    /// Returns a new dialer with the CLI user's client certificates reloaded. Returns `None` if none of them is for the
-    /// cluster at `address`, or if the current dialer authenticates with a token.
+    /// Creates a connector for the credentials that were obtained with a token.
+    pub(super) fn with_only(context: Context) -> Self {
+        Self { require_tls: true, ..Self::new(Contexts { all: vec![("token".to_owned(), context)] }) }
+    }
+
+    /// Whether the connector uses a token or a certificate obtained with one, and not the user's contexts.
+    pub(super) fn is_for_token(&self) -> bool {
+        self.require_tls
+    }
+
+    /// Returns a new connector to the nodes, with the CLI user's client certificates reloaded from disk. Returns `None`
+    /// if none of them is for the cluster at `address`, or if the current connector authenticates with a token.
     pub(super) fn with_certificate_for(&self, address: &str) -> Option<Self> {
-        let reloaded = Contexts::load();
+        let reloaded = Contexts::load_preferring(self.contexts.all.first().map(|(name, _)| name.as_str()));
         (!self.require_tls && reloaded.contains_address(address)).then(|| Self::new(reloaded))
     }
 

@@ -48,7 +48,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 /// Uses the CLI user's credentials to authorize a node to join, because a cluster with mTLS admits only invited nodes.
 /// A failure is only logged: the subsequent join request then fails with the reason.
 async fn invite(globals: &GlobalArgs, members: &[String]) {
-    let client = Client::new(members);
+    let client = Client::with_context(members, globals.context());
     let host = |address: &String| {
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
         host.trim_matches(['[', ']']).to_owned()

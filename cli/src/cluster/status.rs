@@ -1,11 +1,12 @@
 //! `flotilla cluster status`: shows the leader, the replication lag and the remaining failure tolerance.
 
-use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, Node};
+use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, HealthReply, Node};
 
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    health,
     humanize::{age, bytes},
     json,
     output::{Output, Style},
@@ -38,63 +39,80 @@ const SECURING_WARNING: &str = "this cluster is still insecure: run `flotilla cl
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if globals.has_regions() {
         return regions::show(globals, "ClusterStatus", args.watch, async |region| {
-            let reply = fetch(&region.globals.client()).await?;
+            let (reply, health) = fetch(&region.globals.client()).await?;
             let exit = exit_of(&reply);
             Ok(RegionOutput {
-                header: format!("{}\n", render_summary(&reply, globals.output.stdout)),
+                header: format!("{}\n", render_summary(&reply, health.as_ref(), globals.output.stdout)),
                 columns: COLUMNS.to_vec(),
                 rows: reply.nodes.iter().map(|node| row(node, reply.commit)).collect(),
-                footer: render_warnings(&reply, globals.output.stdout),
-                json: json::cluster(&reply),
+                footer: render_warnings(&reply, health.as_ref(), &globals.output),
+                json: document(&reply, health.as_ref()),
                 exit,
             })
         })
         .await;
     }
     let client = globals.client();
-    let to_output = |reply: &ClusterStatusReply| CommandOutput {
+    let to_output = |(reply, health): &(ClusterStatusReply, Option<HealthReply>)| CommandOutput {
         kind: "ClusterStatus",
-        json: json::cluster(reply),
-        text: render(reply, &globals.output),
+        json: document(reply, health.as_ref()),
+        text: render(reply, health.as_ref(), &globals.output),
     };
     if args.watch {
         return watch(&globals.output, async || Ok(to_output(&fetch(&client).await?))).await;
     }
-    let reply = fetch(&client).await?;
-    to_output(&reply).print(&globals.output)?;
-    Ok(exit_of(&reply))
+    let fetched = fetch(&client).await?;
+    to_output(&fetched).print(&globals.output)?;
+    Ok(exit_of(&fetched.0))
 }
 
-/// Returns the status of the cluster, with its nodes sorted by name.
-async fn fetch(client: &Client) -> Result<ClusterStatusReply, Failure> {
+/// Returns the status of the cluster, with its nodes sorted by name, and the health of the fleet if a leader provides it.
+async fn fetch(client: &Client) -> Result<(ClusterStatusReply, Option<HealthReply>), Failure> {
     let mut reply =
         client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await?;
     reply.nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(reply)
+    let health = if is_from_leader(&reply) { health::fetch(client).await.ok() } else { None };
+    Ok((reply, health))
+}
+
+fn document(reply: &ClusterStatusReply, health: Option<&HealthReply>) -> serde_json::Value {
+    let mut document = json::cluster(reply);
+    document["fleetHealth"] = health.map(health::fleet_json).into();
+    document
 }
 
 fn exit_of(reply: &ClusterStatusReply) -> Exit {
     if is_from_leader(reply) && reply.health != "no quorum" { Exit::Done } else { Exit::NoLeader }
 }
 
-fn render(reply: &ClusterStatusReply, output: &Output) -> String {
+fn render(reply: &ClusterStatusReply, health: Option<&HealthReply>, output: &Output) -> String {
     let rows = reply.nodes.iter().map(|node| row(node, reply.commit)).collect();
     let nodes = table::render(output.stdout, output.headers.then_some(&COLUMNS[..]), rows);
-    format!("{}\n{nodes}{}", render_summary(reply, output.stdout), render_warnings(reply, output.stdout))
+    format!(
+        "{}\n{nodes}{}",
+        render_summary(reply, health, output.stdout),
+        render_warnings(reply, health, output)
+    )
 }
 
-/// Renders the alarms and warnings below the node table, one line each.
-fn render_warnings(reply: &ClusterStatusReply, style: Style) -> String {
-    let problems = reply.troubles.iter().map(|problem| format!("{} {problem}\n", style.yellow("!")));
+/// Renders the alarms, problems and warnings below the node table.
+fn render_warnings(reply: &ClusterStatusReply, health: Option<&HealthReply>, output: &Output) -> String {
+    let style = output.stdout;
+    let problems = match health {
+        Some(health) => {
+            health::render_problems(health.problems.iter().filter(|one| one.kind != "alarm"), output)
+        }
+        None => reply.troubles.iter().map(|problem| format!("{} {problem}\n", style.yellow("!"))).collect(),
+    };
     let security_warning = match reply.trust.as_str() {
         "open" => format!("{} {INSECURE_WARNING}\n", style.yellow("!")),
         "securing" => format!("{} {SECURING_WARNING}\n", style.yellow("!")),
         _ => String::new(),
     };
-    super::alarm::render(&reply.alarms, style) + &problems.collect::<String>() + &security_warning
+    super::alarm::render(&reply.alarms, style) + &problems + &security_warning
 }
 
-fn render_summary(reply: &ClusterStatusReply, style: Style) -> String {
+fn render_summary(reply: &ClusterStatusReply, health: Option<&HealthReply>, style: Style) -> String {
     let name = style.bold(&reply.name);
     let (term, commit) = (reply.term, reply.commit);
     let answered_by = &reply.answered_by;
@@ -106,11 +124,8 @@ fn render_summary(reply: &ClusterStatusReply, style: Style) -> String {
         };
         return format!("{name}   {leader} (term {term})   {} voters   commit {commit}", reply.voters);
     }
-    let health = match reply.health.as_str() {
-        "healthy" => style.green("healthy"),
-        "degraded" => style.yellow("degraded"),
-        other => style.red(other),
-    };
+    let fleet_state = health.filter(|health| health.source == "leader").map(|health| &health.state);
+    let health = health::render_state(fleet_state.unwrap_or(&reply.health), style);
     let tolerates = match reply.tolerates {
         0 => style.yellow("tolerates no failure"),
         1 => "tolerates 1 more failure".to_owned(),
@@ -122,7 +137,8 @@ fn render_summary(reply: &ClusterStatusReply, style: Style) -> String {
     )
 }
 
-/// Whether the reply came from the leader. Another node replies itself only if it could not reach the leader.
+/// Whether the reply to `cluster status` came from the leader. A follower answers the request itself only if it could
+/// not reach the leader.
 fn is_from_leader(reply: &ClusterStatusReply) -> bool {
     reply.leader != 0 && reply.answered_by == reply.leader_name
 }
@@ -130,9 +146,10 @@ fn is_from_leader(reply: &ClusterStatusReply) -> bool {
 fn row(node: &Node, commit: u64) -> Vec<table::TableCell> {
     let has_reported = node.report_age_ms.is_some();
     let if_reported = |value: String| if has_reported { value } else { "-".to_owned() };
-    let shown_state = match node.report_age_ms {
-        Some(ms) if node.state == "unreachable" => format!("unreachable for {}", age(ms)),
-        _ => node.state.clone(),
+    let shown_state = match (health::node_state(node), node.report_age_ms) {
+        ("unreachable", Some(ms)) => format!("unreachable for {}", age(ms)),
+        _ if node.state == "draining" => node.state.clone(),
+        (state, _) => state.to_owned(),
     };
     vec![
         text(&node.name),
@@ -142,8 +159,8 @@ fn row(node: &Node, commit: u64) -> Vec<table::TableCell> {
         text(or_dash(&node.version)),
         number(if_reported(node.applied.to_string())),
         number(if_reported(commit.saturating_sub(node.applied).to_string())),
-        number(if_reported(bytes(node.store_bytes))),
-        number(if_reported(node.connections.to_string())),
+        number(health::if_current(node, bytes(node.store_bytes))),
+        number(health::if_current(node, node.connections.to_string())),
     ]
 }
 
@@ -199,13 +216,13 @@ mod tests {
             ..ClusterStatusReply::default()
         };
         assert_eq!(
-            render(&reply, &output()),
+            render(&reply, None, &output()),
             "\
 fra   degraded   2/3 voters   leader n2 (term 7)   commit 18442   tolerates no failure
 NODE  ZONE   ROLE      STATE                  VERSION  APPLIED  BEHIND    STORE  CONNS
 n1    fra-1  follower  ready                  0.1.0      18440       2  11.2MiB     61
 n2    fra-1  leader    ready                  0.1.0      18442       0  11.2MiB     61
-n3    fra-1  follower  unreachable for 3m12s  0.1.0      18000     442  11.2MiB     61
+n3    fra-1  follower  unreachable for 3m12s  0.1.0      18000     442        -      -
 n4    fra-1  learner   unreachable            0.1.0          -       -        -      -
 ! app web: 2 of 3 nodes serve it: n3: it has not reported for 192 s
 "

@@ -51,7 +51,11 @@ impl UserKey {
     /// Saves the user's private key and the credentials issued for it as a CLI context (the connection settings for one
     /// cluster). Returns the context's name.
     pub(crate) fn save_context(&self, credentials: &IssuedCredentials<'_>) -> Result<String, Failure> {
-        let context = Context {
+        Contexts::load().save(credentials.name, &self.to_context(credentials))
+    }
+
+    pub(super) fn to_context(&self, credentials: &IssuedCredentials<'_>) -> Context {
+        Context {
             cluster: credentials.cluster.to_owned(),
             user: credentials.user.to_owned(),
             is_open: credentials.is_insecure,
@@ -59,8 +63,7 @@ impl UserKey {
             authority: certificate_pem(credentials.ca_certificate),
             certificate: certificate_pem(credentials.certificate),
             key: self.0.serialize_pem(),
-        };
-        Contexts::load().save(credentials.name, &context)
+        }
     }
 }
 
@@ -77,10 +80,11 @@ pub(crate) async fn renew() {
     let Some(address) = dial::take_renewal_address() else { return };
     let renewal = async {
         let contexts = Contexts::load();
-        let client = Client::new(std::slice::from_ref(&address));
         for (name, context) in contexts.all.iter().filter(|(_, context)| context.addresses.contains(&address))
         {
             let Some(key) = UserKey::from_context(context) else { continue };
+            // The new certificate is for the user whose certificate is presented.
+            let client = Client::with_context(std::slice::from_ref(&address), Some(name));
             let request = EnrolRequest { secret: Vec::new(), public_key: key.public_key_der() };
             let reply = client.read(async |channel| cluster(channel).enrol(request.clone()).await).await?;
             let addresses = context.addresses.clone();

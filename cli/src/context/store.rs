@@ -1,4 +1,4 @@
-//! Stores the user's credentials: one context file per cluster, readable only by the user.
+//! Stores the user's credentials: one file per context, readable only by the user.
 
 use std::{
     fs,
@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_api::Token;
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Failure};
@@ -22,7 +23,8 @@ pub(crate) struct Context {
     /// Whether the cluster still runs without mTLS, so that plaintext connections are allowed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_open: bool,
-    /// Known addresses of the cluster's nodes. Nodes at other addresses are recognized by their certificates.
+    /// The addresses of the cluster's nodes that the CLI has saved. A node at another address is recognized as part of
+    /// the cluster by its certificate.
     pub(crate) addresses: Vec<String>,
     /// The cluster's CA certificate. PEM-encoded, like `certificate` and `key`.
     pub(crate) authority: String,
@@ -38,6 +40,8 @@ pub(crate) struct Contexts {
 
 /// Name of the file that records which CLI context (saved cluster connection) is the default.
 const CURRENT_FILE: &str = "current";
+/// Name of the directory with the credentials that were obtained with a token from the environment.
+const TOKENS_DIRECTORY: &str = "tokens";
 
 /// Returns the directory of the CLI's context files (saved cluster connections), or `None` if the user has no home
 /// directory, as is common for system services.
@@ -53,7 +57,8 @@ pub(crate) fn current() -> Option<String> {
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
-/// Whether the user has chosen a default with `context use`: a context, or the local node.
+/// Whether the user has run `context use` to choose what the CLI connects to by default: a saved cluster connection
+/// (context), or the local node.
 pub(crate) fn is_default_chosen() -> bool {
     directory().is_some_and(|directory| directory.join(CURRENT_FILE).exists())
 }
@@ -106,15 +111,20 @@ impl Contexts {
         Self { all }
     }
 
-    /// Whether the client certificate for `address` is due for renewal, based on the age of its context file.
-    /// Certificates are valid for a year and are renewed after two thirds of that.
+    /// Loads all context files, with the context `name` first, or else the default context. If several contexts are for
+    /// one cluster, the first one supplies the client certificate.
+    pub(crate) fn load_preferring(name: Option<&str>) -> Self {
+        let (mut contexts, name) = (Self::load(), name.map(str::to_owned).or_else(current));
+        contexts.all.sort_by_key(|(other, _)| Some(other) != name.as_ref());
+        contexts
+    }
+
+    /// Whether the client certificate for `address` is due for renewal.
     pub(crate) fn needs_renewal(&self, address: &str) -> bool {
-        const RENEW_AFTER: Duration = Duration::from_secs(240 * 24 * 3600);
         let (Some(name), Some(directory)) = (self.secured_context_for(address), directory()) else {
             return false;
         };
-        let modified = fs::metadata(path(&directory, name)).and_then(|file| file.modified());
-        modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RENEW_AFTER))
+        is_due_for_renewal(&path(&directory, name))
     }
 
     /// Whether any saved CLI context lists the node address `address`, regardless of whether its cluster uses mTLS.
@@ -122,7 +132,8 @@ impl Contexts {
         self.all.iter().any(|(_, context)| context.addresses.iter().any(|known| known == address))
     }
 
-    /// Returns the name of the context for the secured (mTLS) cluster that has a node at `address`.
+    /// Returns the name of the CLI context (saved cluster connection) for the mTLS cluster that has a node at
+    /// `address`.
     pub(crate) fn secured_context_for(&self, address: &str) -> Option<&str> {
         let is_match =
             |context: &Context| !context.is_open && context.addresses.iter().any(|known| known == address);
@@ -140,7 +151,8 @@ impl Contexts {
         Ok(())
     }
 
-    /// Saves a context under `preferred_name`, with a numeric suffix if another cluster uses that name. Returns the name.
+    /// Saves a CLI context (the addresses and credentials of a cluster) under `preferred_name`, with a numeric suffix
+    /// if another cluster uses that name. Returns the name.
     ///
     /// An address belongs to one cluster, so the context's addresses are removed from other contexts. A context that
     /// has no address left is deleted, because its cluster has been recreated.
@@ -168,6 +180,25 @@ impl Contexts {
         write(&directory, &name, context)?;
         Ok(name)
     }
+}
+
+/// Whether the client certificate in a context file is due for renewal, by the age of the file. Certificates are valid
+/// for a year and are renewed after two thirds of that.
+fn is_due_for_renewal(file: &Path) -> bool {
+    const RENEW_AFTER: Duration = Duration::from_secs(240 * 24 * 3600);
+    let modified = fs::metadata(file).and_then(|file| file.modified());
+    modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RENEW_AFTER))
+}
+
+/// Loads the credentials that an earlier command obtained with a token, unless they are due for renewal.
+pub(super) fn load_for_token(token: &Token) -> Option<Context> {
+    let file = path(&directory()?.join(TOKENS_DIRECTORY), &token.fingerprint());
+    parse(&fs::read_to_string(&file).ok()?).ok().filter(|_| !is_due_for_renewal(&file))
+}
+
+pub(super) fn save_for_token(token: &Token, context: &Context) -> Result<(), Failure> {
+    let directory = directory().ok_or_else(no_home_error)?.join(TOKENS_DIRECTORY);
+    Ok(write(&directory, &token.fingerprint(), context)?)
 }
 
 /// Whether `name` is valid for a CLI context (saved cluster connection). It must be safe to use as a file name.

@@ -76,8 +76,9 @@ pub(crate) fn render_progress(rollout: &Rollout, style: Style) -> String {
     lines.join("\n")
 }
 
-/// Renders the result of a finished rollout: the outcome, its reason, and suggested commands.
-pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) -> String {
+/// Renders the result of a finished rollout: the outcome, its reason, and suggested commands, which start with
+/// `flotilla`.
+pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str, style: Style) -> String {
     let rollout = &for_display(rollout);
     let (app, version) = (&rollout.app, rollout.to_version);
     let took = clock_time(elapsed);
@@ -86,9 +87,9 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) 
         RolloutOutcome::Completed => {
             let nodes = plural(rollout.steps.iter().filter(|step| step.step == "done").count(), "node");
             let next = if rollout.from_version == 0 {
-                format!("Details: flotilla app describe {app}")
+                format!("Details: {flotilla} app describe {app}")
             } else {
-                format!("Undo: flotilla app rollback {app}")
+                format!("Undo: {flotilla} app rollback {app}")
             };
             lines.push(format!(
                 "{} {app} is at version {version} on {nodes} ({took}). {next}",
@@ -141,10 +142,10 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) 
         }));
     } else if rollout_outcome(rollout) != RolloutOutcome::Superseded {
         let undo = match rollout_outcome(rollout) {
-            RolloutOutcome::Paused => format!("      flotilla app rollback {app}"),
+            RolloutOutcome::Paused => format!("      {flotilla} app rollback {app}"),
             _ => String::new(),
         };
-        lines.push(format!("  see  flotilla events {app}      flotilla app describe {app}{undo}"));
+        lines.push(format!("  see  {flotilla} events {app}      {flotilla} app describe {app}{undo}"));
     }
     lines.join("\n")
 }
@@ -239,8 +240,13 @@ pub(crate) fn versions(rollout: &Rollout) -> String {
     }
 }
 
+fn has_no_report(step: &RolloutStep) -> bool {
+    !step.live && step.readiness == "unknown"
+}
+
 fn status_symbol(step: &RolloutStep, style: Style) -> String {
     match step.step.as_str() {
+        "done" if has_no_report(step) => style.yellow("?"),
         "done" => style.green("✓"),
         "failed" => style.red("✗"),
         "preparing" => style.dim("·"),
@@ -253,6 +259,7 @@ fn status_text(step: &RolloutStep, style: Style) -> String {
         return style.yellow("down, not waited for");
     }
     match (step.readiness.as_str(), step.detail.as_str()) {
+        _ if has_no_report(step) => style.yellow("unknown: no current report"),
         ("" | "unknown", "") => String::new(),
         ("" | "unknown", detail) => detail.to_owned(),
         (readiness, "") => readiness.to_owned(),
@@ -295,7 +302,8 @@ pub(crate) fn pending_nodes(rollout: &Rollout) -> String {
     pending.map(describe).collect::<Vec<_>>().join(", ")
 }
 
-/// Removes all digits from the text, so that a countdown is not reported as a change every second.
+/// Removes all digits from a rollout's progress text, so that a countdown in it is not printed as a change every
+/// second.
 fn without_digits(text: &str) -> String {
     text.chars().filter(|char| !char.is_ascii_digit()).collect()
 }
@@ -390,7 +398,7 @@ mod tests {
     #[test]
     fn the_result_shows_the_serving_version_and_the_next_step() {
         let check = |rollout: &Rollout, expected: &str| {
-            assert_eq!(render_result(rollout, ELAPSED, Style::PLAIN), expected);
+            assert_eq!(render_result(rollout, ELAPSED, "flotilla", Style::PLAIN), expected);
         };
         let done = || vec![step("n1", "done", "serving", ""), step("n2", "done", "serving", "")];
 

@@ -1,6 +1,6 @@
 //! `flotilla node describe`: shows one node and the ports that apps have on it.
 
-use flotilla_api::v1::{ListPortsRequest, Node, PortAssignment};
+use flotilla_api::v1::{HealthProblem, ListPortsRequest, Node, PortAssignment};
 use serde_json::json;
 
 use super::list;
@@ -9,6 +9,7 @@ use crate::{
     client::fleet,
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    health,
     humanize::{age, bytes, printable},
     json,
     output::Output,
@@ -31,10 +32,17 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let call = async |channel| fleet(channel).list_ports(ListPortsRequest::default()).await;
     let mut ports = client.read(call).await?.ports;
     ports.retain(|port| port.node == node.name);
+    let mut problems = health::fetch(&client).await?.problems;
+    problems.retain(|problem| problem.nodes.contains(&node.name) || problem.kind == "no_leader");
+    // The hint of a node's own problem is this command.
+    problems
+        .iter_mut()
+        .filter(|problem| problem.hint.starts_with("flotilla node describe"))
+        .for_each(|problem| problem.hint.clear());
     globals.output.emit(
         "NodeDescription",
-        || json!({ "node": json::node(node), "ports": json::list(&ports, json::port) }),
-        |_| render(node, &ports, &globals.output),
+        || json!({ "node": json::node(node), "ports": json::list(&ports, json::port), "problems": json::list(&problems, health::problem_json) }),
+        |_| render(node, &problems, &ports, &globals.output),
     )?;
     Ok(Exit::Done)
 }
@@ -48,13 +56,12 @@ fn find<'a>(nodes: &'a [Node], input: &str) -> Result<&'a Node, Failure> {
     })
 }
 
-fn render(node: &Node, ports: &[PortAssignment], output: &Output) -> String {
+fn render(node: &Node, problems: &[HealthProblem], ports: &[PortAssignment], output: &Output) -> String {
     let style = output.stdout;
     let mut labels: Vec<String> = node.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     labels.sort();
     let report = node.report_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", age(ms)));
-    let mut rows =
-        vec![vec![text("state"), state(node.drain.as_ref().map_or(&node.state, |drain| &drain.phase))]];
+    let mut rows = vec![vec![text("state"), state(health::node_state(node))]];
     let fields = [
         ("role", node.role.clone()),
         ("id", node.id.to_string()),
@@ -66,14 +73,14 @@ fn render(node: &Node, ports: &[PortAssignment], output: &Output) -> String {
         ("cluster address", node.cluster_address.clone()),
         ("admin address", node.admin_address.clone()),
         ("last report", report),
-        ("connections", node.connections.to_string()),
-        ("cpu", format!("{} %", node.cpu_percent)),
-        ("store", bytes(node.store_bytes)),
+        ("connections", health::if_current(node, node.connections.to_string())),
+        ("cpu", health::if_current(node, format!("{} %", node.cpu_percent))),
+        ("store", health::if_current(node, bytes(node.store_bytes))),
     ];
     rows.extend(fields.map(|(field, value)| vec![text(field), text(or_dash(&value))]));
     let mut rendered = format!("{}\n{}", style.bold(&node.name), table::render(style, None, rows));
-    let waiting = node.drain.iter().flat_map(|drain| &drain.waiting);
-    for problem in [&node.disk_trouble].into_iter().chain(waiting).filter(|problem| !problem.is_empty()) {
+    rendered += &health::render_problems(problems, output);
+    for problem in node.drain.iter().flat_map(|drain| &drain.waiting) {
         rendered += &format!("{} {}\n", style.yellow("!"), printable(problem));
     }
     if !ports.is_empty() {

@@ -98,8 +98,10 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             false => format!(", and no node serves {}", format_app_names(&last_of)),
         };
         let text = format!(
-            "✓ {} is empty ({took}){unserved}. Undo with: flotilla node undrain {}",
-            node.name, node.name
+            "✓ {} is empty ({took}){unserved}. Undo with: {} node undrain {}",
+            node.name,
+            globals.invocation(),
+            node.name
         );
         globals.output.emit("Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);

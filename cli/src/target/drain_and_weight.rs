@@ -89,7 +89,7 @@ fn parse_weight(input: &str) -> Result<Weight, String> {
 
 pub(super) async fn drain(args: DrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let DrainArgs { which: TargetSelector { app, target }, even: confirmation } = args;
-    let undo_hint = format!("Undo with: flotilla target undrain {app} {target}");
+    let undo_hint = format!("Undo with: {} target undrain {app} {target}", globals.invocation());
     let message = format!("receives no new traffic from {app}; requests in progress may finish. {undo_hint}");
     set(globals, SetTargetRequest { app, target, ..base_request(Action::Drain, confirmation.yes) }, &message)
         .await
@@ -106,7 +106,10 @@ pub(super) async fn weight(args: WeightArgs, globals: &GlobalArgs) -> Result<Exi
     let (weight, message) = match weight {
         Weight::Number(weight) => (
             Some(weight.into()),
-            format!("has weight {weight}. Undo with: flotilla target weight {app} {target} spec"),
+            format!(
+                "has weight {weight}. Undo with: {} target weight {app} {target} spec",
+                globals.invocation()
+            ),
         ),
         Weight::FromSpec => (None, format!("has the weight from the spec of {app}")),
     };

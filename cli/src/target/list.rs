@@ -1,10 +1,11 @@
 //! `flotilla target list`
 
-use std::fmt::Write as _;
+use std::{collections::BTreeSet, fmt::Write as _};
 
 use flotilla_api::v1::{ListTargetsReply, ListTargetsRequest, Target, TargetSetting};
 use serde_json::json;
 
+use super::endpoints;
 use crate::{
     app::with_suggestion,
     client::fleet,
@@ -22,10 +23,14 @@ use crate::{
 #[command(after_help = "Examples:
   flotilla target list
   flotilla target list web --watch
+  flotilla target list web --endpoints
   flotilla target list -o json | jq '.items[] | select(.state == \"down\")'")]
 pub(crate) struct Args {
     /// Name of the app [default: all apps]
     app: Option<String>,
+    /// List the addresses that DNS or service discovery returns for each target
+    #[arg(long)]
+    endpoints: bool,
     /// Keep running and show every change
     #[arg(short, long)]
     watch: bool,
@@ -41,6 +46,9 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             Ok(reply) => reply,
             Err(failure) => return Err(with_suggestion(&client, &app, failure).await),
         };
+        if args.endpoints {
+            return endpoints::fetch(&client, &app, &globals.output).await;
+        }
         Ok(CommandOutput {
             kind: "TargetList",
             json: json!({ "reported": !reply.unreported, "items": json::list(&reply.targets, json::target) }),
@@ -73,8 +81,13 @@ fn render(reply: &ListTargetsReply, output: &Output) -> String {
     };
     let columns = output.headers.then_some(&COLUMNS[..]);
     let mut rendered = table::render(output.stdout, columns, reply.targets.iter().map(row).collect());
+    let mut shown = BTreeSet::new();
     for target in reply.targets.iter().filter(|target| target.state != "drained") {
         for node in target.nodes.iter().filter(|node| !node.detail.is_empty()) {
+            // Several apps may share the target.
+            if !shown.insert((&target.target, &node.node, &node.detail)) {
+                continue;
+            }
             let mark = output.stdout.yellow("!");
             let (name, detail) = (printable(&target.target), printable(&node.detail));
             let _infallible = writeln!(rendered, "{mark} {}: {name}: {detail}", node.node);
@@ -84,7 +97,7 @@ fn render(reply: &ListTargetsReply, output: &Output) -> String {
 }
 
 fn pools_text(target: &Target) -> String {
-    let names = target.pools.iter().map(|pool| if pool.is_empty() { "targets" } else { pool });
+    let names = target.pools.iter().map(|pool| if pool.is_empty() { "default" } else { pool });
     let names: Vec<&str> = names.collect();
     let backup = if target.backup { " (backup)" } else { "" };
     if names.is_empty() { "not in the spec".to_owned() } else { names.join(", ") + backup }
@@ -102,9 +115,15 @@ fn state_text(target: &Target, now_ms: u64) -> String {
 
 /// Formats how many of the nodes that serve the app can reach the target: `2/3 reach it`.
 fn reachability_text(target: &Target) -> String {
-    match (target.nodes.iter().filter(|node| node.available > 0).count(), target.nodes.len()) {
-        (_, 0) => "-".to_owned(),
-        (up, all) => format!("{up}/{all} reach it"),
+    let up = target
+        .nodes
+        .iter()
+        .filter(|node| node.available > 0 && node.ejected + node.failing < node.endpoints)
+        .count();
+    match (target.nodes.len(), target.unknown_nodes.len()) {
+        (0, _) => "-".to_owned(),
+        (all, 0) => format!("{up}/{all} reach it"),
+        (all, unknown) => format!("{up}/{} reach it, {unknown} unknown", all + unknown),
     }
 }
 
@@ -121,6 +140,8 @@ mod tests {
             node: name.to_owned(),
             endpoints: 1,
             available,
+            ejected: 0,
+            failing: 0,
             detail: detail.to_owned(),
         };
         let target = |address: &str, state: &str, nodes| Target {
@@ -145,8 +166,8 @@ mod tests {
             render(&reply, &output),
             "\
 APP  TARGET  POOL             WEIGHT  STATE           NODES
-web  a:1     targets             100  up              2/2 reach it
-web  b:1     targets             100  partly up       1/2 reach it
+web  a:1     default             100  up              2/2 reach it
+web  b:1     default             100  partly up       1/2 reach it
 web  c:1     not in the spec       0  drained for 1m  -
 ! n2: b:1: refused\u{fffd}[31m
 "

@@ -29,6 +29,12 @@ pub(crate) struct GrantArgs {
     /// A label of the containers that may be targets
     #[arg(long, value_name = "KEY=VALUE")]
     docker: Vec<String>,
+    /// A Kubernetes service that may be a target, such as shop/web or shop/*
+    #[arg(long, value_name = "NAMESPACE/SERVICE")]
+    k8s: Vec<String>,
+    /// A Consul service that may be a target, such as web, shop-* or web@DATACENTER
+    #[arg(long, value_name = "SERVICE")]
+    consul: Vec<String>,
     /// A program that probes may run
     #[arg(long, value_name = "NAME")]
     command: Vec<String>,
@@ -61,6 +67,9 @@ pub(crate) struct QuotaArgs {
     /// Maximum sum of max_memory across all filters, such as 512MiB
     #[arg(long, value_name = "SIZE", value_parser = flotilla_spec::parse_size)]
     max_filter_memory: Option<u64>,
+    /// Maximum memory of cached responses per node, across all apps, such as 64MiB
+    #[arg(long, value_name = "SIZE", value_parser = flotilla_spec::parse_size)]
+    max_cache_memory: Option<u64>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -89,6 +98,8 @@ impl From<GrantArgs> for Vec<Grant> {
             file,
             unix,
             docker,
+            k8s,
+            consul,
             command,
             log,
             extension,
@@ -103,6 +114,8 @@ impl From<GrantArgs> for Vec<Grant> {
             ("file", file),
             ("unix", unix),
             ("docker", docker),
+            ("k8s", k8s),
+            ("consul", consul),
             ("command", command),
             ("log", log),
             ("extension", extension),
@@ -123,6 +136,7 @@ impl From<QuotaArgs> for Quotas {
             secrets: args.max_secrets,
             connections: args.max_connections,
             filter_memory: args.max_filter_memory,
+            cache_memory: args.max_cache_memory,
         }
     }
 }

@@ -11,8 +11,9 @@ use crate::{
 
 pub(super) fn json(team: &Team) -> Value {
     let quotas = |quotas: Option<Quotas>| {
-        let Quotas { apps, hosts, secrets, connections, filter_memory } = quotas.unwrap_or_default();
-        json!({ "apps": apps, "hosts": hosts, "secrets": secrets, "connections": connections, "filterMemory": filter_memory })
+        let Quotas { apps, hosts, secrets, connections, filter_memory, cache_memory } =
+            quotas.unwrap_or_default();
+        json!({ "apps": apps, "hosts": hosts, "secrets": secrets, "connections": connections, "filterMemory": filter_memory, "cacheMemory": cache_memory })
     };
     json!({
         "name": team.name,
@@ -66,6 +67,7 @@ pub(super) fn describe(team: &Team) -> String {
         ("max-secrets", quota(limits.secrets, used.secrets, count)),
         ("max-connections", quota(limits.connections, used.connections, count)),
         ("max-filter-memory", quota(limits.filter_memory, used.filter_memory, bytes)),
+        ("max-cache-memory", quota(limits.cache_memory, used.cache_memory, bytes)),
     ];
     section("quotas", quotas);
     let owned = [("apps", &team.apps), ("secrets", &team.secrets), ("certificates", &team.certificates)];

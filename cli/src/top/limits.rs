@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{Row, rates::rate, rows::format_rate};
 use crate::{
     humanize::{duration, printable},
-    table::{number, text},
+    table::{number, or_dash, text},
 };
 
 pub(super) const COLUMNS: [&str; 9] =
@@ -44,17 +44,16 @@ pub(super) fn rows(before: Option<&LimitSample>, (now, now_time): &LimitSample) 
             .iter()
             .take(KEYS_SHOWN)
             .map(|top| format!("{} ({})", printable(&top.key), top.count));
-        let or_dash = |cell: String| if cell.is_empty() { "-".to_owned() } else { cell };
         let cells = vec![
             text(&limit.app),
             text(if limit.dry_run { "rate (dry run)" } else { &limit.kind }),
-            text(or_dash(printable(&limit.name))),
+            text(or_dash(&printable(&limit.name))),
             text(&limit.scope),
             number(format!("{}{period}", limit.limit)),
             number(if is_rate { "-".to_owned() } else { limit.in_use.to_string() }),
             number(format_rate(allowed.unwrap_or(0.0))),
             number(format_rate(exceeded.unwrap_or(0.0))),
-            text(or_dash(keys.collect::<Vec<_>>().join(", "))),
+            text(or_dash(&keys.collect::<Vec<_>>().join(", "))),
         ];
         let json = json!({
             "app": limit.app,

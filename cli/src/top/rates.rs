@@ -7,7 +7,7 @@ use flotilla_api::v1::{AppTotals, GenerationTally, NodeSurvey, TargetTraffic};
 /// Traffic statistics for the interval between two samples of the counters, summed over nodes and apps.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct TrafficStats {
-    /// Number of requests and sessions in the sampling interval, including the failed ones.
+    /// Number of requests and sessions between two samples of the traffic counters, including the failed ones.
     pub(super) requests: u64,
     pub(super) failed: u64,
     pub(super) requests_per_second: f64,
@@ -16,6 +16,9 @@ pub(super) struct TrafficStats {
     pub(super) sent_bytes_per_second: f64,
     pub(super) connections: u64,
     pub(super) in_flight: u64,
+    /// Number of requests that were looked up in the HTTP cache between two samples.
+    pub(super) cache_lookups: u64,
+    pub(super) cache_hits: u64,
     pub(super) latency_counts: Vec<u64>,
     pub(super) latency_bounds: Vec<f64>,
 }
@@ -93,6 +96,8 @@ impl TrafficStats {
             self.failed += counter_delta(previous.errors, counters.errors)
                 + counter_delta(previous.unreached, counters.unreached)
                 + counter_delta(previous.resets, counters.resets);
+            self.cache_lookups += counter_delta(previous.cache_lookups, counters.cache_lookups);
+            self.cache_hits += counter_delta(previous.cache_hits, counters.cache_hits);
             self.latency_counts.resize(self.latency_counts.len().max(counters.latency.len()), 0);
             for (index, (sum, count)) in self.latency_counts.iter_mut().zip(&counters.latency).enumerate() {
                 *sum += counter_delta(previous.latency.get(index).copied().unwrap_or(0), *count);
@@ -105,6 +110,13 @@ impl TrafficStats {
     pub(super) fn success_percent(&self) -> Option<f64> {
         let succeeded = self.requests.saturating_sub(self.failed);
         (self.requests > 0).then(|| succeeded as f64 * 100.0 / self.requests as f64)
+    }
+
+    /// Returns the percentage of cache lookups that were served from the cache, or `None` if there were none.
+    #[allow(clippy::cast_precision_loss, reason = "no decimals are shown")]
+    pub(super) fn cache_hit_percent(&self) -> Option<f64> {
+        let hits = self.cache_hits.min(self.cache_lookups);
+        (self.cache_lookups > 0).then(|| hits as f64 * 100.0 / self.cache_lookups as f64)
     }
 
     /// Estimates a latency quantile in seconds, by linear interpolation within its histogram bucket. Latencies above

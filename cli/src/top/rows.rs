@@ -8,12 +8,13 @@ use super::{
     rates::{TrafficStats, app_stats, target_stats},
 };
 use crate::{
+    health,
     humanize::{bytes, printable},
     table::{TableCell, number, state, text},
 };
 
-const APP_COLUMNS: [&str; 11] =
-    ["APP", "SUCCESS", "RPS", "P50", "P95", "P99", "CONNS", "IN", "OUT", "TARGETS", "VERSION"];
+const APP_COLUMNS: [&str; 12] =
+    ["APP", "SUCCESS", "RPS", "P50", "P95", "P99", "CONNS", "IN", "OUT", "TARGETS", "VERSION", "CACHE"];
 const NODE_COLUMNS: [&str; 12] =
     ["NODE", "SUCCESS", "RPS", "P50", "P95", "P99", "CONNS", "IN", "OUT", "CPU", "APPS", "STATE"];
 const TARGET_COLUMNS: [&str; 7] = ["APP", "TARGET", "SUCCESS", "RPS", "IN FLIGHT", "WEIGHT", "STATE"];
@@ -48,7 +49,11 @@ pub(super) fn build(view: TopView, before: &Sample, now: &Sample) -> Vec<Row> {
 }
 
 fn app_rows(before: &Sample, now: &Sample) -> Vec<Row> {
-    let stats_by_key = app_stats(&before.surveys, &now.surveys, |_, app| app.app.clone());
+    let mut stats_by_key = app_stats(&before.surveys, &now.surveys, |_, app| app.app.clone());
+    // No node reports an app whose nodes are all down.
+    for app in &now.apps {
+        stats_by_key.entry(app.name.clone()).or_default();
+    }
     let row = |(name, stats): (String, TrafficStats)| {
         let app = now.apps.iter().find(|app| app.name == name);
         let app_targets: Vec<&Target> = now.targets.iter().filter(|target| target.app == name).collect();
@@ -56,6 +61,7 @@ fn app_rows(before: &Sample, now: &Sample) -> Vec<Row> {
         let mark = if up < app_targets.len() { " !" } else { "" };
         let targets_up = match app_targets.len() {
             0 => "-".to_owned(),
+            all if app_targets.iter().all(|target| target.state == "unknown") => format!("?/{all}"),
             all => format!("{up}/{all}{mark}"),
         };
         let generation = app.map(|app: &App| app.serving).filter(|serving| *serving > 0);
@@ -64,6 +70,9 @@ fn app_rows(before: &Sample, now: &Sample) -> Vec<Row> {
         cells.push(text(targets_up));
         let version = app.map(|app| app.serving_version).filter(|version| *version > 0);
         cells.push(number(version.map_or("-".to_owned(), |version| version.to_string())));
+        cells.push(number(
+            stats.cache_hit_percent().map_or("-".to_owned(), |percent| format!("{:.0}%", percent.floor())),
+        ));
         let mut json = traffic_json(&stats);
         json["app"] = json!(name);
         json["targetsUp"] = json!(up);
@@ -88,7 +97,7 @@ fn node_rows(before: &Sample, now: &Sample) -> Vec<Row> {
         cells.extend(traffic_cells(&stats));
         cells.push(number(node.map_or("-".to_owned(), |node| format!("{}%", node.cpu_percent))));
         cells.push(number(node.map_or("-".to_owned(), |node| node.apps.to_string())));
-        cells.push(state(node.map_or("", |node| &node.state)));
+        cells.push(state(node.map_or("", health::node_state)));
         let mut json = traffic_json(&stats);
         json["node"] = json!(survey.node);
         json["cpuPercent"] = json!(node.map(|node| node.cpu_percent));
@@ -146,6 +155,7 @@ fn traffic_json(stats: &TrafficStats) -> Value {
     json!({
         "successPercent": stats.success_percent(),
         "requestsPerSecond": stats.requests_per_second,
+        "cacheHitPercent": stats.cache_hit_percent(),
         "p50Ms": millis(0.5),
         "p95Ms": millis(0.95),
         "p99Ms": millis(0.99),

@@ -25,8 +25,8 @@ pub(crate) struct Script {
     pub(crate) list: ResponseQueue<ListAppsReply>,
     pub(crate) describe: ResponseQueue<AppDescription>,
     pub(crate) status: ResponseQueue<ClusterStatusReply>,
-    /// The scripted messages that the fake node streams for each rollout watch request. The stream stays open after its
-    /// last message.
+    /// The scripted messages that the fake node streams in response to each gRPC request to watch a rollout. The stream
+    /// stays open after its last message.
     pub(crate) watches: Mutex<VecDeque<Vec<Result<Rollout, Status>>>>,
     /// The scripted messages that the fake node streams for each event watch request. The stream ends after its last
     /// message.
@@ -198,6 +198,10 @@ impl fleet_server::Fleet for Service {
 
     async fn watch_traffic(&self, _: Request<WatchTrafficRequest>) -> Reply<Self::WatchTrafficStream> {
         Err(Status::unimplemented("watch_traffic"))
+    }
+
+    async fn get_traffic_history(&self, _: Request<TrafficHistoryRequest>) -> Reply<TrafficHistoryReply> {
+        Err(Status::unimplemented("get_traffic_history"))
     }
 
     async fn scale_app(&self, _: Request<ScaleAppRequest>) -> Reply<AppChanged> {

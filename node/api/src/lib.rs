@@ -1,6 +1,7 @@
 //! The gRPC API of a node: all messages and services, generated from `proto/`.
 
 pub mod backup;
+pub mod health;
 mod token;
 
 pub use token::{InvalidToken, Token};
@@ -18,6 +19,37 @@ impl Method {
     pub fn from_path(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.path() == path)
     }
+}
+
+/// Whether a gRPC error means that the node does not implement the called method. Version 0.2 reports this to users as
+/// a permission error saying that only nodes may call the method.
+pub fn is_unknown_method(status: &tonic::Status) -> bool {
+    match status.code() {
+        tonic::Code::Unimplemented => status.message().is_empty(),
+        tonic::Code::PermissionDenied => status.message().starts_with("this needs to be a node,"),
+        _ => false,
+    }
+}
+
+/// Replaces each `generation N` in a node's message with the app's version. `version` maps a generation to its version;
+/// a generation without one is left as it is.
+pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> String {
+    // This event names its second generation by the number alone.
+    let message = match message.starts_with("generation ") && !message.contains("back to generation ") {
+        true => &message.replacen(" is rolling back to ", " is rolling back to generation ", 1),
+        false => message,
+    };
+    let mut parts = message.split("generation ");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(|character: char| character.is_ascii_digit());
+        let generation = part[..part.len() - rest.len()].parse().ok();
+        text += &match generation.and_then(&version).filter(|version| *version > 0) {
+            Some(version) => format!("version {version}{rest}"),
+            None => format!("generation {part}"),
+        };
+    }
+    text
 }
 
 /// The DNS name in every node certificate, regardless of the node's address.

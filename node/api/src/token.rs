@@ -23,7 +23,7 @@ const PART_BYTES: usize = 16;
 /// `flotilla-PIN-SECRET` in hexadecimal.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// The first 16 bytes of the SHA-256 of the CA certificate.
+    /// The first 16 bytes of the SHA-256 of the cluster's CA certificate, by which the token pins that CA.
     ca_pin: [u8; PART_BYTES],
     secret: [u8; PART_BYTES],
 }
@@ -42,6 +42,11 @@ impl Token {
     /// the cluster's CA.
     pub fn pin_of(ca_cert: &[u8]) -> String {
         ca_fingerprint(ca_cert)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// Returns a short hash that distinguishes this token from others, and does not reveal its secret.
+    pub fn fingerprint(&self) -> String {
+        Sha256::digest(self.secret)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// Returns the secret part of the access token. Send it only over a TLS connection that uses

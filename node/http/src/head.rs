@@ -399,11 +399,7 @@ impl Head {
 
     /// Returns the values of all cookies with this name in a request's `Cookie` headers, in order (RFC 6265 §5.4).
     pub fn cookies<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
-        let pairs = self.get_all_named(b"cookie").flat_map(|header| header.split(|byte| *byte == b';'));
-        pairs.filter_map(move |pair| {
-            let rest = pair.trim_ascii().strip_prefix(name.as_bytes())?;
-            Some(rest.trim_ascii_start().strip_prefix(b"=")?.trim_ascii_start())
-        })
+        self.all_cookies().filter(move |(other, _)| *other == name.as_bytes()).map(|(_, value)| value)
     }
 
     /// Returns the name and the value of each cookie in a request's `Cookie` headers, in order.
@@ -442,6 +438,22 @@ impl Head {
         if self.has(kind) { self.get_all(kind).next() } else { None }
     }
 
+    /// Makes this head a copy of `other`, and reuses its own buffers for that.
+    pub fn copy_from(&mut self, other: &Head) {
+        let Head { mut bytes, mut slots, mut protected, .. } = std::mem::take(self);
+        bytes.clone_from(&other.bytes);
+        slots.clone_from(&other.slots);
+        protected.clone_from(&other.protected);
+        *self = Head { bytes, slots, protected, ..*other };
+    }
+
+    /// Returns the size of the head's buffers, in bytes.
+    pub fn allocated_bytes(&self) -> usize {
+        self.bytes.capacity()
+            + self.slots.capacity() * size_of::<HeaderSlot>()
+            + self.protected.capacity() * size_of::<Span>()
+    }
+
     /// Removes every header for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(HeaderField<'_>) -> bool) {
         let Head { bytes, slots, .. } = self;
@@ -462,7 +474,7 @@ impl Head {
         retain_slots(slots, |slot| !slot.is_named(bytes, name));
     }
 
-    /// Replaces the framing of a message with a `Content-Length`, once its whole body is known.
+    /// Replaces the framing headers of an HTTP message with a `Content-Length`, once its whole body is known.
     pub fn set_content_length(&mut self, length: u64) {
         self.retain(|header| {
             !matches!(header.kind, KnownHeader::ContentLength | KnownHeader::TransferEncoding)
@@ -479,8 +491,8 @@ impl Head {
         self.add_known(header_kind(name.as_bytes()), name, value);
     }
 
-    /// Like [`Head::add`], for a constant `name` of the given kind. Inlining turns the copies of the name and the
-    /// separators into a few stores.
+    /// Like [`Head::add`], for a constant header `name` whose `kind` is already known. Inlining turns copying the name
+    /// and the separators into a few store instructions.
     #[inline(always)]
     pub fn add_known(&mut self, kind: KnownHeader, name: &str, value: &[&[u8]]) {
         debug_assert_eq!(kind, header_kind(name.as_bytes()));

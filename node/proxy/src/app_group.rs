@@ -31,6 +31,8 @@ pub struct GroupConfig {
     pub networks: Networks,
     /// Maximum number of open client connections in total for a group of apps that share limits; 0 = no limit.
     pub max_connections: usize,
+    /// Maximum memory of the group's cached responses, in bytes; 0 = an equal share of the proxy's.
+    pub max_cache_bytes: u64,
 }
 
 /// An allow list of IP networks. A loopback or link-local address is allowed only by an entry that lies entirely within
@@ -88,14 +90,15 @@ impl Membership {
 #[derive(Default)]
 pub(crate) struct Groups {
     by_app: BTreeMap<Arc<str>, Arc<Group>>,
-    /// The connection counter of each app group, by group name. Counters are preserved when a group's limits change.
+    /// The connection counter of each group of apps that share a connection limit, by group name. Counters are
+    /// preserved when a group's limits change.
     connections: BTreeMap<String, Arc<ConnectionLimit>>,
 }
 
 impl Groups {
     pub(crate) fn replace(&mut self, configs: BTreeMap<String, GroupConfig>) {
         let mut previous = std::mem::take(self);
-        for (name, GroupConfig { apps, networks, max_connections }) in configs {
+        for (name, GroupConfig { apps, networks, max_connections, max_cache_bytes: _ }) in configs {
             let connections = previous.connections.remove(&name).unwrap_or_default();
             self.connections.insert(name, Arc::clone(&connections));
             let group = Arc::new(Group { networks, max_connections, connections });

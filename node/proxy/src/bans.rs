@@ -35,7 +35,7 @@ const QUEUE_MAX: usize = 1_024;
 const AUTOMATIC_MAX: usize = 100_000;
 /// Longest automatic ban; a longer duration is shortened to this.
 const AUTOMATIC_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// Longest time for which a network is not banned automatically after its ban was removed.
+/// Longest time for which a client network is exempt from automatic bans after its ban was removed.
 const EXEMPTION_DURATION_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum number of client networks that are temporarily exempt from automatic bans because their ban was removed.
 /// Further ones can be banned again at once.
@@ -47,7 +47,7 @@ const REBUILD_INTERVAL: Duration = Duration::from_millis(100);
 /// milliseconds.
 const SEARCH_INTERVAL_MILLIS: u64 = 200;
 
-/// Identifies a ban.
+/// Identifies a client ban by the banned network and the app that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BanKey {
     /// The app from which the client network is banned; `None` = all apps.
@@ -55,7 +55,7 @@ pub struct BanKey {
     pub network: IpNet,
 }
 
-/// A ban that the proxy has imposed itself, such as for exceeding a rate limit.
+/// A client ban that the proxy has imposed automatically, such as for exceeding a rate limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AutomaticBan {
     pub key: BanKey,
@@ -85,7 +85,7 @@ struct List {
     subscriber: Option<mpsc::Sender<AutomaticBan>>,
 }
 
-/// The bans in the form in which workers look them up.
+/// The index in which worker threads look up whether a client is banned.
 #[derive(Clone, Default)]
 struct Index {
     /// Version of the index of banned clients, which increases whenever a ban is added.
@@ -189,6 +189,15 @@ impl Bans {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         self.list().subscriber = Some(sender);
         receiver
+    }
+
+    /// Exempts recently unbanned clients from automatic bans again, for example after a restart. Each entry has the
+    /// time since the ban was removed, and the time at which it would have expired.
+    pub fn restore_exemptions(&self, removed: impl IntoIterator<Item = (BanKey, Duration, Instant)>) {
+        let (_list, now) = (self.list(), Instant::now());
+        let until = |age, expires: Instant| expires.min(now + EXEMPTION_DURATION_MAX.saturating_sub(age));
+        let removed = removed.into_iter().map(|(key, age, expires)| (key, until(age, expires)));
+        self.exempt(removed.filter(|(_, until)| *until > now).collect());
     }
 
     /// Sets the client IP addresses that are exempt from automatic bans, replacing the previous ones.
@@ -314,9 +323,9 @@ impl LocalBans {
         !index.is_empty() && index.contains(client) && !self.admission.is_balancer(client.ip)
     }
 
-    /// Associates the timer of a connection's task with the client, so that banning the client aborts the timer and
-    /// thereby ends the connection, immediately if the client is already banned. With `None`, no ban applies to the
-    /// task.
+    /// Records which client a connection's timer belongs to, so that banning the client aborts the timer and thereby
+    /// closes the connection. If the client is already banned, that happens immediately. With `None`, no ban applies to
+    /// the connection.
     pub(crate) fn track(&self, timer: &Timer, client: Option<Client>) {
         timer.set_client(client);
         if client.is_some_and(|client| self.contains(client)) {

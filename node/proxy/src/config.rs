@@ -24,7 +24,9 @@ pub use access::{
 pub use compression::{CompressionConfig, ContentCoding};
 pub use error_page::ErrorPageConfig;
 pub use filter::{FilterConfig, FilterFailure, FilterModule};
-pub use flotilla_spec::{Cors as CorsConfig, MetricsDetail, Override, Trace as TraceConfig};
+pub use flotilla_spec::{
+    Cache as CacheConfig, Cors as CorsConfig, MetricsDetail, Override, Trace as TraceConfig,
+};
 pub(crate) use limits::HTTP1_REQUESTS_PER_CONNECTION;
 pub use limits::{LimitScope, Limits, RateConfig, RateKey, Timeouts};
 pub use log::{LogConfig, LogField, LogFormat, LogTo};
@@ -47,7 +49,7 @@ pub use sticky::{StickyCookieConfig, StickyKey};
 
 pub use crate::compat::config::*;
 
-/// Configuration of one generation of an app.
+/// The proxy configuration of one generation (version) of an app.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppConfig {
     pub app: Arc<str>,
@@ -69,11 +71,13 @@ pub struct AppConfig {
     pub access: AccessConfig,
     /// CORS policy; `None` = off.
     pub cors: Option<CorsConfig>,
+    /// The HTTP cache; `None` = off.
+    pub cache: Option<CacheConfig>,
     /// Compression of responses; `None` = off.
     pub compression: Option<CompressionConfig>,
     /// The app's custom error pages, which replace the proxy's default error bodies.
     pub error_pages: Vec<ErrorPageConfig>,
-    /// Access log; `None` = off.
+    /// The app's access log settings; `None` = off.
     pub log: Option<Arc<LogConfig>>,
     /// Request tracing; `None` = off.
     pub trace: Option<TraceConfig>,
@@ -103,8 +107,9 @@ impl AppConfig {
         self.ports.iter().any(|port| port.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()))
     }
 
-    /// Returns generation 1 of an app that serves TCP at one address and balances the sessions across `targets`
-    /// (`host:port` each). Everything else has its default; override it with `..AppConfig::tcp(…)`.
+    /// Returns the first config generation (number 1) of an app that serves TCP at one address and balances the
+    /// sessions across `targets` (`host:port` each). All other settings have their defaults; override them with
+    /// `..AppConfig::tcp(…)`.
     pub fn tcp<T: Into<String>>(app: &str, listen: SocketAddr, targets: impl IntoIterator<Item = T>) -> Self {
         Self::new(app, PortConfig::new(listen, Protocol::Tcp), PoolConfig::new(targets))
     }
@@ -136,6 +141,7 @@ impl AppConfig {
             retry: RetryConfig::default(),
             access: AccessConfig::default(),
             cors: None,
+            cache: None,
             compression: None,
             error_pages: Vec::new(),
             filters: Vec::new(),

@@ -46,6 +46,7 @@ pub(crate) mod files;
 mod limit_usage;
 mod port_owners;
 mod probe_listener;
+mod shutdown;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -62,7 +63,7 @@ pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, U
 /// A side effect of a change to the proxy's ports or config generations, such as starting a listener, which the caller
 /// must execute.
 pub(crate) enum Effect {
-    /// Workers must start accepting connections on the listener.
+    /// Instructs the worker threads to start accepting connections on a listener.
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
     /// Instructs the worker threads to start an app's WebAssembly filters for a listening port.
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
@@ -105,6 +106,9 @@ pub(crate) struct ControlState {
     /// Per-app overrides of the configured target weights.
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
+    /// For each app, the listening ports closed during shutdown, with the state that their remaining connections use to
+    /// select a config generation.
+    closed_ports: BTreeMap<Arc<str>, Vec<(PortKey, Arc<PortBinding>)>>,
     last_id: u64,
     /// Whether apps that share a port may have different port settings; see
     /// [`crate::proxy::Proxy::allow_mixed_port_settings`].
@@ -161,8 +165,8 @@ struct AppState {
     generations: BTreeMap<u64, Box<GenerationEntry>>,
     /// The traffic split between two serving config generations; `None` if at most one serves.
     shares: Option<TrafficShares>,
-    /// Whether the app was evicted (must stop being served urgently), so that its ports close after a short grace
-    /// period rather than the usual delay. Preparing a config generation clears this flag.
+    /// Whether the app must be taken off this proxy urgently, so that its ports close after a short grace period rather
+    /// than the usual delay. Preparing a new config generation of the app clears this flag.
     is_evicted: bool,
 }
 
@@ -170,7 +174,7 @@ struct AppState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TrafficShares {
     pub(crate) newer: u64,
-    /// Percentage of the clients that go to the newer config generation, 1 to 99.
+    /// Percentage of an app's clients that a traffic split sends to the newer of its two config generations, 1 to 99.
     pub(crate) percent: u8,
     pub(crate) older: u64,
 }
@@ -254,7 +258,8 @@ impl AppState {
         serving_claims
     }
 
-    /// Returns the configuration that a port should route to: one serving generation, or a split between two.
+    /// Returns the app configuration that should handle a port's traffic: that of the one serving config generation, or
+    /// a traffic split between two generations.
     fn desired_config(&self, key: PortKey) -> Option<ActiveConfig> {
         let active_config = |entry: &GenerationEntry| {
             let at = port_keys(&entry.generation.config).position(|held| held == key)?;
@@ -356,6 +361,13 @@ impl ControlState {
             (entry.phase, entry.is_superseded, entry.force_close_at) = (Phase::Prepared, false, None);
             return Ok(());
         }
+        self.load_generation(compiled, compiler)
+    }
+
+    /// Adds a config generation in the prepared phase, and starts its upstream pools. Its ports are not opened.
+    fn load_generation(&mut self, compiled: &Compiled, compiler: &Compiler<'_>) -> Result<(), PrepareError> {
+        let config = &compiled.config;
+        let app = self.apps.entry(Arc::clone(&config.app)).or_default();
         let listener_filters =
             app.compile_listener_filters(compiled, compiler).map_err(PrepareError::Invalid)?;
         for tls in listener_filters.iter().flatten().filter_map(|filters| filters.tls.as_ref()) {
@@ -376,6 +388,8 @@ impl ControlState {
             &app.policy_state,
             Some(&auth_context),
             &self.shared_limits,
+            crate::generation::policy::has_cache(config, &compiled.route_policies)
+                .then(|| compiler.caches.of_app(&config.app)),
         )
         .map_err(PrepareError::Invalid)?;
         self.auth.extend(policy_state.auth.iter().filter(|auth| auth.has_files()).map(Arc::downgrade));
@@ -424,7 +438,8 @@ impl ControlState {
             .chain(removed.filter(move |removed| *removed.config.app == *app))
     }
 
-    /// Overrides target weights in all generations of an app, including those that are prepared later.
+    /// Overrides the load balancing weights of targets in all config generations of an app, including those that are
+    /// prepared later.
     pub(crate) fn set_weights(&mut self, app: &str, weights: &Weights, compiler: &Compiler<'_>) {
         let current = self.weights.get(app);
         if current.map_or(weights.is_empty(), |current| **current == *weights) {
@@ -441,6 +456,7 @@ impl ControlState {
     /// Replaces the definitions of all app groups (sets of apps that share a connection limit and allowed upstream
     /// networks), for running apps and for those that are prepared later.
     pub(crate) fn set_groups(&mut self, groups: BTreeMap<String, GroupConfig>, compiler: &Compiler<'_>) {
+        compiler.caches.set_groups(&groups);
         self.groups.replace(groups);
         for (name, app) in &self.apps {
             if self.groups.update(name, &app.membership) {
@@ -459,7 +475,8 @@ impl ControlState {
         pools.into_iter().for_each(|pool| pool.set_weights(&weights, compiler));
     }
 
-    /// Makes a prepared generation serve all of its ports. Other generations of the app stop serving.
+    /// Switches all of an app's ports to a config generation that has been prepared. Other generations of the app stop
+    /// serving.
     pub(crate) fn serve(
         &mut self,
         app: &str,
@@ -654,9 +671,9 @@ impl ControlState {
         effects
     }
 
-    /// Returns the UDP ports that are being released, each with the deadline of its sessions; `None` = no deadline. A
-    /// TCP session outlives its port and is force-closed later, but a UDP session needs the port for as long as it
-    /// lives.
+    /// Returns the UDP ports that are closing, each with the deadline at which its sessions are force-closed; `None` =
+    /// no deadline. Unlike a TCP session, which can outlive its listening port, a UDP session needs the port for as
+    /// long as it lives.
     fn udp_session_deadlines(&self) -> impl Iterator<Item = (PortKey, Option<Instant>)> {
         let last = self.closing.iter().filter_map(|key| Some((*key, self.ports.get(key)?)));
         let last = last.filter(|(key, port)| {
@@ -687,8 +704,8 @@ impl ControlState {
         Some(port.listener.id)
     }
 
-    /// Returns the commands that abort the sessions on closing UDP ports which a new configuration needs, so that it
-    /// does not have to wait for those sessions to time out.
+    /// Returns the commands that abort the remaining sessions on UDP ports that are closing but are needed by a new
+    /// configuration, so that it does not have to wait for those sessions to time out.
     pub(crate) fn abort_blocking_udp_sessions(&mut self, config: &AppConfig) -> Vec<Effect> {
         let last: BTreeSet<PortKey> = self.udp_session_deadlines().map(|(key, _)| key).collect();
         let wanted = port_keys(config).filter(|key| last.contains(key));
@@ -718,8 +735,8 @@ impl ControlState {
         due
     }
 
-    /// Finds the ports whose state may need to change by scanning every port. The result equals that of
-    /// [`ControlState::due_ports`].
+    /// Test-only cross-check for [`ControlState::due_ports`]: finds the listening ports whose state may need to change
+    /// by scanning every port. Both must return the same result.
     #[cfg(test)]
     fn due_ports_by_full_scan(&self) -> BTreeSet<(PortKey, Arc<str>)> {
         let of_port = |(key, port): (&PortKey, &Port)| {
@@ -813,20 +830,6 @@ impl ControlState {
         self.dirty.extend(port.owners.into_keys());
     }
 
-    /// Closes every port immediately, even those that an app still uses.
-    pub(crate) fn close_all(&mut self, now: Instant) -> Vec<Effect> {
-        self.ports.retain(|_, port| port.stage != PortStage::Bound);
-        self.ports
-            .iter_mut()
-            .filter(|(_, port)| port.stage != PortStage::Releasing)
-            .map(|(key, port)| {
-                port.close_now(now);
-                update_closing_set(&mut self.closing, *key, port);
-                Effect::Close { key: *key, listener_id: port.listener.id }
-            })
-            .collect()
-    }
-
     /// Returns the next time at which [`ControlState::reconcile`] has a port or sessions to close, unless the proxy's
     /// state changes first.
     pub(crate) fn next_due(&self) -> Option<Instant> {
@@ -909,6 +912,10 @@ impl ControlState {
 
     pub(crate) fn stats(&self, app: &str, number: u64) -> Option<GenerationStats> {
         Some(self.entry(app, number)?.generation.stats.sum())
+    }
+
+    pub(crate) fn forwarded_stats(&self, app: &str, number: u64) -> Option<GenerationStats> {
+        Some(self.entry(app, number)?.generation.stats.sum_forwarded())
     }
 
     pub(crate) fn all_stats(&self) -> Vec<(Arc<str>, u64, GenerationStats)> {
@@ -1053,8 +1060,8 @@ impl ControlState {
         held.map(|(key, port)| (*key, Arc::clone(&port.sockets))).collect()
     }
 
-    /// Returns the client certificate policies of all serving ports. During a traffic split, the older config
-    /// generation's is used.
+    /// Returns the client certificate policies of all serving ports. If an app's traffic is split between two config
+    /// generations, the older one's policy is returned.
     pub(crate) fn client_policies(&self) -> ClientPolicies {
         let mut policies = BTreeMap::new();
         for (name, app) in &self.apps {

@@ -99,7 +99,7 @@ pub struct PoolRequest {
     pub pool: String,
     /// The upstream pool's weight in a traffic split; `None` if the route has no split.
     pub weight: Option<u32>,
-    /// The request line and the headers in HTTP/1.1 format.
+    /// The request line and headers that would be sent upstream for a simulated request, in HTTP/1.1 format.
     pub head: String,
 }
 
@@ -158,8 +158,9 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
     }
     let router = Router::for_app(config).map_err(|error| ExplainError::Config(error.to_string()))?;
     let overrides = route_overrides(config);
-    let (policies, _) = Policies::compile(config, &overrides, &PolicyState::default(), None, &Arc::default())
-        .map_err(ExplainError::Config)?;
+    let (policies, _) =
+        Policies::compile(config, &overrides, &PolicyState::default(), None, &Arc::default(), None)
+            .map_err(ExplainError::Config)?;
     let access_rules =
         request.client.and_then(|_| AccessRules::compile(config, &overrides, &mut None, &Arc::default()));
     let redirect = port.redirect_https.map(Redirect::to_https);
@@ -214,7 +215,8 @@ fn serialize(request: &Request) -> Result<(String, bool, u16), ExplainError> {
     Ok((lines.join("\r\n") + "\r\n\r\n", is_secure, port))
 }
 
-/// Parses a request head. The inner error is the size limit of the app that the head exceeds.
+/// Parses an HTTP request head. If the head exceeds one of the app's size limits, the inner `Result` is an error that
+/// names the limit.
 fn parse_head(config: &AppConfig, text: &str) -> Result<Result<Head, MalformedHead>, ExplainError> {
     use MalformedHead::{HeadTooLarge, RequestLineTooLong, TooManyHeaders};
     let (mut head, limits) = (Head::default(), &config.limits);
@@ -365,7 +367,7 @@ fn response_outcome(response: &LocalResponse) -> Outcome {
 }
 
 /// Returns the routes that were tried before the matching one, or all routes if none matched, each with the conditions
-/// that the request fails. Each condition is evaluated in a separate router.
+/// that the request fails. To find those, each condition is compiled and evaluated on its own.
 fn skipped_routes(
     config: &AppConfig,
     matched: Option<usize>,

@@ -4,7 +4,7 @@
 //! the responses. An idle connection holds no buffer. The generation is selected per request, so existing connections
 //! pick up new routes without being closed.
 
-use std::{future::poll_fn, net::SocketAddr, os::fd::AsFd, pin::Pin, rc::Rc, task::Poll};
+use std::{future::poll_fn, net::SocketAddr, os::fd::AsFd, pin::Pin, rc::Rc, sync::LazyLock, task::Poll};
 
 use bytes::Bytes;
 use socket2::SockRef;
@@ -171,8 +171,9 @@ async fn serve_http2<C: Downstream>(connection: Connection<C>) -> CloseReason {
 
 /// Sends a 503 on a connection that exceeds a limit. Best effort: the connection is closed immediately afterwards.
 pub(crate) fn reject_over_limit(stream: &impl AsFd) {
-    let _ignored =
-        SockRef::from(stream).send_with_flags(&FixedResponse::OVER_LIMIT.to_bytes(), libc::MSG_NOSIGNAL);
+    // Serialized once, because this runs for every connection while the node is overloaded.
+    static RESPONSE: LazyLock<Bytes> = LazyLock::new(|| FixedResponse::OVER_LIMIT.to_bytes());
+    let _ignored = SockRef::from(stream).send_with_flags(&RESPONSE, libc::MSG_NOSIGNAL);
 }
 
 /// Closes an HTTP/1 client connection that has not switched to a tunnel or to HTTP/2. The argument `close` specifies

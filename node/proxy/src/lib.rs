@@ -21,6 +21,7 @@ pub mod config;
 
 mod app_group;
 mod bans;
+mod cache;
 mod limit;
 pub mod metrics;
 mod net;
@@ -68,6 +69,7 @@ pub use net::address::Address;
 pub use acme_challenge::AcmeChallenges;
 pub use app_group::{GroupConfig, Networks};
 pub use bans::{AutomaticBan, BanKey, Bans};
+pub use cache::{Caches, PURGE_LEASE, Purge, UrlPattern};
 pub use generation::{
     layers::{self, Layers},
     stats::GenerationStats,
@@ -86,7 +88,7 @@ pub use traffic_shift::ShiftError;
 pub use upstream::{
     EndpointStatus, Resolution, TargetStatus, Weights,
     balance::Strategies,
-    discovery::{Endpoints, Source, Sources},
+    discovery::{DiscoveredEndpoint, Endpoints, Source, Sources},
     grpc_health::grpc_health,
 };
 

@@ -61,8 +61,8 @@ impl Registry {
     }
 }
 
-/// Flushes one group of a worker's local metrics to the process-wide metrics. Returns false if the group has been
-/// dropped.
+/// Flushes one group of a worker thread's local metrics to the process-wide metrics. Returns false if the weakly
+/// referenced group no longer exists.
 fn flush(group: &Weak<dyn Flush>) -> bool {
     group.upgrade().inspect(|group| group.flush()).is_some()
 }
@@ -94,7 +94,7 @@ impl LocalCounter {
         LocalCounter::new(Counter::noop())
     }
 
-    /// Returns the amount that was added to the counter since its last flush.
+    /// Returns the amount that was added to a worker's local counter since it was last flushed to the shared metric.
     #[cfg(test)]
     pub(crate) fn pending(&self) -> u64 {
         self.pending.get()
@@ -196,7 +196,8 @@ impl Drop for LocalHistogram {
     }
 }
 
-/// Defines a struct of per-worker metrics that are flushed together. `Name(label)` adds a field for that label's value.
+/// Defines a struct of per-worker metrics that are flushed to the process-wide metrics together. Writing the struct's
+/// name as `Name(label)` adds a field that holds the value of that metric label.
 macro_rules! cells {
     ($(#[$doc:meta])* $name:ident $(($label:ident))? { $($field:ident: $kind:ident),* $(,)? }) => {
         $(#[$doc])*
@@ -476,6 +477,34 @@ impl AuthMetrics {
             grpc_failed: refused("ext_authz", "failed"),
         }
     }
+}
+
+cells! {
+    /// The requests of one app on one worker, by how the HTTP cache handled them.
+    CacheMetrics {
+        hit: LocalCounter, stale: LocalCounter, collapsed: LocalCounter, revalidated: LocalCounter, miss: LocalCounter, bypass: LocalCounter,
+    }
+}
+
+impl CacheMetrics {
+    pub(crate) fn new(app: &Arc<str>) -> CacheMetrics {
+        let requests = |result| {
+            LocalCounter::new(
+                counter!("flotilla_cache_requests_total", "app" => app.clone(), "result" => result),
+            )
+        };
+        let [hit, stale, collapsed, revalidated, miss, bypass] =
+            ["hit", "stale", "collapsed", "revalidated", "miss", "bypass"].map(requests);
+        CacheMetrics { hit, stale, collapsed, revalidated, miss, bypass }
+    }
+}
+
+/// Sets the gauges for the memory that the HTTP caches use, and that they may use, in bytes.
+pub(crate) fn set_cache_memory(used: u64, capacity: u64) {
+    #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; bytes of memory stay far below 2^53")]
+    let [used, capacity] = [used as f64, capacity as f64];
+    gauge!("flotilla_cache_used_bytes").set(used);
+    gauge!("flotilla_cache_capacity_bytes").set(capacity);
 }
 
 cells! {

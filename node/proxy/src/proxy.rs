@@ -24,6 +24,7 @@ use crate::{
     acme_challenge::{self, AcmeChallenges},
     app_group::GroupConfig,
     bans::Bans,
+    cache::{Caches, Purge},
     certificate::store,
     config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     control::{
@@ -70,7 +71,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a shutdown checks whether the last session has ended.
 const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
 
-/// Current load of one app.
+/// The current load of one app on this proxy: its open connections, and its total number of requests and sessions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppLoad {
     pub app: Arc<str>,
@@ -136,6 +137,7 @@ impl Drop for ProbeListener {
 }
 
 struct Inner {
+    caches: Arc<Caches>,
     shared: Arc<WorkerShared>,
     signers: Signers,
     ticket_keys: Arc<TicketKeyStore>,
@@ -199,11 +201,13 @@ impl Proxy {
             config.max_connections_per_source,
             config.source_bound_from,
         ));
+        let overload = Overload::new(config.memory_budget);
+        let caches = Arc::new(Caches::new(config.cache_bytes, overload.budget));
         let shared = Arc::new(WorkerShared {
             strategies,
             layers,
             filters: Filters::default(),
-            overload: Overload::new(config.memory_budget),
+            overload,
             bans: Arc::new(Bans::new(Arc::clone(&admission))),
             suspensions: Default::default(),
             admission,
@@ -237,6 +241,7 @@ impl Proxy {
         };
         let inner = Arc::new(Inner {
             shared,
+            caches,
             zone: config.zone,
             names_policy: config.names,
             resolver,
@@ -259,6 +264,7 @@ impl Proxy {
         runtime.spawn(stop.clone().run_until_cancelled_owned(watch_files(weak.clone())));
         runtime.spawn(stop.clone().run_until_cancelled_owned(watch_memory(weak.clone())));
         runtime.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&inner.shared.bans).run()));
+        runtime.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&inner.caches).run()));
         let thread = thread::Builder::new()
             .name("proxy-control".into())
             .spawn(move || runtime.block_on(stop.run_until_cancelled(control_loop(weak))))?;
@@ -281,6 +287,21 @@ impl Proxy {
     /// Returns the handle through which the limits with fleet scope are shared with other proxies.
     pub fn shared_limits(&self) -> Arc<crate::shared_limits::SharedLimits> {
         Arc::clone(&self.state().shared_limits)
+    }
+
+    /// Returns the HTTP caches of all apps.
+    pub fn caches(&self) -> Arc<Caches> {
+        Arc::clone(&self.0.caches)
+    }
+
+    /// Removes cached responses of an app, and prevents those that are being fetched from being stored. Blocks while it
+    /// scans the cache.
+    pub fn purge_cache(&self, app: &str, mut purge: Purge) {
+        for url in purge.urls.iter_mut().chain(&mut purge.prefixes) {
+            let [path, query] = url.path_and_query();
+            url.path = [&crate::http::path::normalize(path), query].concat();
+        }
+        self.0.caches.purge(app, &purge);
     }
 
     /// Sets the ACME challenge responses that are served on all ports, replacing the previous ones.
@@ -338,7 +359,7 @@ impl Proxy {
             Err(PrepareError::Bind { address, port, carrier, source, .. })
                 if source.kind() == io::ErrorKind::AddrInUse =>
             {
-                let owner = self.owner_of(port, carrier).await;
+                let owner = self.owner_of((address, port).into(), carrier).await;
                 Err(PrepareError::Bind { address, port, carrier, source, owner })
             }
             result => result,
@@ -347,9 +368,9 @@ impl Proxy {
 
     /// Finds the process that holds a port. The search runs on a thread of its own: with many connections and processes
     /// on the machine it takes seconds, and it is only needed for the error message.
-    async fn owner_of(&self, port: u16, transport: TransportProtocol) -> Option<String> {
+    async fn owner_of(&self, address: std::net::SocketAddr, transport: TransportProtocol) -> Option<String> {
         let search = async move {
-            let search = tokio::task::spawn_blocking(move || owner::of_port(port, transport));
+            let search = tokio::task::spawn_blocking(move || owner::of_address(address, transport));
             tokio::time::timeout(OWNER_TIMEOUT, search).await.ok()?.ok()?
         };
         self.0.tasks.spawn_on(search, &self.0.control).await.ok()?
@@ -395,9 +416,10 @@ impl Proxy {
         self.0.state().reserve_path_prefixes(prefixes);
     }
 
-    /// Allows the apps on a shared port to differ in `socket`, `proxy_protocol` and `trusted_proxies`, so that these
-    /// can be changed one app at a time. While they differ, a new connection may get the settings of any of the apps:
-    /// the caller must make sure that they end up equal. [`NamesPolicy::NewestGeneration`] implies this.
+    /// Allows the apps on a shared port to differ in their socket options, PROXY protocol mode and trusted proxies, so
+    /// that these can be changed one app at a time. While they differ, a new connection may get the settings of any of
+    /// the apps: the caller must make sure that they end up equal. The host name ownership policy
+    /// [`NamesPolicy::NewestGeneration`] implies this.
     pub fn allow_mixed_port_settings(&self) {
         self.0.state().allows_mixed_port_settings = true;
     }
@@ -449,9 +471,9 @@ impl Proxy {
         self.0.state().evict(app);
     }
 
-    /// Opens a private loopback listener for probing a prepared generation. It stays open until the returned handle is
-    /// dropped, and no client uses it. `port` and `protocol` select among the generation's ports; the first match is
-    /// used.
+    /// Opens a private loopback listener through which health probes can reach a prepared config generation of an app.
+    /// It stays open until the returned handle is dropped, and no client uses it. `port` and `protocol` select among
+    /// the generation's ports; the first match is used.
     pub fn open_probe_listener(
         &self,
         app: &str,
@@ -477,12 +499,14 @@ impl Proxy {
         Watch::new(&self.0.shared.log, app)
     }
 
-    /// Subscribes to the traces of all apps, replacing the previous subscriber. Without a subscriber no request is traced.
+    /// Subscribes to the request traces of all apps, replacing the previous subscriber. Without a subscriber no request
+    /// is traced.
     pub fn traces(&self) -> Traces {
         Traces::new(&self.0.shared.log)
     }
 
-    /// Compares what the workers serve with the desired state, corrects any drift, and returns the differences.
+    /// Compares the listeners that the worker threads actually serve with the proxy's desired state, corrects any
+    /// drift, and returns the differences.
     pub async fn audit(&self) -> Vec<Drift> {
         let expected = self.0.state().expected_listeners();
         let mut replies = Vec::new();
@@ -553,6 +577,12 @@ impl Proxy {
         self.0.state().stats(app, generation)
     }
 
+    /// Like [`Proxy::generation_stats`], but without the requests that were served from the cache. A new generation's cache
+    /// is empty, so only these stats can be compared between generations.
+    pub fn forwarded_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
+        self.0.state().forwarded_stats(app, generation)
+    }
+
     /// Returns the stats of all running generations, each with its app and generation number.
     pub fn all_generation_stats(&self) -> Vec<(Arc<str>, u64, GenerationStats)> {
         self.0.state().all_stats()
@@ -603,7 +633,8 @@ impl Proxy {
         self.0.state()
     }
 
-    /// Spawns a task on the control runtime, where it runs until the proxy stops.
+    /// Spawns a task on the proxy's control runtime, which is separate from the worker threads. The task runs until the
+    /// proxy stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.tasks.spawn_on(task, &self.0.control);
     }
@@ -645,6 +676,7 @@ impl Inner {
     fn compiler(self: &Arc<Self>) -> Compiler<'_> {
         let (weak, workers) = (Arc::downgrade(self), Arc::downgrade(self));
         Compiler {
+            caches: &self.caches,
             workers: self.commands.len(),
             strategies: &self.shared.strategies,
             signers: &self.signers,

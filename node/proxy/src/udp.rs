@@ -387,7 +387,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Sends a datagram to the target of a session.
+    /// Sends a client's datagram to the upstream target of its UDP session.
     fn send_to_target(&mut self, id: usize, bytes: &[u8], segment: usize) {
         let session = &mut self.sessions[id];
         let Some(state) = &mut session.state else { return };
@@ -590,7 +590,7 @@ impl Relay {
         }
     }
 
-    /// Checks the next subset of UDP sessions for idle timeouts; successive calls cover all sessions.
+    /// Checks the next subset of UDP sessions for idle timeouts and removed endpoints; successive calls cover all sessions.
     fn sweep(&mut self) {
         let now = self.worker.clock.now();
         self.close_banned();
@@ -600,6 +600,7 @@ impl Relay {
             let idle_millis = now.saturating_sub(session.last_active);
             match &session.state {
                 None if idle_millis >= IDLE_SOCKET_MILLIS => drop(self.remove(id)),
+                Some(state) if state.has_lost_endpoint() => self.close_session(id, CloseReason::Cut),
                 Some(state)
                     if state.idle_timeout > Duration::ZERO && idle_millis >= millis(state.idle_timeout) =>
                 {

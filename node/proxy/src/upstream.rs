@@ -6,10 +6,10 @@
 
 use std::{
     any::Any,
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -18,7 +18,10 @@ use arc_swap::ArcSwap;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{balance::Layout, endpoint_stats::EndpointStats, pool_task::PoolTask, select::Selection};
+use self::{
+    balance::Layout, concurrency_limit::WaitQueue, endpoint_stats::EndpointStats, pool_task::PoolTask,
+    select::Selection,
+};
 use crate::{
     app_group::Membership, config::PoolConfig, config::TransportProtocol, net::address::Address,
     tls::upstream::UpstreamTransport,
@@ -52,7 +55,7 @@ mod weighted_index;
 pub(crate) mod worker_apps;
 
 pub(crate) use resolve::{Resolver, connect_within};
-pub use resolve::{connect, connect_from};
+pub use resolve::{connect, connect_from, resolve_host};
 pub(crate) use weighted_index::{scale, scale_to};
 
 pub use crate::compat::upstream::*;
@@ -96,19 +99,32 @@ pub struct Endpoint {
     /// Index of the endpoint's host among the hosts that its target resolves to; set only if that host has both IPv4
     /// and IPv6 addresses.
     pub(crate) dual_stack: Option<u16>,
-    /// Cancelled when health checks mark the endpoint down, which closes its sessions; `None` if sessions stay open.
+    /// A token that is cancelled to close the endpoint's sessions when health checks mark it down; `None` if its
+    /// sessions are to stay open.
     pub(crate) down_token: Option<Arc<CancellationToken>>,
+    /// A flag that is set when service discovery removes the endpoint; `None` for static addresses and those from DNS.
+    pub(crate) is_removed: Option<Arc<AtomicBool>>,
 }
 
 impl PartialEq for Endpoint {
     fn eq(&self, other: &Self) -> bool {
-        let Self { address, target, weight, stats, is_half_open, keeps_sessions, dual_stack, down_token } =
-            self;
+        let Self {
+            address,
+            target,
+            weight,
+            stats,
+            is_half_open,
+            keeps_sessions,
+            dual_stack,
+            down_token,
+            is_removed,
+        } = self;
         (address, target, *weight, *is_half_open, *dual_stack)
             == (&other.address, &other.target, other.weight, other.is_half_open, other.dual_stack)
             && *keeps_sessions == other.keeps_sessions
             && stats.as_ref().map(Arc::as_ptr) == other.stats.as_ref().map(Arc::as_ptr)
             && down_token.as_ref().map(Arc::as_ptr) == other.down_token.as_ref().map(Arc::as_ptr)
+            && is_removed.as_ref().map(Arc::as_ptr) == other.is_removed.as_ref().map(Arc::as_ptr)
     }
 }
 
@@ -188,6 +204,7 @@ impl Endpoint {
             keeps_sessions: false,
             dual_stack: None,
             down_token: None,
+            is_removed: None,
         }
     }
 
@@ -224,10 +241,23 @@ pub struct EndpointStatus {
     pub address: Address,
     /// Whether the endpoint passes its health checks; `None` until the first check has finished.
     pub available: Option<bool>,
-    /// The reason why the endpoint's last health check failed; `None` if it passed.
+    /// The reason why the endpoint's last health check failed, or that its requests fail; `None` if neither is so.
     pub last_error: Option<String>,
     /// Whether the endpoint is temporarily ejected after consecutive failures, regardless of its health checks.
     pub ejected: bool,
+}
+
+/// The error in the status of an endpoint that fails every request, but still gets traffic.
+const REQUESTS_FAIL: &str = "its recent requests and connections have all failed";
+/// The error in the status of an endpoint that passes its health checks, but whose circuit breaker is open.
+const CIRCUIT_OPEN: &str = "its circuit breaker is open";
+
+impl EndpointStatus {
+    /// Whether the endpoint is neither ejected nor marked down by a health check, and yet serves no requests: its
+    /// circuit breaker is open, or it fails them all and outlier detection may not eject it.
+    pub fn is_failing(&self) -> bool {
+        matches!(self.last_error.as_deref(), Some(REQUESTS_FAIL | CIRCUIT_OPEN))
+    }
 }
 
 /// The context of an upstream pool: its name, its app, and the proxy's zone and number of worker threads.
@@ -259,13 +289,17 @@ pub struct Upstream {
     /// Signals an upstream pool's background task to health-check its available endpoints now, outside the regular
     /// schedule.
     recheck_requested: Notify,
-    /// When the most recent unscheduled health check that one of the pool's endpoints passed was requested.
+    /// The request time of the latest successful on-demand health check (one outside the regular schedule) of any
+    /// endpoint in the upstream pool.
     recheck_passed_at: Mutex<Option<Instant>>,
     /// Whether the pool's endpoints can never change, in which case it needs no background task for DNS lookups and
     /// health checks.
     is_static: AtomicBool,
+    /// The requests and sessions that wait at the pool's concurrency limit, and are woken when its endpoints change.
+    wait_queue: Mutex<Weak<WaitQueue>>,
     exclusions: Exclusions,
-    /// The protocol with which the pool's endpoints are reached: UDP only if the app has no other kind of port.
+    /// The transport protocol with which the upstream pool's endpoints are reached: UDP if only UDP ports forward to it,
+    /// otherwise TCP.
     pub(crate) protocol: TransportProtocol,
 }
 
@@ -333,6 +367,7 @@ impl Upstream {
             recheck_requested: Notify::new(),
             recheck_passed_at: Mutex::default(),
             is_static: AtomicBool::new(false),
+            wait_queue: Mutex::default(),
             exclusions,
             protocol,
         });
@@ -371,6 +406,19 @@ impl Upstream {
         }
     }
 
+    /// Makes every later change of the pool's endpoints wake `queue`, because a new endpoint has free capacity.
+    pub(crate) fn wake_on_change(&self, queue: &Arc<WaitQueue>) {
+        *crate::limit::lock(&self.wait_queue) = Arc::downgrade(queue);
+    }
+
+    /// Publishes a new set of endpoints to the workers.
+    fn publish(&self, set: EndpointSet) {
+        self.set.store(Arc::new(set));
+        if let Some(queue) = crate::limit::lock(&self.wait_queue).upgrade() {
+            queue.wake_first();
+        }
+    }
+
     /// Returns the listen addresses of the app that owns this upstream pool, for detecting forwarding loops; empty if
     /// none were given when the pool was started.
     pub(crate) fn listen_addresses(&self) -> &[SocketAddr] {
@@ -406,7 +454,18 @@ impl Upstream {
 
     /// Returns the status of each target, in the order of the configuration.
     pub fn status(&self) -> Vec<TargetStatus> {
-        self.status.load().as_ref().clone()
+        let mut status = self.status.load().as_ref().clone();
+        // Read here and not published, because a pool with a single unchecked endpoint has no background task.
+        let set = self.set.load();
+        let failing =
+            set.endpoints.iter().filter(|one| one.stats.as_ref().is_some_and(|stats| stats.is_failing()));
+        let failing: HashSet<&Address> = failing.map(|endpoint| &endpoint.address).collect();
+        for endpoint in status.iter_mut().flat_map(|target| &mut target.endpoints) {
+            if endpoint.available == Some(true) && !endpoint.ejected && failing.contains(&endpoint.address) {
+                endpoint.last_error = Some(REQUESTS_FAIL.to_owned());
+            }
+        }
+        status
     }
 }
 

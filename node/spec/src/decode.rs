@@ -34,11 +34,12 @@ const MAX_STRUCT_FIELDS: usize = 64;
 
 /// App spec fields that must not be null. Either their presence alone enables a feature, or their absence lifts an
 /// access restriction, so a null value is ambiguous. The same applies to every field of a route's `match` table.
-const NON_NULLABLE_FIELDS: [&str; 21] = [
+const NON_NULLABLE_FIELDS: [&str; 22] = [
     "allow",
     "autoscale",
     "basic",
     "breaker",
+    "cache",
     "client_ca",
     "client_crl",
     "compression",

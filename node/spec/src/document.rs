@@ -197,8 +197,32 @@ impl Node {
     }
 }
 
-/// Maps an alternative key name, such as one accepted for compatibility with the JSON format of fproxy, to the name of
-/// its spec field.
+/// Parses a YAML document that is not a spec, such as a kubeconfig. Every scalar except null becomes a string. The error
+/// is only the line number of the syntax error, because the text may contain credentials.
+pub fn parse_untyped_yaml(text: &str) -> Result<serde_json::Value, usize> {
+    fn convert(node: Node) -> serde_json::Value {
+        if node.is_null() {
+            return serde_json::Value::Null;
+        }
+        match node.value {
+            Value::Text(text) | Value::Plain(text) => text.into(),
+            Value::List(items) => items.into_iter().map(convert).collect(),
+            Value::Table(entries) => {
+                entries.into_iter().map(|entry| (entry.key, convert(entry.value))).collect()
+            }
+            // The YAML parser does not produce these.
+            Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Date => {
+                serde_json::Value::Null
+            }
+        }
+    }
+    let line =
+        |error: SyntaxError| text.bytes().take(error.span.start).filter(|byte| *byte == b'\n').count() + 1;
+    yaml::parse(text).map(convert).map_err(line)
+}
+
+/// Maps an alternative key in an app spec file to the name of its field, such as `Ports` (from the JSON config of
+/// fproxy, another proxy) to `listen`.
 fn resolve_alias(key: &str) -> &str {
     match key {
         "Apps" => "app",

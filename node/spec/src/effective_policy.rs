@@ -30,12 +30,12 @@ enum Inheritance {
     /// The route's or pool's value of a setting applies in addition to the app's value.
     Adds,
     Replaces,
-    /// Each field that the route or pool sets in a settings table overrides the same field of the app; the other fields
-    /// are inherited.
+    /// A route or pool inherits a group of settings from its app field by field: each field that it sets overrides the
+    /// app's, and the others keep the app's values.
     ReplacesFields,
 }
 
-const ROUTE_FIELDS: [(&str, Inheritance); 17] = [
+const ROUTE_FIELDS: [(&str, Inheritance); 18] = [
     ("tls.client_ca", Inheritance::Adds),
     ("access", Inheritance::Adds),
     ("limits.rate", Inheritance::Adds),
@@ -46,6 +46,7 @@ const ROUTE_FIELDS: [(&str, Inheritance); 17] = [
     ("filter", Inheritance::Replaces),
     ("request_headers", Inheritance::Adds),
     ("rewrite", Inheritance::Replaces),
+    ("cache", Inheritance::Replaces),
     ("mirror", Inheritance::Replaces),
     ("timeout", Inheritance::Replaces),
     ("timeouts", Inheritance::ReplacesFields),

@@ -7,6 +7,7 @@
 //! This crate makes no decisions about the fleet and opens no sockets.
 
 // The spec types.
+mod discovery;
 mod name;
 mod resource;
 mod spec;
@@ -45,7 +46,8 @@ pub mod fuzz;
 pub use canonical::MalformedSpec;
 pub use capture_groups::{TextPart, split_at_groups};
 pub use diagnostic::{Diagnostic, explain};
-pub use document::Format;
+pub use discovery::{ConsulService, KubernetesPort, KubernetesService};
+pub use document::{Format, parse_untyped_yaml};
 pub use effective_policy::{EffectiveSetting, Level};
 pub use encoding::decode_text;
 pub use name::{AppName, InvalidName};

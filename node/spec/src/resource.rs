@@ -6,9 +6,9 @@
 use std::{collections::BTreeMap, fmt};
 
 use crate::{
-    ANY_HOST, Access, ApiKey, AppSpec, Basic, Certificate, CertificateFiles, Check, ErrorPage, ExtAuthz,
-    Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Placement, Pool,
-    PoolLimits, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions,
+    ANY_HOST, Access, ApiKey, AppSpec, Basic, Certificate, CertificateFiles, Check, ConsulService, ErrorPage,
+    ExtAuthz, Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Placement,
+    Pool, PoolLimits, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions,
     UpstreamTls, ValueMatch, Wasm, claims,
 };
 
@@ -23,8 +23,8 @@ pub struct Reference<'a> {
     pub resource: Resource<'a>,
 }
 
-/// An external resource that an app spec refers to, such as a port, host name or certificate. It belongs to the fleet,
-/// its nodes or their network.
+/// An external resource that an app spec refers to, such as a port, host name or certificate. It belongs to the
+/// cluster, its nodes or their network rather than to the app.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource<'a> {
     /// A fixed listener port that an app uses. Ports that the fleet assigns are not listed as resources.
@@ -50,6 +50,10 @@ pub enum Resource<'a> {
     UnixSocket(&'a str),
     /// The containers that are selected as targets by having all of the given labels.
     Containers(Vec<&'a str>),
+    /// A Kubernetes Service whose endpoints are targets, as `NAMESPACE/SERVICE`.
+    KubernetesService(&'a str),
+    /// A Consul service whose instances are targets, as `SERVICE`, or `SERVICE@DATACENTER` if the target names one.
+    ConsulService(String),
     /// A program that an app's readiness or liveness probe runs, from the node's directory of probe commands.
     Command(&'a str),
     /// The log file or syslog server that an app's access log is written to, as given in the spec.
@@ -61,7 +65,7 @@ pub enum Resource<'a> {
     Nodes(&'a BTreeMap<String, String>),
 }
 
-/// What an app does with a certificate, secret or file.
+/// The purpose for which an app uses a certificate, secret or file, such as verifying peers or checking passwords.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Usage {
     /// The app uses the file or secret as a CA bundle or CRL to verify peers.
@@ -74,8 +78,8 @@ pub enum Usage {
     ServeAnyHost,
     /// The app presents the certificate to targets, as a client certificate.
     ClientIdentity,
-    /// A way in which an app uses a file or secret that its spec refers to: it sends the content to clients or upstream
-    /// targets, or matches requests against it.
+    /// The app uses the content of a file or secret that its spec refers to: it sends the content to clients or
+    /// upstream targets, or matches requests against it.
     Content,
 }
 
@@ -120,6 +124,7 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
         response_headers,
         access,
         cors,
+        cache,
         compression,
         error_page,
         filter,
@@ -149,6 +154,7 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
     list.header_edits("request_headers", request_headers);
     list.check("check.headers", check);
     cors.iter().for_each(settings::cors);
+    cache.iter().for_each(settings::cache);
     settings::balance(balance);
     settings::resilience(resolve, outlier, breaker.as_ref(), retry);
     settings::limits(timeouts, limits);
@@ -226,6 +232,18 @@ impl<'a> Collector<'a> {
             let resource = match (target.source(), address.split_once(':')) {
                 (Some(_), Some(("docker", selector))) => {
                     Resource::Containers(without_port(selector).split(',').map(str::trim).collect())
+                }
+                (Some(_), Some(("k8s", query))) => {
+                    Resource::KubernetesService(query.split_once(':').map_or(query, |(service, _)| service))
+                }
+                (Some(_), Some(("consul", query))) => {
+                    Resource::ConsulService(match ConsulService::parse(query) {
+                        Ok(ConsulService { name, datacenter: Some(datacenter), .. }) => {
+                            format!("{name}@{datacenter}")
+                        }
+                        Ok(ConsulService { name, datacenter: None, .. }) => name,
+                        Err(_) => query.to_owned(),
+                    })
                 }
                 (Some(source), _) => Resource::Extension(source),
                 (None, Some(("unix", path))) => Resource::UnixSocket(path),
@@ -383,6 +401,7 @@ impl<'a> Collector<'a> {
             // These have the app's types, which refer to no resource.
             retry: _,
             cors: _,
+            cache: _,
             compression: _,
             log: _,
             filter: _,
@@ -548,6 +567,8 @@ impl fmt::Display for Resource<'_> {
             Self::Address(host) => write!(f, "target {host}"),
             Self::UnixSocket(path) => write!(f, "Unix socket {path}"),
             Self::Containers(labels) => write!(f, "containers {}", labels.join(",")),
+            Self::KubernetesService(service) => write!(f, "Kubernetes service {service}"),
+            Self::ConsulService(service) => write!(f, "Consul service {service}"),
             Self::Command(program) => write!(f, "command {program}"),
             Self::LogOutput(output) => write!(f, "log output {output}"),
             Self::Module(digest) => write!(f, "module {digest}"),
@@ -574,7 +595,8 @@ mod tests {
     fn every_kind_of_target_is_classified() {
         check(
             r#"listen = [0]
-            targets = ["10.0.0.1:80", "[::1]:80", "docker:80", "srv:_a._tcp.b.test", "unix:/run/a", "docker:a=b, c:80", "custom:consul:web"]"#,
+            targets = ["10.0.0.1:80", "[::1]:80", "docker:80", "srv:_a._tcp.b.test", "unix:/run/a", "docker:a=b, c:80", "custom:consul:web",
+                "k8s:shop/web:http", "consul:web?tag=a", "consul:web?dc=ams", "consul:8500"]"#,
             &[
                 "target 10.0.0.1",
                 "target ::1",
@@ -583,6 +605,10 @@ mod tests {
                 "Unix socket /run/a",
                 "containers a=b,c",
                 "extension consul",
+                "Kubernetes service shop/web",
+                "Consul service web",
+                "Consul service web@ams",
+                "target consul",
             ],
         );
     }

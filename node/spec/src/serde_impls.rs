@@ -19,8 +19,9 @@ use crate::{
     wasm,
 };
 
-/// Implements serialization of `$type` as a table. The fields before the `;` are always written, those after it only if
-/// they differ from the default. Omitting a field from the list is a compile error.
+/// Implements serialization of the struct `$type` as a map. In the macro's field list, the fields before the `;` are
+/// always written, and those after it only if they differ from the default. Omitting a field from the list is a compile
+/// error.
 macro_rules! table {
     ($type:ident { $($always:ident),* ; $($field:ident $([$key:literal])? $(: $wrap:ident)?),* $(,)? } $this:ident => $default:expr) => {
         impl $type {
@@ -87,6 +88,7 @@ fn deserialize_numbers_as_strings<'de, D: Deserializer<'de>, V: Visitor<'de>>(
 always_a_table!(
     Access,
     ApiKey,
+    Cache,
     Cors,
     Compression,
     ErrorPage,
@@ -123,7 +125,7 @@ always_a_table!(
 table!(AppSpec {
     name;
     description, labels, listen, hosts, tls, redirect_https, request_headers, response_headers, targets, pool, resolve, balance, check, probe,
-    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, access, cors, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
+    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, access, cors, cache, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
 } this => Self {
     name: this.name.clone(),
     description: String::new(),
@@ -149,6 +151,7 @@ table!(AppSpec {
     route: Vec::new(),
     access: Default::default(),
     cors: None,
+    cache: None,
     compression: None,
     error_page: Vec::new(),
     filter: Vec::new(),
@@ -179,6 +182,10 @@ table!(Trace { ; sample } _this => Self::default());
 table!(Metrics { ; detail } _this => Self::default());
 table!(Access { ; allow, deny, basic, jwt, forward, ext_authz, signer, api_key, inherit } _this => Self::default());
 table!(ApiKey { keys; header } _this => Self::default());
+table!(Cache {
+    ; max_object_size: SizeText, default_ttl: DurationText, heuristic_max: DurationText, stale_if_unreachable: DurationText,
+    lock_timeout: DurationText
+} _this => Self::default());
 table!(Cors { origins; methods, headers, expose, credentials, max_age: DurationText } _this => Self::default());
 table!(Basic { ; realm, users, file, timeout: DurationText } _this => Self::default());
 table!(Jwt {

@@ -9,6 +9,7 @@ use crate::{AppName, units};
 
 mod access;
 mod acme;
+mod cache;
 mod check;
 mod cors;
 mod error_page;
@@ -28,6 +29,7 @@ mod upstream;
 
 pub use access::*;
 pub use acme::*;
+pub use cache::*;
 pub use check::*;
 pub use cors::*;
 pub use error_page::*;
@@ -127,6 +129,9 @@ pub struct AppSpec {
     /// CORS policy; `None` = off, and the targets' own CORS headers pass unchanged.
     #[serde(default)]
     pub cors: Option<Cors>,
+    /// The HTTP cache; `None` = off.
+    #[serde(default)]
+    pub cache: Option<Cache>,
     /// Compression of responses; `None` = off.
     #[serde(default)]
     pub compression: Option<Compression>,

@@ -4,6 +4,7 @@
 mod access;
 mod address;
 mod balance;
+mod cache;
 mod check;
 mod cors;
 pub(crate) mod error_page;
@@ -98,6 +99,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         request_headers: _,
         response_headers: _,
         cors,
+        cache: _,
         // `validate_pools` checks both.
         targets: _,
         pool: _,
@@ -174,6 +176,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     if let Some(compression) = compression {
         validate_compression(compression, &mut findings);
     }
+    cache::validate(spec, &mut findings);
     error_page::validate(spec, &mut findings);
     filter::validate(spec, &mut findings);
     if let Some(log) = log {

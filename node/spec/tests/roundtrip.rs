@@ -555,7 +555,8 @@ fn log() -> impl Strategy<Value = Option<Log>> {
         text().prop_map(LogOutput::SyslogUnix),
     ];
     let field =
-        prop::sample::select(LogField::WORDS.to_vec()).prop_map(|word| LogField::parse(word).unwrap());
+        prop::sample::select(LogField::WORDS.into_iter().filter(|word| *word != "cache").collect::<Vec<_>>())
+            .prop_map(|word| LogField::parse(word).unwrap());
     let share = prop::sample::select(vec![1.0, 0.0, 0.5, 0.01]);
     let log = (format, output, collection::vec(field, 0..4), texts(), share, any::<bool>());
     option::of(log.prop_map(|(format, output, fields, headers, sample, query)| Log {
@@ -688,6 +689,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             placement: Placement::default(),
             rollout: Rollout::default(),
             cors: None,
+            cache: None,
             request_headers: Default::default(),
         };
         let Some((

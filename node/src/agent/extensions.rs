@@ -9,16 +9,17 @@ use std::{
 use flotilla_proxy::{Extensions, Strategies};
 use flotilla_spec::{AppSpec, Policy, Target};
 
-use crate::agent::docker::DockerSource;
-
-/// Name of the built-in service discovery source for Docker containers.
-const DOCKER: &str = "docker";
+use crate::{
+    config::Config,
+    discovery::{self, DOCKER},
+};
 
 static REGISTERED: OnceLock<Extensions> = OnceLock::new();
 
 /// The names of the extensions (such as custom middleware layers and service discovery sources) registered in this
 /// process, in the format returned by [`required_by`].
-static NAMES: LazyLock<Arc<BTreeSet<String>>> = LazyLock::new(|| Arc::new(names_of(&registered())));
+static NAMES: LazyLock<Arc<BTreeSet<String>>> =
+    LazyLock::new(|| Arc::new(REGISTERED.get().map(names_of).unwrap_or_default()));
 
 /// Registers an embedding program's extensions, such as middleware layers and request signers, that app specs can refer
 /// to by name. They apply to all nodes of this process. Call it before the first node starts; only the first call has
@@ -27,11 +28,10 @@ pub fn extend(extensions: Extensions) {
     drop(REGISTERED.set(extensions));
 }
 
-pub(crate) fn registered() -> Extensions {
+/// Returns the registered extensions and the built-in discovery sources. `config` is `None` for a proxy without a cluster.
+pub(crate) fn registered(config: Option<&Config>) -> Extensions {
     let mut extensions = REGISTERED.get().cloned().unwrap_or_default();
-    if !extensions.sources.names().any(|name| name == DOCKER) {
-        extensions.sources.register(DOCKER, DockerSource);
-    }
+    discovery::register(&mut extensions.sources, config);
     extensions
 }
 
@@ -83,6 +83,7 @@ pub(crate) fn required_by(spec: &AppSpec) -> Vec<String> {
         });
     let layers = spec.layers.iter().map(|name| layer(name));
     let targets = spec.targets.iter().chain(spec.pool.values().flat_map(|pool| &pool.targets));
+    let targets = targets.filter(|target| target.registry().is_none());
     let mut sources: Vec<String> =
         targets.filter_map(Target::source).filter(|name| *name != DOCKER).map(source).collect();
     sources.dedup();
@@ -103,7 +104,7 @@ mod tests {
 
     #[test]
     fn required_and_registered_extensions_use_the_same_names() {
-        let text = "[[app]]\nname = \"web\"\nlisten = [\"http:80\"]\ntargets = [\"custom:consul:web\", \"docker:app=web\"]\nlayers = [\"tag\"]\n\
+        let text = "[[app]]\nname = \"web\"\nlisten = [\"http:80\"]\ntargets = [\"custom:consul:web\", \"docker:app=web\", \"k8s:a/b\"]\nlayers = [\"tag\"]\n\
                     [app.balance]\npolicy = \"custom:first\"\n[app.access]\nsigner = \"hmac\"";
         let required = required_by(&parse(text, Format::Toml).unwrap().remove(0));
         let all = ["balance strategy `first`", "layer `tag`", "signer `hmac`", "source of targets `consul`"];

@@ -133,9 +133,9 @@ pub(crate) fn plan(
 /// Returns the config generation that should serve the app on this node, if any of its ports is not being served.
 /// `running` contains the app's running generations.
 ///
-/// An app in the prepare phase of a rollout, which opens no ports, is normally not expected to serve. The exception is
-/// an app that was already reported as not served (`was_unserved`), because the leader may have moved it back to that
-/// phase.
+/// A generation that is only being prepared opens no ports, so it normally does not count. It does count if the app was
+/// already reported as not served (`was_unserved`), because the leader may have moved the generation back from serving
+/// to preparing.
 pub(crate) fn unserved<'a>(
     assigned: &Assignments,
     app: &AppName,
@@ -183,16 +183,16 @@ pub(crate) struct ReplacedGeneration<'a> {
 /// The digests of a generation's spec and of the proxy configuration that was compiled from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CompiledDigests {
-    /// Digest of the app spec that was compiled.
+    /// Digest of the app spec from which the proxy's configuration was compiled.
     pub(crate) spec: [u8; 32],
     /// Digest of a generation's compiled configuration. The proxy reports the same digest as long as it serves that
     /// configuration unchanged.
     pub(crate) proxy: [u8; 32],
 }
 
-/// Builds the node's status report to the leader for one config generation. The report carries the app spec's digest
-/// only while the proxy serves exactly what that spec compiles to on this node. Otherwise it carries the digest of the
-/// configuration actually served, so that the leader can detect the difference.
+/// Builds the status that this node reports to the leader for one config generation of an app. It contains the digest
+/// of the app's spec if the proxy is running exactly that configuration, and otherwise the digest of the running
+/// configuration, so that the leader can detect the drift.
 pub(crate) fn report(
     generation: &Generation,
     desired: Option<Desired>,
@@ -367,10 +367,12 @@ fn target_report(target: &TargetStatus) -> TargetReport {
     let error = target.endpoints.iter().find_map(|endpoint| endpoint.last_error.as_deref());
     TargetReport {
         target: target.target.to_string(),
+        pool: target.pool.clone(),
         resolution,
         endpoints: count(target.endpoints.len()),
         available: count(target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)).count()),
         ejected: count(target.endpoints.iter().filter(|endpoint| endpoint.ejected).count()),
+        failing: count(target.endpoints.iter().filter(|endpoint| endpoint.is_failing()).count()),
         detail: reason.or(error).unwrap_or_default().to_owned(),
     }
 }
@@ -436,8 +438,8 @@ mod tests {
         check(&[(Serve, 80), (Serve, 81)], &[(Phase::Serving, 80)], false, Some(2));
     }
 
-    /// Runs the agent's reconciliation plan to completion for the app `web`, and compares the executed actions, as
-    /// text, with `expected`.
+    /// Test helper that repeatedly plans and executes a node's actions for the app `web` until none is left, and
+    /// compares them, as text, with `expected`.
     fn check(assigned: &[(u64, Desired)], running: &[(u64, Phase)], expected: &[&str]) {
         let assigned: Assignments = assigned
             .iter()

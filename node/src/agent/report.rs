@@ -152,7 +152,7 @@ impl RolloutComparisons {
         }
         self.fleet = fleet.clone();
         let tally =
-            |key: &GenerationKey| Some((key.clone(), proxy.generation_stats(key.0.as_str(), key.1.0)?));
+            |key: &GenerationKey| Some((key.clone(), proxy.forwarded_stats(key.0.as_str(), key.1.0)?));
         self.pairs.values().flatten().filter_map(tally).collect()
     }
 

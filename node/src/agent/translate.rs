@@ -126,6 +126,7 @@ pub(crate) fn translate(
         raw_paths: app.raw_paths,
         layers: app.layers.clone(),
         cors: app.cors.clone(),
+        cache: app.cache.clone(),
         compression: app.compression.as_ref().map(compression),
         error_pages: app.error_page.iter().map(error_page).collect(),
         filters: app.filter.iter().map(|filter| self::filter(filter, code)).collect(),
@@ -279,7 +280,8 @@ fn source(certificate: &spec::Certificate, settings: &NodeSettings) -> proxy::Ce
     }
 }
 
-/// Path of a certificate, which a spec gives as a path or as a name in the node's directory.
+/// Returns the file path of a certificate, which an app spec gives as a path or as a name in the node's certificate
+/// directory.
 fn file(name: &str, settings: &NodeSettings) -> PathBuf {
     if name.contains('/') || name.starts_with(PREFIX) {
         path(name, settings)

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     agent::last_known_good::ServingState,
-    api::auth::AuditQueue,
+    api::{auth::AuditQueue, fleet_health::CertificateCache},
     balancer::{
         Balancers,
         app_health::{AppHealthMap, evaluate_app_health},
@@ -64,6 +64,7 @@ pub(crate) struct Components {
     pub(crate) traffic: Arc<TrafficHistory>,
     pub(crate) exporter: Exporter,
     pub(crate) restrictions: Arc<Restrictions>,
+    pub(crate) applied_purges: crate::cache_purges::AppliedPurges,
     pub(crate) audit_queue: Arc<AuditQueue>,
 }
 
@@ -79,6 +80,7 @@ pub(crate) struct ControlPlane {
     pub(crate) balancers: Arc<Balancers>,
     /// The apps for which this node exports rollout metrics.
     pub(crate) tracked_rollouts: TrackedRollouts,
+    pub(crate) certificate_cache: CertificateCache,
 }
 
 impl ControlPlane {
@@ -89,6 +91,7 @@ impl ControlPlane {
             coordinator: Arc::default(),
             balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), &config)),
             tracked_rollouts: TrackedRollouts::default(),
+            certificate_cache: CertificateCache::default(),
             replica,
             config,
             reports,
@@ -162,12 +165,7 @@ impl NodeContext {
 
     /// Whether this node requires callers to authenticate.
     pub(crate) fn is_secured(&self) -> bool {
-        let fleet = self.fleet();
-        match fleet.as_ref().and_then(|fleet| fleet.trust.as_ref()) {
-            Some(trust) => !trust.is_open,
-            // The node has not opened its store yet, or is about to write the cluster's first command.
-            None => self.credentials.identity().is_some(),
-        }
+        self.credentials.is_secured(self.fleet().as_deref())
     }
 
     /// Returns the traffic counters of each running config generation that has received requests.

@@ -65,8 +65,11 @@ pub(crate) async fn collect(
     };
     if request.traffic {
         add_traffic(&shared, &mut survey);
-        visibility.filter_survey(&fleet, &mut survey);
     }
+    if request.endpoints {
+        survey.endpoints = convert::endpoints_to_pb(&fleet, &shared.proxy.status(), &request.app);
+    }
+    visibility.filter_survey(&fleet, &mut survey);
     if request.health {
         add_health(&shared, &fleet, me, &mut survey);
         survey.findings.extend(replica.iter().flat_map(|replica| replica.alarms()).map(alarm_finding));

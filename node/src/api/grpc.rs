@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use flotilla_api::v1::{
-    certificates_server::CertificatesServer, cluster_server::ClusterServer, fleet_server::FleetServer,
-    limits_server::LimitsServer, peer_limits_server::PeerLimitsServer, peer_server::PeerServer,
+    cache_server::CacheServer, certificates_server::CertificatesServer, cluster_server::ClusterServer,
+    fleet_health_server::FleetHealthServer, fleet_server::FleetServer, limits_server::LimitsServer,
+    peer_cache_server::PeerCacheServer, peer_limits_server::PeerLimitsServer, peer_server::PeerServer,
     restrictions_peer_server::RestrictionsPeerServer, restrictions_server::RestrictionsServer,
     teams_server::TeamsServer, ticket_keys_server::TicketKeysServer,
 };
@@ -24,11 +25,13 @@ use crate::{
 
 mod alarms;
 mod apply;
+mod cache;
 mod caller_context;
 mod certificates;
 mod cluster;
 mod fan_out;
 mod fleet;
+mod fleet_health;
 mod forward;
 mod health;
 mod limits;
@@ -69,10 +72,12 @@ pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
     let restrictions = RestrictionsServer::new(restrictions::Service { shared: shared.clone() })
         .max_decoding_message_size(APPLY_BYTES_MAX);
     Routes::new(fleet)
+        .add_service(FleetHealthServer::new(fleet_health::Service { shared: shared.clone() }))
         .add_service(limits)
         .add_service(cluster)
         .add_service(certificates)
         .add_service(teams)
+        .add_service(CacheServer::new(cache::Service { shared: shared.clone() }))
         .add_service(restrictions)
 }
 
@@ -82,10 +87,12 @@ fn reflection() -> Reflection<'static> {
         .register_encoded_file_descriptor_set(flotilla_api::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .with_service_name("flotilla.v1.Fleet")
+        .with_service_name("flotilla.v1.FleetHealth")
         .with_service_name("flotilla.v1.Cluster")
         .with_service_name("flotilla.v1.Certificates")
         .with_service_name("flotilla.v1.Teams")
         .with_service_name("flotilla.v1.Limits")
+        .with_service_name("flotilla.v1.Cache")
         .with_service_name("flotilla.v1.Restrictions")
         .with_service_name("grpc.health.v1.Health")
 }
@@ -105,6 +112,7 @@ pub(crate) async fn serve(
     let services = api_routes(&shared)
         .add_service(limits)
         .add_service(peers)
+        .add_service(PeerCacheServer::new(peers::Service { shared: shared.clone() }))
         .add_service(TicketKeysServer::new(peers::Service { shared: shared.clone() }))
         .add_service(restrictions)
         .add_service(HealthServer::new(health::Service { shared: shared.clone() }))

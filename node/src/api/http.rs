@@ -41,7 +41,7 @@ use crate::{
         grpc::{self, APPLY_BYTES_MAX},
     },
     error::percent_decode,
-    security::Origin,
+    security::{Caller, Origin},
 };
 
 mod csrf;
@@ -110,7 +110,11 @@ async fn me(
 ) -> Result<Json<Value>, Problem> {
     let AuthenticatedCaller(principal, _) = api.authenticate(addrs, &headers).await?;
     let role = principal.caller.role().map_or_else(|| "none".to_owned(), |role| role.to_string());
-    Ok(Json(json!({ "who": principal.to_string(), "role": role })))
+    let mut me = json!({ "who": principal.to_string(), "role": role });
+    if let Caller::User { team: Some(team), .. } = &principal.caller {
+        me["team"] = json!(team);
+    }
+    Ok(Json(me))
 }
 
 /// Returns the status of the other regions. Requires the same permission as listing apps in this region.

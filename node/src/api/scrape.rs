@@ -2,12 +2,16 @@
 
 use metrics::{counter, gauge};
 
-use super::context::{ControlPlane, NodeContext};
+use super::{
+    context::{ControlPlane, NodeContext},
+    fleet_health,
+};
 use crate::{
     balancer::status::Health,
     certificates,
     host::clock,
-    telemetry::metrics::{Exporter, ScrapedMember},
+    security::teams::Visibility,
+    telemetry::metrics::{Exporter, ScrapedMember, observe_health},
 };
 
 /// Updates the node's gauges for a Prometheus scrape, and returns the metrics exporter that holds their current values.
@@ -20,6 +24,9 @@ pub(crate) fn scrape(node: &NodeContext) -> &Exporter {
     gauge!("flotilla_limit_aggregator_nodes").set(node.limits.followers());
     counter!("flotilla_limit_late_decisions_total").absolute(node.proxy.shared_limits().late_decisions());
     let replica = &control.replica;
+    if replica.leader_term().is_some() {
+        observe_health(&fleet_health::compute(node, &control, &Visibility::default(), ""));
+    }
     let member = ScrapedMember {
         fleet: &replica.fleet(),
         me: replica.me(),

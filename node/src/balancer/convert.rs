@@ -118,6 +118,8 @@ pub(crate) fn balancer_status_to_pb(
     status: &Status,
 ) -> v1::BalancerStatus {
     let age = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let mut servers: Vec<_> = status.servers.iter().map(server_to_pb).collect();
+    servers.sort_by(|one, other| (&one.service, &one.node).cmp(&(&other.service, &other.node)));
     v1::BalancerStatus {
         balancer: Some(balancer_to_pb(fleet, name, settings)),
         state: health_to_text(status.health).to_owned(),
@@ -125,7 +127,7 @@ pub(crate) fn balancer_status_to_pb(
         pushes: status.pushes,
         pushed_age_ms: status.pushed_at.map(age),
         observed_age_ms: status.observed_at.map(age),
-        servers: status.servers.iter().map(server_to_pb).collect(),
+        servers,
         clients: status.clients.iter().map(client_to_pb).collect(),
         by: balancer::sync_node(&settings.kind).map(|node| fleet.node_name(node)).unwrap_or_default(),
     }

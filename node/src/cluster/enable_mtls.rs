@@ -8,9 +8,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
-use flotilla_raft_store::{
-    Availability, Blob, Change, Fleet, Member, NewDataKey, NodeId, SchemaVersion, TrustChange,
-};
+use flotilla_raft_store::{Blob, Change, NewDataKey, NodeId, SchemaVersion, TrustChange};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -38,11 +36,6 @@ pub(crate) fn handle_identify(config: &Config) -> Result<v1::NodePublicKey, Stat
     crate::security::public_keys(config).map_err(internal_error)
 }
 
-fn current_members(fleet: &Fleet) -> impl Iterator<Item = (NodeId, &Member)> {
-    let members = fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
-    members.filter(|(_, member)| member.availability != Availability::Left)
-}
-
 /// Prepares the first step of enabling mTLS in a running cluster, after which every member has a certificate. Callers
 /// without a certificate are not rejected yet.
 pub(crate) async fn begin_mtls(
@@ -55,7 +48,7 @@ pub(crate) async fn begin_mtls(
         return Err(failed_precondition("the cluster is already secured"));
     }
     let data_key = DataKey::generate();
-    let requests = current_members(&fleet).map(|(node, member)| async move {
+    let requests = fleet.current_members().map(|(node, member)| async move {
         (node, member.name.clone(), public_key_of(replica, config, node).await)
     });
     let mut nodes = BTreeMap::new();
@@ -116,7 +109,7 @@ pub(crate) async fn unreachable_over_tls(replica: &Replica) -> Result<Vec<String
     let Some(identity) = replica.credentials.identity() else {
         return Ok(vec!["this node has not issued its certificate yet".to_owned()]);
     };
-    let others = current_members(&fleet).filter(|(node, _)| *node != replica.me());
+    let others = fleet.current_members().filter(|(node, _)| *node != replica.me());
     let identity = &identity;
     let attempts = others.map(|(node, member)| async move {
         let channel =
@@ -139,7 +132,7 @@ pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
         let has_applied =
             |node| replica.liveness.last(node).is_some_and(|heartbeat| heartbeat.applied >= index);
         let fleet = replica.fleet();
-        let others = current_members(&fleet).filter(|(node, _)| *node != replica.me() && !has_applied(*node));
+        let others = fleet.current_members().filter(|(node, _)| *node != replica.me() && !has_applied(*node));
         let waiting: Vec<_> = others
             .map(|(_, member)| format!("node {} has not applied the change yet", member.name))
             .collect();

@@ -63,10 +63,11 @@ pub(crate) struct BakeWindow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Baseline {
     pub(crate) requests: u64,
-    /// The app's lowest request rate shortly before the current rollout step began, in requests per minute; 0 if
-    /// traffic is bursty.
+    /// The app's lowest request rate shortly before a rollout last shifted traffic to the new config generation, in
+    /// requests per minute; 0 if traffic is bursty.
     pub(crate) min_rate: u64,
-    /// Number of connections per minute that were refused before a request or session began.
+    /// The app's baseline rate of client connections rejected before a request or session began, per minute, against
+    /// which a rollout compares the new config generation.
     pub(crate) rejected: u64,
 }
 
@@ -121,6 +122,9 @@ pub(crate) struct ObservedNode {
     /// Whether the node is shutting down, so that external load balancers should send it no new traffic.
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
+    /// Whether the node does not respond to the leader's Raft messages, although its own status reports arrive. This is
+    /// set only for the health of the fleet.
+    pub(crate) is_unreachable: bool,
     pub(crate) generations: Generations,
     /// Cumulative traffic counters of the old and new config generations that a rollout compares.
     pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
@@ -147,7 +151,7 @@ pub(crate) struct NodeLoad {
 pub(crate) struct AppLoad {
     /// Number of open connections to the app on the node.
     pub(crate) connections: u64,
-    /// Rate of new HTTP requests, plus new TCP sessions in which the client sent data.
+    /// An app's load on one node, per second: new HTTP requests, plus new TCP sessions in which the client sent data.
     pub(crate) requests_per_second: u64,
 }
 
@@ -161,9 +165,9 @@ pub(crate) struct GenerationReport {
     /// empty for a serving generation, that generation takes traffic but is unhealthy.
     pub(crate) detail: String,
     pub(crate) warnings: Vec<String>,
-    /// SHA-256 of the canonical spec that the node compiled.
+    /// SHA-256 of the canonical form of the app spec from which the node compiled its proxy configuration.
     pub(crate) digest: [u8; 32],
-    /// Number of sessions and requests that still use the generation.
+    /// Number of sessions and requests that still use this version (generation) of the app's configuration.
     pub(crate) in_use: u64,
     pub(crate) targets: Vec<TargetReport>,
     /// Ports that another process on the node has bound, which caused the config generation to be rejected.
@@ -190,11 +194,15 @@ pub(crate) enum Readiness {
 pub(crate) struct TargetReport {
     /// The upstream target as written in the app's spec.
     pub(crate) target: String,
+    /// Name of the pool that contains the target; empty if the node is older than version 0.3.
+    pub(crate) pool: String,
     pub(crate) resolution: Resolution,
     pub(crate) endpoints: u32,
     pub(crate) available: u32,
     /// Number of endpoints ejected after consecutive failures, regardless of their health checks.
     pub(crate) ejected: u32,
+    /// Number of endpoints that are not ejected, but fail every request or have an open circuit breaker.
+    pub(crate) failing: u32,
     pub(crate) detail: String,
 }
 

@@ -8,7 +8,9 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient, set_node_request::Action};
-use flotilla_raft_store::{Fleet, Identity, KeyDigest, NodeId, OpenError, SchemaVersion, Store};
+use flotilla_raft_store::{
+    Availability, Fleet, Identity, KeyDigest, NodeId, OpenError, SchemaVersion, Store,
+};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -293,7 +295,12 @@ pub(crate) async fn watch_consistency(
 ) -> anyhow::Result<()> {
     let transport = consistency::poll::GrpcTransport { replica: &replica, seeds: &membership.config.join };
     let mut fleet = replica.fleet.clone();
-    let has_left = async { fleet.wait_for(|_| replica.has_left(replica.me())).await.map(drop) };
+    // The predicate runs under the channel's read lock, and would deadlock with a writer if it called `Replica::fleet`.
+    let me = replica.me();
+    let is_removed = |fleet: &Arc<Fleet>| {
+        fleet.members.get(&me).is_some_and(|member| member.availability == Availability::Left)
+    };
+    let has_left = async { fleet.wait_for(is_removed).await.map(drop) };
     // Cancel-safe: either branch ends the membership, so the other future can be dropped.
     let action = tokio::select! {
         left = has_left => left.map(|()| consistency::Action::Removed)?,

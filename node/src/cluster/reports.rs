@@ -160,8 +160,8 @@ impl Reports {
         self.changed.subscribe()
     }
 
-    /// Removes and returns the events, such as a failing probe, that were derived from the nodes' status reports since
-    /// the last call, to be written to the cluster's event log.
+    /// Removes and returns the pending entries for the cluster's event log, such as a failing health probe, that the
+    /// leader has derived from the nodes' status reports since the last call.
     pub(crate) fn take_events(&self) -> Vec<Transition> {
         std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner).pending)
     }
@@ -171,6 +171,11 @@ impl Reports {
     pub(crate) fn last_report(&self, node: NodeId) -> Option<(Duration, Report)> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let received = latest.get(&node)?;
+        // A report from an earlier term of this leader says nothing about when the node was last up.
+        let leader_since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+        if leader_since.is_some_and(|since| received.at + self.liveness.timeout < since) {
+            return None;
+        }
         let report = Report {
             generations: GenerationReports::Unchanged,
             load: received.report.load.clone(),
@@ -184,10 +189,12 @@ impl Reports {
         Some((received.at.elapsed(), report))
     }
 
-    /// Returns the status that a node last reported to the leader for one config generation of an app.
+    /// Returns the status that a node reports to the leader for one config generation of an app; `None` if the node's
+    /// last report is not current.
     pub(crate) fn generation(&self, node: NodeId, key: &(AppName, GenerationId)) -> Option<GenerationReport> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.get(&node)?.generations.get(key).map(|reported| GenerationReport::clone(reported))
+        let current = latest.get(&node).filter(|received| received.at.elapsed() <= self.liveness.timeout)?;
+        current.generations.get(key).map(|reported| GenerationReport::clone(reported))
     }
 
     /// Returns the apps that a node serves, according to its last status report to the leader.
@@ -234,6 +241,7 @@ impl Reports {
                 generations: received.generations.clone(),
                 stopping: received.report.stopping,
                 disk: received.report.disk.clone(),
+                is_unreachable: false,
             };
             (node, observed)
         });
@@ -320,6 +328,17 @@ mod tests {
 
     fn pins(reports: &Reports) -> Option<u64> {
         reports.generation(NODE, &key(7)).map(|report| report.in_use)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_is_elected_again_does_not_show_the_reports_of_its_earlier_term() {
+        let reports = Reports::new(Arc::new(Liveness::new(HEARTBEAT)));
+        reports.set_leader_since(Some(Instant::now()));
+        reports.insert(NODE, report(1, 1, GenerationReports::Full(with_pins([]))), Instant::now());
+        tokio::time::advance(Duration::from_secs(300)).await;
+        assert_eq!(reports.last_report(NODE).map(|(age, _)| age), Some(Duration::from_secs(300)));
+        reports.set_leader_since(Some(Instant::now()));
+        assert_eq!(reports.last_report(NODE), None);
     }
 
     #[tokio::test(start_paused = true)]

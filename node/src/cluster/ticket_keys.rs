@@ -152,8 +152,7 @@ pub(crate) fn is_shared_in(fleet: &Fleet) -> bool {
 
 /// Returns the cluster members with which this node (`me`) shares its TLS session ticket keys, ordered by id.
 fn peers(fleet: &Fleet, me: NodeId) -> Vec<NodeId> {
-    let members = fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
-    members.map(|(id, _)| *id).filter(|id| *id != me && is_shared_in(fleet)).collect()
+    fleet.current_members().map(|(id, _)| id).filter(|id| *id != me && is_shared_in(fleet)).collect()
 }
 
 /// Returns the epoch of the TLS session ticket keys; a change of epoch discards all keys. It changes when a member is

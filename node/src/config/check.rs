@@ -59,6 +59,19 @@ pub fn check(path: &Path) -> CheckReport {
     {
         report.problems.push(format!("[join] token_file = {file:?}: {error}"));
     }
+    for (setting, file) in [
+        ("[kubernetes] kubeconfig", &config.kubernetes.kubeconfig),
+        ("[consul] token_file", &config.consul.token_file),
+        ("[consul] ca", &config.consul.ca),
+        ("[consul] certificate", &config.consul.certificate),
+        ("[consul] key", &config.consul.key),
+    ] {
+        if let Some(file) = file
+            && let Err(error) = fs::read(file)
+        {
+            report.problems.push(format!("{setting} = {file:?}: {error}"));
+        }
+    }
     let mut dirs = Vec::new();
     dirs.extend(has_certificates.then_some(("[certificates] directory", &config.certificates)));
     dirs.extend(config.probe_commands.as_ref().map(|commands| ("[probes] commands", commands)));
@@ -77,8 +90,8 @@ pub fn check(path: &Path) -> CheckReport {
     report
 }
 
-/// Parses the config file. Each error is reported and its lines are blanked out, so that the next error is found too.
-/// Returns `None` if the file is unusable.
+/// Parses a node's config file. After each error is recorded, its lines are blanked out and parsing is repeated to find
+/// the next one. Returns `None` if the file is unusable.
 fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
     let name = path.display();
     let bytes = match fs::read(path) {

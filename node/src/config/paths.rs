@@ -28,6 +28,11 @@ impl ConfigFile {
             &mut self.probes.commands,
             &mut self.log.directory,
             &mut self.otlp.ca,
+            &mut self.kubernetes.kubeconfig,
+            &mut self.consul.token_file,
+            &mut self.consul.ca,
+            &mut self.consul.certificate,
+            &mut self.consul.key,
         ];
         if let Some(nginx) = &mut self.nginx {
             programs.push(&mut nginx.program);

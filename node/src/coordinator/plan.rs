@@ -48,8 +48,8 @@ pub(crate) struct Plan {
     pub(crate) drains: BTreeMap<NodeId, Vec<String>>,
 }
 
-/// Plans the next rollout and placement steps for all apps in a single pass. It iterates over the apps and each node's
-/// assignments together, since both are sorted by app.
+/// Plans the next rollout and node placement actions for all apps in a single pass. It iterates over the apps and each
+/// node's list of config generations together, since both are sorted by app.
 pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> Plan {
     let mut planner = Planner::new(fleet, observed, now, fleet.apps.keys());
     let mut nodes: Vec<_> =
@@ -66,8 +66,8 @@ pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> P
 }
 
 /// Plans the next rollout actions for only the apps in `names`, with the same result as planning all apps. `names` must
-/// include every app that the previous plan marked for replanning, and every app whose cluster state or node-reported
-/// state has changed since.
+/// include every app that the previous plan marked for replanning, and every app whose desired state, or status as
+/// reported by the nodes, has changed since.
 pub(crate) fn plan_apps(
     fleet: &Fleet,
     observed: &ObservedState,
@@ -225,6 +225,8 @@ enum NodeLiveness<'a> {
 impl<'a> AppView<'a> {
     fn liveness(&self, node: NodeId) -> NodeLiveness<'a> {
         match self.observed.live(node) {
+            // A node that is shutting down starts no new generation, however long its sessions take to drain.
+            Some(report) if report.stopping => NodeLiveness::Down,
             Some(report) => NodeLiveness::Live(report),
             None if self.observed.grace_period_elapsed() => NodeLiveness::Down,
             None => NodeLiveness::Unknown,
@@ -261,8 +263,8 @@ impl<'a> AppView<'a> {
         is_rolling_out || self.assigned.iter().any(is_pending)
     }
 
-    /// Whether the node is live and, according to its last status report, has applied the Raft log entry that set the
-    /// given desired state for a config generation on that node.
+    /// Whether the node is live and has reported applying the Raft log entry that set its current desired state (such
+    /// as serve or drain) for a config generation.
     fn has_applied(&self, node: NodeId, assignment: &Assignment) -> bool {
         self.observed.live(node).is_some_and(|report| report.applied_index >= assignment.index)
     }
@@ -279,8 +281,8 @@ impl<'a> AppView<'a> {
         self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
     }
 
-    /// Whether the node keeps its assigned apps but does not count toward their replica counts, because it has been
-    /// down for too long, or is draining and still serving.
+    /// Whether the node still has apps placed on it but no longer counts as a replica of them, because it has been down
+    /// for too long, or is draining and still serving.
     fn is_excluded(&self, node: NodeId) -> bool {
         let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
         (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)

@@ -28,16 +28,16 @@ struct OpenWindow {
     /// When the rollout step began. Traffic is measured separately for each step.
     since: Timestamp,
     opened_at: Timestamp,
-    /// Whether the app was paused or in maintenance during the rollout step, so that its earlier traffic cannot serve
-    /// as a baseline for comparison.
+    /// Whether the app was paused or in maintenance while the rollout was observing the current traffic split, so that
+    /// its earlier traffic cannot serve as a baseline for comparison.
     was_suspended: bool,
     new: GenerationStats,
     /// Traffic counters of the old config generation on every node, taken when the rollout began monitoring the current
-    /// traffic split. If the new generation has all of a node's traffic, it is compared with the old generation on the
-    /// other nodes.
+    /// traffic split. They provide the baseline for a node whose traffic all goes to the new generation, which is
+    /// compared with the old generation on the other nodes.
     old: BTreeMap<NodeId, GenerationStats>,
-    /// The app's minimum request rate on each node that the rollout had not reached yet, recorded as a baseline when
-    /// the rollout began to observe the new config generation at its current traffic share.
+    /// The app's lowest recent request rate on each node that the rollout had not updated yet. It is recorded as a
+    /// baseline when the rollout starts to monitor the new config generation at its current percentage of traffic.
     untouched: BTreeMap<NodeId, u64>,
 }
 
@@ -133,6 +133,7 @@ fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
         resets: now.resets.saturating_sub(earlier.resets),
         rejected: now.rejected.saturating_sub(earlier.rejected),
         latency,
+        ..GenerationStats::default()
     }
 }
 

@@ -15,9 +15,16 @@ pub(super) fn request_to_pb(envelope: Option<v1::Envelope>, request: Request) ->
             leases: leases.into_iter().map(lease_to_pb).collect(),
         })),
         Body::LeasesChanged => Some(BodyPb::LeasesChanged(true)),
-        Body::Copy(BucketCopy { id, interval, max_keys, debts }) => {
+        Body::Copy(BucketCopy { id, interval, max_keys, debts, reduced_for: reduced_ns }) => {
             let (keys, debt_ns) = debts.into_iter().unzip();
-            Some(BodyPb::Copy(v1::LimitsCopy { id, interval_ns: interval, max_keys, keys, debt_ns }))
+            Some(BodyPb::Copy(v1::LimitsCopy {
+                id,
+                interval_ns: interval,
+                max_keys,
+                keys,
+                debt_ns,
+                reduced_ns,
+            }))
         }
         Body::Report(NodeReport { sequence, reachable, is_leaving, usage }) => {
             Some(BodyPb::Report(v1::LimitsReport {
@@ -40,9 +47,20 @@ pub(super) fn request_from_pb(from: NodeId, request: v1::LimitsRequest) -> Reque
             Body::PermitsInUse(in_use.leases.into_iter().map(lease_from_pb).collect())
         }
         Some(BodyPb::LeasesChanged(_)) => Body::LeasesChanged,
-        Some(BodyPb::Copy(v1::LimitsCopy { id, interval_ns: interval, max_keys, keys, debt_ns })) => {
-            Body::Copy(BucketCopy { id, interval, max_keys, debts: keys.into_iter().zip(debt_ns).collect() })
-        }
+        Some(BodyPb::Copy(v1::LimitsCopy {
+            id,
+            interval_ns: interval,
+            max_keys,
+            keys,
+            debt_ns,
+            reduced_ns,
+        })) => Body::Copy(BucketCopy {
+            id,
+            interval,
+            max_keys,
+            debts: keys.into_iter().zip(debt_ns).collect(),
+            reduced_for: reduced_ns,
+        }),
         Some(BodyPb::Report(v1::LimitsReport {
             sequence,
             is_full,
@@ -67,9 +85,9 @@ pub(super) fn response_to_pb(response: Response) -> v1::LimitsResponse {
     let Candidate { process, followers, has_state, is_leaving } = response.candidate;
     let needs_full_report = response.reply.is_none();
     let Reply { rates, grants } = response.reply.unwrap_or_default();
-    let rate = |RateReply { share: Share { in_contact, nodes }, keys }| {
+    let rate = |RateReply { share: Share { in_contact, nodes }, is_reduced, keys }| {
         let (debt_ns, is_allowed) = keys.iter().map(|key| (key.debt, key.is_allowed)).unzip();
-        v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed }
+        v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed, is_reduced }
     };
     v1::LimitsResponse {
         incarnation: process.incarnation,
@@ -95,8 +113,9 @@ pub(super) fn response_from_pb(from: NodeId, response: v1::LimitsResponse) -> Re
         rates,
         grants,
     } = response;
-    let rate = |v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed }| RateReply {
+    let rate = |v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed, is_reduced }| RateReply {
         share: Share { in_contact, nodes },
+        is_reduced,
         keys: debt_ns
             .into_iter()
             .zip(is_allowed)

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proxy::shared_limits::Share;
-use flotilla_raft_store::{Availability, Fleet, NodeId};
+use flotilla_raft_store::{Fleet, NodeId};
 
 /// The nodes that share cluster-wide rate and concurrency limits with each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     pub members: BTreeSet<NodeId>,
-    /// The members that have announced their shutdown. Unlike a node that has merely become unreachable, they cannot be
-    /// serving traffic, so no share of a limit is kept for them.
+    /// The cluster members that have announced their shutdown. Unlike a node that has merely become unreachable, they
+    /// cannot be serving traffic, so no part of a fleet-wide rate or concurrency limit is reserved for them.
     pub stopped: BTreeSet<NodeId>,
     /// The apps that have a fleet-wide rate or concurrency limit, each with the nodes that run it.
     pub apps: BTreeMap<String, BTreeSet<NodeId>>,
@@ -20,8 +20,7 @@ impl Membership {
     /// Determines which nodes share each app's cluster-wide rate and concurrency limits, from the local copy of the
     /// cluster state. `me` is this node's id.
     pub(super) fn of(fleet: &Fleet, me: NodeId) -> Self {
-        let present = fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
-        let members: BTreeSet<NodeId> = present.map(|(node, _)| *node).collect();
+        let members: BTreeSet<NodeId> = fleet.current_members().map(|(node, _)| node).collect();
         // The last known good state has only this node's assignments.
         let is_complete = fleet.assignments.keys().any(|node| *node != me);
         let mut apps = BTreeMap::<String, BTreeSet<NodeId>>::new();

@@ -30,8 +30,8 @@ pub enum Body {
     /// The permits of cluster-wide concurrency limits in use on the node that allocates those permits. It sends them to
     /// the standby node that would take over the allocation.
     PermitsInUse(Vec<LeaseReport>),
-    /// Notifies a node that its share of a fleet-wide concurrency limit has changed. The node gets the new share by
-    /// sending a report to the aggregator, the node that allocates the shares.
+    /// Notifies a node that the number of permits allocated to it under a cluster-wide concurrency limit has changed.
+    /// To fetch the new number, it reports its usage to the node that allocates the permits.
     LeasesChanged,
 }
 
@@ -42,9 +42,8 @@ pub struct NodeReport {
     /// Sequence number of a process's usage report on fleet-wide limits. It increases with every report, so that the
     /// receiver can ignore a delayed one.
     pub sequence: u64,
-    /// The nodes that the sender could reach when it selected the node that coordinates cluster-wide limits. Set in a
-    /// full usage report to that node, which lists all concurrency permits allocated to the sender; `None` in an
-    /// incremental report.
+    /// The nodes that the sender of this usage report could reach when it chose which node coordinates cluster-wide
+    /// limits. Set if the report lists all of the sender's concurrency permits; `None` if it lists only changes.
     pub reachable: Option<BTreeSet<NodeId>>,
     /// Whether the node that sent this report on fleet-wide limits is shutting down, and so must not become the standby
     /// for the aggregator, the node that coordinates those limits.
@@ -63,14 +62,17 @@ pub struct BucketCopy {
     pub max_keys: u32,
     /// The hash of each rate limit key, and the nanoseconds until its bucket is fully replenished.
     pub debts: Vec<(u64, u64)>,
+    /// The nanoseconds until all buckets that were charged at a lowered rate are fully replenished.
+    pub reduced_for: u64,
 }
 
 /// A node's response to any peer message about cluster-wide rate and concurrency limits.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub candidate: Candidate,
-    /// The reply to a node's usage report, from the node that aggregates fleet-wide limits; `None` if the message was
-    /// not a report, or if a full report is needed first.
+    /// The reply to a node's report of its usage of cluster-wide rate and concurrency limits, from the node that sums
+    /// that usage; `None` if the message was not such a report, or if the sender must first report its full usage
+    /// rather than only changes.
     pub reply: Option<Reply>,
 }
 

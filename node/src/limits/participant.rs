@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::shared_limits::{Extent, REPORT_INTERVAL, SharedLimits};
+use flotilla_proxy::shared_limits::{Extent, MINOR_REPORT_INTERVAL, REPORT_INTERVAL, SharedLimits};
 use flotilla_raft_store::NodeId;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::{
@@ -37,6 +37,14 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(700);
 /// cluster-wide limits. Also the interval at which the aggregator polls the nodes that send it no usage reports.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Number of requests waiting for the same reply from the node that coordinates fleet-wide rate limits at which this
+/// node counts as busy. A busy node sends that node its usage of the limits at intervals of at least
+/// [`BUSY_REPORT_SPACING`].
+const BUSY_WAITING_MIN: usize = 4;
+/// Minimum time between two usage reports of a busy node to the node that aggregates fleet-wide limits. A report costs
+/// far more CPU time than a request, so the requests that wait for a decision are collected for this long.
+const BUSY_REPORT_SPACING: Duration = Duration::from_millis(1);
+
 /// One node process's state in the protocol that shares rate and concurrency limits across the cluster.
 pub struct Participant {
     me: Process,
@@ -53,8 +61,7 @@ pub struct Participant {
     /// Signals that the node selected to aggregate the usage of fleet-wide limits has failed or given up that role, so
     /// that one must be selected again.
     select_again: Notify,
-    /// Signals that the node that aggregates fleet-wide concurrency limits has changed the permits granted to this
-    /// process.
+    /// Signals that the number of permits allocated to this process under a cluster-wide concurrency limit has changed.
     leases_changed: Notify,
     /// Signals that this process, which allocates the permits of fleet-wide concurrency limits, has to notify other
     /// nodes that their allocations have changed.
@@ -118,7 +125,8 @@ impl Participant {
         if self.is_aggregator() { self.state().followers() } else { BTreeSet::new() }
     }
 
-    /// Handles a message about fleet-wide limits from another node, or from this one.
+    /// Handles a message that coordinates cluster-wide rate and concurrency limits, sent by another node or by this
+    /// one.
     pub fn handle(&self, Request { from, body }: Request) -> Response {
         let mut reply = None;
         match body {
@@ -197,9 +205,9 @@ struct Tasks<'a, S> {
 }
 
 impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_, S> {
-    /// Repeatedly selects the aggregator, the node that adds up all nodes' usage of cluster-wide limits. The aggregator
-    /// itself keeps querying the nodes that do not send it their usage, because they may use a competing aggregator
-    /// that more nodes have selected.
+    /// Repeatedly selects the aggregator, the node that sums all nodes' usage of cluster-wide rate and concurrency
+    /// limits. The aggregator itself keeps querying the nodes that do not report to it, to detect a competing
+    /// aggregator that more nodes have selected.
     async fn select_aggregator(&self) {
         let node = self.node;
         loop {
@@ -270,6 +278,8 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
             let started = Instant::now();
             let (usage, pending) =
                 node.shared.take_report(if needs_full { Extent::Full } else { Extent::Changes });
+            let waiting =
+                usage.rates.iter().flat_map(|rate| &rate.keys).filter(|key| key.allowed == 0).count();
             let report = NodeReport {
                 sequence: node.sequence.fetch_add(1, Relaxed),
                 reachable: needs_full.then_some(reachable),
@@ -294,6 +304,9 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
                 Some(reply) => pending.apply(&reply),
                 None => drop(pending),
             }
+            if waiting >= BUSY_WAITING_MIN {
+                sleep_until(started + BUSY_REPORT_SPACING).await;
+            }
             // Cancel-safe: only wakeups are lost, and the report that follows covers them.
             tokio::select! {
                 biased;
@@ -302,6 +315,7 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
                 () = node.shared.urgent() => {}
                 () = node.leases_changed.notified() => {}
                 () = async { node.shared.changed().await; sleep_until(started + REPORT_INTERVAL).await } => {}
+                () = async { node.shared.minor_change().await; sleep_until(started + MINOR_REPORT_INTERVAL).await } => {}
                 () = sleep_until(started + HEARTBEAT) => {}
             }
             // With a local aggregator, the loop may not have waited for anything.
@@ -382,8 +396,8 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// Sends a message about fleet-wide limits to a specific process of a node. Returns `None` if that fails or times
-    /// out, or if a different process of that node responds, as after a restart.
+    /// Sends a message about cluster-wide rate and concurrency limits to a specific process of a node. Returns `None`
+    /// if that fails or times out, or if a different process of that node responds, as after a restart.
     async fn call(&self, to: Process, body: Body) -> Option<Response> {
         let request = Request { from: self.node.me, body };
         if to == self.node.me {

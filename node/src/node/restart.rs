@@ -95,7 +95,7 @@ impl Node {
             };
         // Stop the storeless replica first: it reports to the leader, which would treat it as a duplicate of the new one.
         self.stop_replica().await;
-        self.shared.credentials.track_fleet(&replica.fleet, &config);
+        self.shared.credentials.track_fleet(replica.me(), &replica.fleet, &config);
         let transport = poll::GrpcTransport { replica: &replica, seeds: &config.join };
         match consistency::check_at_start(&replica, &transport).await {
             Action::None | Action::Resume { .. } | Action::StepDown { .. } => {
@@ -175,7 +175,7 @@ impl Node {
         self.run_without_store(OpenError::Io(io::Error::other(&*reason))).await
     }
 
-    /// Stops Raft and all tasks that use the replica. Traffic continues.
+    /// Stops Raft and all tasks that use this node's Raft replica. The proxy keeps serving traffic.
     pub(super) async fn stop_replica(&mut self) {
         let Some(mut member_tasks) = self.member_tasks.take() else { return };
         member_tasks.stop.cancel();
@@ -204,7 +204,8 @@ impl Node {
         Ok(())
     }
 
-    /// Forces a new cluster from this node's state, with this node as its first member. Traffic continues meanwhile.
+    /// Performs disaster recovery: creates a new cluster from this node's state, with this node as its first member.
+    /// The proxy keeps serving traffic meanwhile.
     pub(super) async fn recover(&mut self) -> anyhow::Result<Result<Identity, ApiError>> {
         let Some(old) = self.end_membership().await? else { return Ok(Err(ApiError::NoCluster)) };
         let config = self.shared.config.clone();

@@ -6,12 +6,13 @@
 //! 3. The new process receives every listening socket, opens the store, joins Raft, and serves. Both processes accept
 //!    connections now.
 //! 4. This process drains its sessions and exits. Until then it enforces the new process's client CAs and CRLs
-//!    (`client_ca_sync`).
+//!    (`client_ca_sync`), and applies new versions of paused apps (`state_sync`).
 //!
 //! Any failure before step 4 kills the new process, and this process reopens its store. So only one of the two ever has
 //! the store, and only one is a member. Upgrade requests arrive through `control_socket`.
 
 use std::{
+    convert::Infallible,
     ffi::OsString,
     io,
     os::fd::OwnedFd,
@@ -22,14 +23,14 @@ use std::{
 
 use anyhow::Context as _;
 use flotilla_proxy::InheritedPort;
-use flotilla_raft_store::{LastKnownGood, codec::encode_fleet};
+use flotilla_raft_store::{Fleet, LastKnownGood, codec::encode_fleet};
 use nix::unistd::Pid;
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 
 use self::{
     new_process::OldProcess,
@@ -46,6 +47,7 @@ pub(crate) mod control_socket;
 pub(crate) mod executable_path;
 pub(super) mod new_process;
 mod protocol;
+pub(super) mod state_sync;
 pub(crate) mod supervisor;
 
 /// The command-line flag that makes a new binary take over from a running node process in a hot restart. A binary that
@@ -310,8 +312,7 @@ impl Node {
         }
         let finished = self.shared.proxy.clone().shutdown(self.shared.config.drain);
         let policies = client_ca_sync::follow(&self.shared.config.data_dir, &self.shared.proxy);
-        let restrictions =
-            crate::restrictions::file::follow(&self.shared.restrictions, &self.shared.config.data_dir);
+        let restrictions = self.follow_restrictions();
         let activity = draining_activity::serve(&self.shared.config.data_dir, &self.shared.proxy);
         tokio::pin!(finished, policies, restrictions, activity);
         let mut relay = supervisor::SignalRelay::default();
@@ -335,6 +336,29 @@ impl Node {
             return supervisor::wait_for_children(signals, relay).await.map(|()| None);
         }
         Ok(is_supervisor.then_some(signals))
+    }
+
+    /// In the old process of a binary upgrade, applies the new process's bans, pauses and maintenance. A paused app is
+    /// switched to its current version before its queued requests are released.
+    async fn follow_restrictions(&self) -> Infallible {
+        let (config, restrictions) = (&self.shared.config, &self.shared.restrictions);
+        let (mut updater, mut fleet) = (self.paused_app_updater(), Fleet::default());
+        let update_paused_apps = async || {
+            let paused = restrictions.paused_apps();
+            if paused.is_empty() {
+                return;
+            }
+            match state_sync::fetch(&config.data_dir, fleet.index).await {
+                Ok(Some(newer)) => fleet = newer,
+                Ok(None) => {}
+                Err(error) => debug!(error = format!("{error:#}"), "failed to fetch the cluster state"),
+            }
+            // The state has only this node's assignments.
+            if let Some(&me) = fleet.assignments.keys().next() {
+                updater.update(&fleet, me, &paused).await;
+            }
+        };
+        crate::restrictions::file::follow(restrictions, &config.data_dir, update_paused_apps).await
     }
 }
 
@@ -464,7 +488,8 @@ fn pause() {
     std::thread::sleep(POLL_INTERVAL);
 }
 
-/// Returns the arguments for the new process: those of this process, with [`TAKE_OVER_FLAG`] exactly once.
+/// Returns the command-line arguments for the new process of a hot restart: those of this process, with
+/// [`TAKE_OVER_FLAG`] exactly once.
 fn arguments(own: impl Iterator<Item = OsString>) -> impl Iterator<Item = OsString> {
     own.filter(|argument| argument != TAKE_OVER_FLAG).chain([TAKE_OVER_FLAG.into()])
 }

@@ -18,6 +18,7 @@ use crate::{raft::consistency::log_check::AckedIndexes, security::TlsMode};
 pub(crate) mod channel;
 mod connector;
 pub(crate) mod network;
+mod responses;
 
 use channel::PeerChannel;
 pub(crate) use connector::Connector;
@@ -38,6 +39,7 @@ pub(crate) struct Peers {
     /// The term whose leader has transferred leadership to this node; 0 if none has.
     pub(crate) transfer_term: AtomicU64,
     pub(crate) acknowledged: AckedIndexes,
+    pub(crate) pending_appends: responses::PendingAppends,
 }
 
 #[derive(Default)]
@@ -65,6 +67,7 @@ impl Peers {
             state: Mutex::default(),
             transfer_term: AtomicU64::default(),
             acknowledged: AckedIndexes::default(),
+            pending_appends: responses::PendingAppends::default(),
         })
     }
 
@@ -80,7 +83,8 @@ impl Peers {
         self.channel_or(node, kind, None)
     }
 
-    /// Returns a channel to `node`, using the address `fallback` if the address book has none.
+    /// Returns a gRPC channel to the cluster member `node`, using the address `fallback` if no address of that member
+    /// is known.
     pub(crate) fn channel_or(
         &self,
         node: NodeId,

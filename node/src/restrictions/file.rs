@@ -14,7 +14,10 @@ use std::{
 
 use flotilla_api::v1::SavedRestrictions;
 use prost::Message as _;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -41,16 +44,40 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 /// Loads the bans, app pauses and maintenance entries saved on disk, merges them with the current ones and applies them
 /// to the proxy. If the file is unreadable, the node gets the entries from the other nodes. Blocks the thread.
 pub(crate) fn load(restrictions: &Restrictions, dir: &Path) {
-    let saved = fs::read(dir.join(FILE)).and_then(|bytes| Ok(SavedRestrictions::decode(&bytes[..])?));
-    match saved {
-        Ok(SavedRestrictions { saved_ms, mut runs }) => restrictions.transact_blocking(|transaction| {
-            map::age(&mut runs, transaction.now.wall.saturating_sub(saved_ms));
-            transaction.merge(runs);
-            transaction.map.reset_versions();
-        }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => warn!(%error, "failed to read the saved bans, pauses and maintenance"),
+    if let Some(saved) = read(dir) {
+        restore(restrictions, saved);
     }
+}
+
+fn read(dir: &Path) -> Option<SavedRestrictions> {
+    let saved = fs::read(dir.join(FILE)).and_then(|bytes| Ok(SavedRestrictions::decode(&bytes[..])?));
+    if let Err(error) = &saved
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        warn!(%error, "failed to read the saved bans, pauses and maintenance");
+    }
+    saved.ok()
+}
+
+/// Merges the bans, app pauses and maintenance entries that a node has saved into the current ones, after shortening
+/// them by the time since they were saved. Blocks the thread.
+pub(crate) fn restore(
+    restrictions: &Restrictions,
+    SavedRestrictions { saved_ms, mut runs }: SavedRestrictions,
+) {
+    restrictions.transact_blocking(|transaction| {
+        map::age(&mut runs, transaction.now.wall.saturating_sub(saved_ms));
+        transaction.merge(runs);
+        transaction.map.reset_versions();
+        let removed = transaction.map.removed_bans(transaction.now).map(|(ban, age, ends)| {
+            (
+                ban.clone(),
+                Duration::from_millis(age),
+                restrictions.instant_at(ends, transaction.now.monotonic),
+            )
+        });
+        restrictions.proxy.bans().restore_exemptions(removed);
+    });
 }
 
 /// Deletes the file of saved client bans, app pauses and maintenance periods, once the node no longer belongs to the
@@ -70,6 +97,21 @@ pub(crate) async fn persist(
     dir: PathBuf,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
+    let write = |saved: SavedRestrictions| {
+        let dir = dir.clone();
+        async { spawn_blocking(move || data_dir::replace_file(&dir, FILE, &saved.encode_to_vec())).await? }
+    };
+    persist_with(&restrictions, write, stop).await;
+    Ok(())
+}
+
+/// Passes a copy of the bans, app pauses and maintenance settings to the function `write` after each change, and a last
+/// time when `stop` is cancelled.
+pub(crate) async fn persist_with<F: Future<Output = io::Result<()>>>(
+    restrictions: &Arc<Restrictions>,
+    write: impl Fn(SavedRestrictions) -> F,
+    stop: CancellationToken,
+) {
     let mut changes = restrictions.changes.subscribe();
     let (mut on_disk, mut is_failing) = (0, false);
     loop {
@@ -77,11 +119,10 @@ pub(crate) async fn persist(
             .await;
         let (current, is_last, mut pause) = (*changes.borrow(), stop.is_cancelled(), RETRY_DELAY);
         if current != on_disk {
-            let result = save(&restrictions, dir.clone()).await;
+            let (saved, locked) = restrictions.transact(snapshot).await;
+            let result = write(saved).await;
             match &result {
-                Ok(locked) => {
-                    (on_disk, pause) = (current, (*locked * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX))
-                }
+                Ok(()) => (on_disk, pause) = (current, (locked * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)),
                 Err(_) if is_failing => {}
                 Err(error) => {
                     warn!(%error, "failed to save the bans, pauses and maintenance; they stay in effect")
@@ -91,41 +132,44 @@ pub(crate) async fn persist(
             restrictions.saved.send_replace(current);
         }
         if is_last {
-            return Ok(());
+            return;
         }
         stop.run_until_cancelled(sleep(pause)).await;
     }
 }
 
-/// Saves the client bans, app pauses and maintenance periods to disk, and returns how long their in-memory map was
-/// locked to copy them.
-async fn save(restrictions: &Arc<Restrictions>, dir: PathBuf) -> io::Result<Duration> {
-    let snapshot = |Transaction { map, now, .. }: &mut Transaction<'_>| {
-        let started = Instant::now();
-        let runs = map.missing(&VersionVector::new(), None, usize::MAX, now.monotonic);
-        (SavedRestrictions { saved_ms: now.wall, runs }, started.elapsed())
-    };
-    let (saved, locked) = restrictions.transact(snapshot).await;
-    tokio::task::spawn_blocking(move || data_dir::replace_file(&dir, FILE, &saved.encode_to_vec())).await??;
-    Ok(locked)
+/// Returns a copy of the client bans, app pauses and maintenance periods for saving, and how long it took to make.
+fn snapshot(Transaction { map, now, .. }: &mut Transaction<'_>) -> (SavedRestrictions, Duration) {
+    let started = Instant::now();
+    let runs = map.missing(&VersionVector::new(), None, usize::MAX, now.monotonic);
+    (SavedRestrictions { saved_ms: now.wall, runs }, started.elapsed())
 }
 
 /// Reloads the bans, app pauses and maintenance settings whenever the new process of a binary upgrade saves them, until
 /// the future is dropped. The old process is no longer a cluster member, but it must still close the connections of
 /// banned clients, and forward its queued requests when a paused app resumes.
-pub(crate) async fn follow(restrictions: &Arc<Restrictions>, dir: &Path) -> Infallible {
+///
+/// `before_change` is called regularly, and between reading a change and applying it.
+pub(crate) async fn follow(
+    restrictions: &Arc<Restrictions>,
+    dir: &Path,
+    mut before_change: impl AsyncFnMut(),
+) -> Infallible {
     let mut loaded = None;
     loop {
-        let (restrictions, dir) = (Arc::clone(restrictions), dir.to_owned());
-        let load_if_changed = move || {
+        let dir = dir.to_owned();
+        let read_if_changed = move || {
             let current =
                 fs::metadata(dir.join(FILE)).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
-            if current != loaded {
-                load(&restrictions, &dir);
-            }
-            current
+            (current, if current == loaded { None } else { read(&dir) })
         };
-        loaded = tokio::task::spawn_blocking(load_if_changed).await.unwrap_or(loaded);
+        let (current, saved) = spawn_blocking(read_if_changed).await.unwrap_or((loaded, None));
+        before_change().await;
+        if let Some(saved) = saved {
+            let restrictions = Arc::clone(restrictions);
+            drop(spawn_blocking(move || restore(&restrictions, saved)).await);
+        }
+        loaded = current;
         sleep(FOLLOW_INTERVAL).await;
     }
 }

@@ -61,8 +61,8 @@ pub(crate) struct Now {
 
 pub(crate) struct Map {
     origin: u64,
-    /// The highest write counter that this node has assigned or received in the replicated map of bans, pauses and
-    /// maintenance.
+    /// The logical clock that orders writes to the replicated map of client bans, app pauses and maintenance settings:
+    /// the highest version counter that this node has assigned or received.
     counter: u64,
     entries: BTreeMap<Key, Entry>,
     /// An index of the replicated ban, pause and maintenance entries: maps each entry's writer and sequence number to
@@ -223,6 +223,17 @@ impl Map {
             }
         }
         runs
+    }
+
+    /// Returns the per-app client bans that were removed before they expired and would otherwise still apply. Each
+    /// comes with the wall-clock milliseconds since its removal, and its original expiry in monotonic time.
+    pub(crate) fn removed_bans(&self, now: Now) -> impl Iterator<Item = (&BanKey, u64, u64)> {
+        self.entries.iter().filter_map(move |(key, entry)| {
+            let ban = key.ban().filter(|ban| ban.app.is_some() && !entry.is_active(now.monotonic))?;
+            let ends = entry.retain_until.saturating_sub(GRACE_MS);
+            (ends > now.monotonic)
+                .then(|| (ban, now.wall.saturating_sub(entry.version.counter / 1_000), ends))
+        })
     }
 
     /// Resets the version vector of the replicated client bans, app pauses and maintenance periods, so that the other

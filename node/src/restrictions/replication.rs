@@ -9,7 +9,7 @@ use flotilla_api::v1::{
     PushRestrictionsReply, PushRestrictionsRequest, RestrictionRun,
     restrictions_peer_client::RestrictionsPeerClient,
 };
-use flotilla_raft_store::{Availability, Fleet, LastKnownGood, Member, NodeId, SchemaVersion, TooNew};
+use flotilla_raft_store::{Fleet, LastKnownGood, Member, NodeId, SchemaVersion, TooNew};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{
@@ -39,8 +39,8 @@ const FETCH_PEERS_MAX: usize = 8;
 /// How long a starting node waits for a peer to send the current client bans, app pauses and maintenance entries before
 /// it serves with its own saved copy.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which a node in a small cluster compares its bans, pauses and maintenance entries with those of each
-/// peer.
+/// Interval at which a node in a small cluster compares its replicated client bans, app pauses and maintenance periods
+/// with those of each peer, to repair differences.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum average time between two comparisons of this node's client bans, app pauses and maintenance periods with
 /// those of any peer. In a large fleet, each peer is therefore checked less often.
@@ -74,16 +74,10 @@ pub(super) struct PeerProgress {
 /// Fails if a cluster member runs a version that does not support client bans, pausing apps and maintenance mode.
 /// `what` names the feature in the error.
 pub(crate) fn check_supported(fleet: &Fleet, what: &str) -> Result<(), TooNew> {
-    let old = members(fleet).filter(|(_, member)| !is_supported_by(member));
+    let old = fleet.current_members().filter(|(_, member)| !is_supported_by(member));
     let members: Vec<_> =
         old.map(|(_, member)| (member.name.clone(), member.binary_version.clone())).collect();
     if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: what.to_owned() }) }
-}
-
-/// Returns the members that have not left the cluster.
-pub(crate) fn members(fleet: &Fleet) -> impl Iterator<Item = (NodeId, &Member)> {
-    let members = fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
-    members.filter(|(_, member)| member.availability != Availability::Left)
 }
 
 fn is_supported_by(member: &Member) -> bool {
@@ -91,18 +85,18 @@ fn is_supported_by(member: &Member) -> bool {
 }
 
 fn peers(fleet: &Fleet, me: NodeId) -> impl Iterator<Item = (NodeId, &Member)> {
-    members(fleet).filter(move |(node, member)| *node != me && is_supported_by(member))
+    fleet.current_members().filter(move |(node, member)| *node != me && is_supported_by(member))
 }
 
 impl Restrictions {
     /// Merges the ban, pause and maintenance entries that a peer has sent, and returns this node's version vector.
     pub(crate) async fn receive(
         self: &Arc<Self>,
-        replica: &Replica,
+        apps: KnownApps,
         runs: Vec<RestrictionRun>,
     ) -> PushRestrictionsReply {
         if !runs.is_empty() {
-            self.merge(KnownApps::of(replica), runs).await;
+            self.merge(apps, runs).await;
             let (mut saved, changes) = (self.saved.subscribe(), *self.changes.borrow());
             drop(tokio::time::timeout(SAVE_WAIT, saved.wait_for(|saved| *saved >= changes)).await);
         }
@@ -208,8 +202,8 @@ pub(crate) async fn run(restrictions: Arc<Restrictions>, replica: Arc<Replica>) 
         running.iter().filter(|(node, _)| !nodes.contains(node)).for_each(|(_, task)| task.abort());
         running.retain(|node, _| nodes.contains(node));
         for node in nodes {
-            let peer = || Peer { restrictions: restrictions.clone(), replica: replica.clone(), node };
-            running.entry(node).or_insert_with(|| tasks.spawn(peer().run()));
+            let start = || tasks.spawn(replicate_to(restrictions.clone(), replica.clone(), node));
+            running.entry(node).or_insert_with(start);
         }
         // Cancel-safe: watch channels and JoinSets lose nothing.
         tokio::select! {
@@ -219,14 +213,37 @@ pub(crate) async fn run(restrictions: Arc<Restrictions>, replica: Arc<Replica>) 
     }
 }
 
-struct Peer {
-    restrictions: Arc<Restrictions>,
-    replica: Arc<Replica>,
-    node: NodeId,
+async fn replicate_to(restrictions: Arc<Restrictions>, replica: Arc<Replica>, node: NodeId) {
+    let peer = Peer { restrictions, node, send: |runs| push_to(&replica.peers, node, runs) };
+    peer.run(|| replica.fleet().current_members().count()).await
 }
 
-impl Peer {
-    async fn run(self) {
+async fn push_to(
+    peers: &Peers,
+    node: NodeId,
+    runs: Vec<RestrictionRun>,
+) -> anyhow::Result<PushRestrictionsReply> {
+    let request = PushRestrictionsRequest { envelope: peers.envelope(node), runs, fetch: false };
+    let channel = peers.channel(node, PeerChannel::for_bytes(request.encoded_len()))?;
+    Ok(RestrictionsPeerClient::new(channel).push(request).await?.into_inner())
+}
+
+/// The task that replicates client bans, app pauses and maintenance periods to one other node.
+pub(crate) struct Peer<S> {
+    pub(crate) restrictions: Arc<Restrictions>,
+    pub(crate) node: NodeId,
+    /// The function that sends a replication message to the other node: a gRPC call, or the simulation's network.
+    pub(crate) send: S,
+}
+
+impl<F, S> Peer<S>
+where
+    F: Future<Output = anyhow::Result<PushRestrictionsReply>>,
+    S: Fn(Vec<RestrictionRun>) -> F,
+{
+    /// Replicates bans, app pauses and maintenance periods to the peer until the future is dropped. `cluster_size`
+    /// returns the current number of cluster members.
+    pub(crate) async fn run(self, cluster_size: impl Fn() -> usize) {
         let mut written = self.restrictions.written.subscribe();
         let (mut known, mut repair_at) = (VersionVector::new(), Instant::now());
         loop {
@@ -247,7 +264,7 @@ impl Peer {
             self.restrictions
                 .record_progress(self.node, |progress| progress.confirmed = progress.confirmed.max(counter));
             if is_repair_due {
-                let count = u32::try_from(members(&self.replica.fleet()).count()).unwrap_or(u32::MAX);
+                let count = u32::try_from(cluster_size()).unwrap_or(u32::MAX);
                 repair_at = Instant::now() + REPAIR_INTERVAL.max(REPAIR_SPACING * count);
             }
             let _written_or_due = timeout_at(repair_at, written.changed()).await;
@@ -285,13 +302,9 @@ impl Peer {
     }
 
     async fn push(&self, runs: Vec<RestrictionRun>) -> anyhow::Result<VersionVector> {
-        let peers = &self.replica.peers;
-        let request = PushRestrictionsRequest { envelope: peers.envelope(self.node), runs, fetch: false };
-        let bytes = request.encoded_len();
-        let mut client =
-            RestrictionsPeerClient::new(peers.channel(self.node, PeerChannel::for_bytes(bytes))?);
-        let reply = timeout(CALL_TIMEOUT + transfer_time(bytes as u64), client.push(request)).await??;
-        let versions: VersionVector = reply.into_inner().versions.into_iter().collect();
+        let bytes: usize = runs.iter().map(RestrictionRun::encoded_len).sum();
+        let reply = timeout(CALL_TIMEOUT + transfer_time(bytes as u64), (self.send)(runs)).await??;
+        let versions: VersionVector = reply.versions.into_iter().collect();
         let confirmed = versions.get(&self.restrictions.origin).copied().unwrap_or(0);
         self.restrictions.record_progress(self.node, |progress| progress.confirmed = confirmed);
         Ok(versions)

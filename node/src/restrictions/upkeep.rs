@@ -15,7 +15,6 @@ use super::{
     BAN_DURATION_MAX, Restrictions, Transaction, details,
     map::{Entry, Key},
     millis,
-    replication::members,
 };
 use crate::{balancer::addresses::resolve, raft::replica::Replica};
 
@@ -47,7 +46,8 @@ pub(crate) async fn run(restrictions: Arc<Restrictions>, replica: Arc<Replica>) 
 
 /// Returns the addresses of all nodes, each with the node's name.
 pub(crate) async fn node_addresses(fleet: &Fleet) -> Vec<(IpAddr, String)> {
-    let hosts: Vec<(String, String)> = members(fleet)
+    let hosts: Vec<(String, String)> = fleet
+        .current_members()
         .flat_map(|(_, member)| {
             [&member.cluster_address, &member.traffic_address].map(|host| (host.clone(), member.name.clone()))
         })
@@ -130,15 +130,16 @@ async fn forget_old_entries(restrictions: &Arc<Restrictions>, replica: &Replica)
 
 /// The apps that this node knows of, used to find the client bans, pauses and maintenance settings that belong to
 /// deleted apps.
-pub(super) struct KnownApps {
-    /// The cluster state, which lists all apps; `None` if the node has no Raft store, because it then knows only the
-    /// apps that are assigned to it.
+#[derive(Default)]
+pub(crate) struct KnownApps {
+    /// The cluster state, from which the node determines which apps exist; `None` if the node has no Raft store,
+    /// because it then knows only the apps that are assigned to it.
     fleet: Option<Arc<Fleet>>,
     is_leader: bool,
 }
 
 impl KnownApps {
-    pub(super) fn of(replica: &Replica) -> Self {
+    pub(crate) fn of(replica: &Replica) -> Self {
         let is_leader = replica.leader_term().is_some() && replica.has_quorum();
         Self { fleet: replica.store_error.is_none().then(|| replica.fleet()), is_leader }
     }
@@ -163,7 +164,7 @@ impl KnownApps {
     }
 
     /// Drops the client bans, pauses and maintenance entries of deleted apps, and entries that are no longer needed.
-    /// Only the leader replicates the removals for deleted apps, so that offline nodes get them later. A removal sent
+    /// Removals for deleted apps are replicated so that offline nodes get them later, but only by the leader: one sent
     /// by a lagging node could override an entry of a new app with the same name.
     pub(super) fn forget(&self, transaction: &mut Transaction<'_>) {
         if self.is_leader {

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context as _;
 use flotilla_api::v1;
-use flotilla_raft_store::{Blob, Fleet, Timestamp, Trust};
+use flotilla_raft_store::{Blob, Fleet, NodeId, Timestamp, Trust};
 use rustls::ClientConfig;
 use tokio::sync::watch;
 use tonic::Status;
@@ -31,10 +31,12 @@ use crate::{
 /// Time between two checks of whether this node's certificate has to be renewed.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The credentials of one node. They outlive its Raft member, which is restarted when the store fails.
+/// A node's certificate and keys. They are kept when the node's Raft instance is restarted after a storage failure.
 #[derive(Default)]
 pub(crate) struct Credentials {
     identity: RwLock<Option<Arc<Identity>>>,
+    /// This node's id in the cluster; `None` until its Raft replica has started.
+    node: RwLock<Option<NodeId>>,
     pub(super) members: KnownMembers,
 }
 
@@ -49,7 +51,7 @@ pub(crate) struct ClientTls {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TlsMode {
     Plaintext,
-    /// Use TLS if the peer supports it, and plaintext otherwise.
+    /// Connections to other nodes use TLS if the peer supports it, and plaintext otherwise.
     Preferred,
     Required,
 }
@@ -69,6 +71,15 @@ impl Credentials {
         *self.identity.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(identity));
     }
 
+    /// Whether this node requires callers to authenticate, given the newest cluster state that it has.
+    pub(crate) fn is_secured(&self, fleet: Option<&Fleet>) -> bool {
+        fleet.and_then(|fleet| is_secured(fleet, self.node())).unwrap_or_else(|| self.identity().is_some())
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        *self.node.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn client_tls(&self) -> ClientTls {
         let is_enabling = |trust: &Arc<Trust>| trust.is_open && !trust.is_certified;
         ClientTls {
@@ -80,9 +91,10 @@ impl Credentials {
         }
     }
 
-    /// Makes this node authenticate its peers against the given cluster state as it changes, and renews the node's
-    /// certificate, if due, before it connects to them.
-    pub(crate) fn track_fleet(&self, fleet: &watch::Receiver<Arc<Fleet>>, config: &Config) {
+    /// Makes this node authenticate its peers against the latest cluster state from the given watch channel. Also
+    /// renews the node's certificate, if due, before it connects to peers.
+    pub(crate) fn track_fleet(&self, node: NodeId, fleet: &watch::Receiver<Arc<Fleet>>, config: &Config) {
+        *self.node.write().unwrap_or_else(PoisonError::into_inner) = Some(node);
         self.members.track(fleet.clone());
         let current = fleet.borrow().clone();
         self.renew_if_due(&current, config);
@@ -210,7 +222,7 @@ impl Credentials {
         let current = self.identity();
         let Some(trust) = &fleet.trust else {
             // Enabling mTLS was canceled.
-            if current.is_some() && !fleet.cluster.id.0.is_empty() {
+            if current.is_some() && is_secured(fleet, self.node()) == Some(false) {
                 self.clear_identity(config);
             }
             return;
@@ -290,6 +302,16 @@ impl ClientTls {
     }
 }
 
+/// Whether a cluster state requires callers of the node `node` to authenticate. Returns `None` if the state is from
+/// before the node joined: a new node replays the Raft log, and mTLS may have been enabled by a later entry.
+fn is_secured(fleet: &Fleet, node: Option<NodeId>) -> Option<bool> {
+    if fleet.trust.as_ref().is_some_and(|trust| !trust.is_open) {
+        return Some(true);
+    }
+    let has_joined = node.is_none_or(|node| fleet.members.contains_key(&node));
+    (has_joined && !fleet.cluster.id.0.is_empty()).then_some(false)
+}
+
 /// The certificates of the cluster's CAs, and the cross-signed certificate of the newest.
 fn ca_certificates(trust: &Trust) -> (Vec<Blob>, Blob) {
     let cas = trust.authorities.iter().map(|ca| ca.certificate.clone()).collect();
@@ -308,4 +330,35 @@ pub(super) fn needs_renewal(certificate: &Blob, now: Timestamp) -> bool {
         X509Certificate::from_der(&certificate.0).map_or(0, |(_, parsed)| not_after_secs(&parsed));
     let remaining = Duration::from_secs(not_after.saturating_sub(now.0 / 1000));
     remaining < ca::NODE_CERT_LIFETIME / 3
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::{ClusterId, testing::member};
+
+    use super::*;
+
+    #[test]
+    fn only_a_state_that_has_this_node_as_a_member_disables_authentication() {
+        let fleet = |trust: Option<Trust>| {
+            let mut fleet = Fleet { trust: trust.map(Arc::new), ..Fleet::default() };
+            fleet.cluster.id = ClusterId("fra".to_owned());
+            fleet.members.insert(NodeId(1), Arc::new(member("n1", "0.3.0")));
+            fleet
+        };
+        let (insecure, secured) = (fleet(None), fleet(Some(Trust::default())));
+        let enabling = fleet(Some(Trust { is_open: true, ..Trust::default() }));
+        for (case, fleet, node, expected) in [
+            ("before the first command", &Fleet::default(), None, None),
+            ("secured", &secured, Some(1), Some(true)),
+            ("secured, replayed by a new node", &secured, Some(9), Some(true)),
+            ("enabling mTLS", &enabling, Some(1), Some(false)),
+            ("enabling mTLS, replayed by a new node", &enabling, Some(9), None),
+            ("canceled, although the node may still have its certificate", &insecure, Some(1), Some(false)),
+            ("insecure, replayed by a new node", &insecure, Some(9), None),
+            ("insecure, before the replica has started", &insecure, None, Some(false)),
+        ] {
+            assert_eq!(is_secured(fleet, node.map(NodeId)), expected, "{case}");
+        }
+    }
 }

@@ -11,7 +11,7 @@ pub(crate) enum Permission {
     Public,
     /// The API call requires the caller to have at least this RBAC role.
     Role(Role),
-    /// Only members of the cluster may make the call.
+    /// Only nodes that are members of the cluster may make the API call.
     Member,
     /// Cluster members may make the API call, and so may former members, which need it to detect that they were
     /// removed.
@@ -53,11 +53,13 @@ pub(crate) fn permission_for(method: Method) -> Permission {
         | Method::FleetWatchEvents
         | Method::FleetWatchLogs
         | Method::FleetWatchTraffic
+        | Method::FleetGetTrafficHistory
         | Method::FleetListBalancers
         | Method::FleetExport
         | Method::FleetListNodes
         | Method::CertificatesListCertificates
         | Method::FleetListTargets
+        | Method::FleetHealthGetHealth
         | Method::LimitsListLimits
         | Method::CertificatesShowRoot
         | Method::ClusterShowRecoveryKey
@@ -72,6 +74,7 @@ pub(crate) fn permission_for(method: Method) -> Permission {
         | Method::FleetSteerRollout
         | Method::FleetScaleApp
         | Method::FleetTellEvent
+        | Method::CachePurgeCache
         | Method::FleetSetTarget => Permission::Role(Role::Deployer),
         Method::FleetPutBalancer
         | Method::FleetRemoveBalancer
@@ -125,6 +128,8 @@ pub(crate) fn permission_for(method: Method) -> Permission {
         | Method::PeerReport
         | Method::PeerAnnounce
         | Method::PeerLimitsExchange
+        | Method::PeerCacheCountPurges
+        | Method::PeerCacheAwaitPurges
         | Method::PeerBalance
         | Method::PeerIdentify
         | Method::PeerRefused => Permission::Member,
@@ -148,7 +153,9 @@ const TEAM_METHODS: [(Role, &[Method]); 2] = [
             Method::FleetWatchEvents,
             Method::FleetWatchLogs,
             Method::FleetWatchTraffic,
+            Method::FleetGetTrafficHistory,
             Method::FleetListTargets,
+            Method::FleetHealthGetHealth,
             Method::LimitsListLimits,
             Method::FleetListNodes,
             Method::FleetSurvey,
@@ -172,6 +179,7 @@ const TEAM_METHODS: [(Role, &[Method]); 2] = [
             Method::FleetScaleApp,
             Method::FleetTellEvent,
             Method::FleetSetTarget,
+            Method::CachePurgeCache,
             Method::CertificatesImportCertificate,
             Method::CertificatesRemoveCertificate,
             Method::CertificatesRenewCertificate,
@@ -212,7 +220,8 @@ pub(crate) enum DenyReason {
         has: Role,
         needs: Permission,
     },
-    /// The call affects the whole cluster, and the caller is confined to a team.
+    /// The API call is denied because it affects the whole cluster, and the caller's permissions are limited to one
+    /// team.
     ConfinedToTeam,
     Removed,
 }

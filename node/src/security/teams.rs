@@ -26,8 +26,8 @@ use grants::check_grants;
 pub(crate) use scope::Scope;
 pub(crate) use visibility::Visibility;
 
-/// Returns the limits that the proxy enforces on each team's apps: the networks that they may connect to, and their
-/// total number of client connections.
+/// Returns the limits that the proxy enforces on each team's apps: the networks that they may connect to, their
+/// total number of client connections, and the memory of their caches.
 pub(crate) fn groups(fleet: &Fleet) -> BTreeMap<String, GroupConfig> {
     let group = |team: &Team| GroupConfig {
         networks: networks(team),
@@ -35,6 +35,7 @@ pub(crate) fn groups(fleet: &Fleet) -> BTreeMap<String, GroupConfig> {
             .quotas
             .get(&Quota::Connections)
             .map_or(0, |max| usize::try_from(*max).unwrap_or(0)),
+        max_cache_bytes: team.quotas.get(&Quota::CacheMemory).copied().unwrap_or(0),
         ..GroupConfig::default()
     };
     let mut groups: BTreeMap<_, _> =

@@ -12,11 +12,13 @@ use tonic::Code;
 
 pub(super) mod families;
 mod gc;
+mod health;
 mod limits;
 mod process;
 mod registry;
 mod rollouts;
 
+pub(crate) use health::observe_health;
 use registry::Registry;
 pub(crate) use registry::samples::{Sample, Samples, Value};
 pub(crate) use rollouts::{RolloutOutcome, TrackedRollouts};
@@ -35,7 +37,7 @@ const TAP_SESSIONS: &str = "flotilla_tap_sessions_active";
 #[derive(Clone)]
 pub(crate) struct Exporter(Registry);
 
-/// The state of a cluster member at the time of a scrape.
+/// The state of this cluster member at the time of a metrics scrape.
 pub(crate) struct ScrapedMember<'a> {
     pub(crate) fleet: &'a Fleet,
     pub(crate) me: NodeId,
@@ -132,6 +134,15 @@ pub(crate) fn record_balancer_delay(balancer: &str, detected: Option<tokio::time
         histogram!("flotilla_balancer_delay_seconds", "balancer" => balancer.to_owned())
             .record(detected.elapsed());
     }
+}
+
+/// Returns the gauge of the targets whose service discovery source is unavailable, and the counter of that source's
+/// failures.
+pub(crate) fn discovery_failures(source: &'static str) -> (metrics::Gauge, metrics::Counter) {
+    (
+        gauge!("flotilla_discovery_targets_stale", "source" => source),
+        counter!("flotilla_discovery_failures_total", "source" => source),
+    )
 }
 
 /// Counts changes that were sent to an external load balancer. `result` is `ok`, `error` or `fenced` (rejected because

@@ -1,25 +1,25 @@
-//! Records each app's traffic on this node in 5-second steps for the last few minutes, so that a client that starts
-//! watching sees the recent history.
+//! Records each app's traffic on this node, in memory: the last five minutes in steps of 5 s, and the last hour in steps
+//! of one minute. Apps without traffic take no space.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, PoisonError},
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use flotilla_api::v1::{AppTraffic, TrafficReply};
+use flotilla_api::v1::{AppTraffic, TrafficPoint, TrafficReply};
 use flotilla_proxy::{GenerationStats, metrics::LATENCY_BUCKETS};
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 use tokio::time::sleep;
 
+use self::series::Series;
+pub(crate) use self::series::{Resolution, Selection, sum_nodes};
 use crate::host::clock;
 
+mod series;
+
 pub(crate) const STEP_MS: u32 = 5_000;
-/// Number of five-second sampling intervals of traffic history to keep: five minutes in total.
-const STEPS_MAX: usize = 60;
-/// Maximum number of apps whose traffic is recorded per sampling interval. The busiest ones are kept.
-const APPS_MAX: usize = 1_000;
 pub(crate) const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
 
 /// The traffic statistics of one app in one sampling interval.
@@ -29,30 +29,84 @@ pub(crate) struct StepStats {
     pub(crate) errors: u64,
     /// Latency histogram: the number of requests in each bucket.
     pub(crate) latency: [u64; BUCKETS],
+    /// Number of requests that were looked up in the HTTP cache, and of those that were served from it.
+    cache: [u64; 2],
+}
+
+impl StepStats {
+    fn add_step(&mut self, more: &StepStats) {
+        self.add(more.requests, more.errors, &more.latency);
+        self.add_cache(more.cache);
+    }
+
+    fn add_cache(&mut self, more: [u64; 2]) {
+        self.cache.iter_mut().zip(more).for_each(|(sum, more)| *sum = sum.saturating_add(more));
+    }
+
+    fn add(&mut self, requests: u64, errors: u64, latency: &[u64]) {
+        self.requests = self.requests.saturating_add(requests);
+        self.errors = self.errors.saturating_add(errors);
+        self.latency.iter_mut().zip(latency).for_each(|(sum, more)| *sum = sum.saturating_add(*more));
+    }
 }
 
 /// Traffic per app, keyed by sampling interval. Intervals are numbered from the Unix epoch.
 pub(crate) type Steps = BTreeMap<u64, BTreeMap<AppName, StepStats>>;
 
-#[derive(Default)]
-pub(crate) struct TrafficHistory(Mutex<VecDeque<(u64, BTreeMap<AppName, StepStats>)>>);
+/// The traffic of each config generation of each app in one sampling interval.
+type Sample = BTreeMap<(AppName, GenerationId), StepStats>;
+
+pub(crate) struct TrafficHistory {
+    five_seconds: Mutex<Series>,
+    minutes: Mutex<Series>,
+}
+
+impl Default for TrafficHistory {
+    fn default() -> Self {
+        Self {
+            five_seconds: Mutex::new(Series::new(Resolution::FiveSeconds)),
+            minutes: Mutex::new(Series::new(Resolution::Minute)),
+        }
+    }
+}
 
 impl TrafficHistory {
     /// Returns the traffic of the sampling intervals after interval number `after`, for the node that aggregates the
-    /// traffic of all nodes.
-    pub(crate) fn steps_after(&self, after: u64) -> TrafficReply {
-        let history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let steps: Steps = history.iter().filter(|(step, _)| *step > after).cloned().collect();
-        let index = history.back().map_or(0, |(step, _)| *step);
-        drop(history);
+    /// traffic of all nodes. `is_visible` decides whether the caller may see a generation of an app.
+    pub(crate) fn steps_after(
+        &self,
+        after: u64,
+        is_visible: impl Fn(&AppName, GenerationId) -> bool,
+    ) -> TrafficReply {
+        let (index, steps) = self.lock(Resolution::FiveSeconds).steps_after(after, is_visible);
         TrafficReply { index, step_ms: STEP_MS, apps: steps_to_pb(&steps, true), silent: Vec::new() }
     }
 
-    fn push(&self, step: u64, apps: BTreeMap<AppName, StepStats>) {
-        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        history.push_back((step, apps));
-        let excess = history.len().saturating_sub(STEPS_MAX);
-        history.drain(..excess);
+    /// Returns the traffic of the selected apps as one time series, with latency histograms. `is_visible` decides
+    /// whether the caller may see a generation of an app.
+    pub(crate) fn series(
+        &self,
+        resolution: Resolution,
+        selection: &Selection,
+        is_visible: impl Fn(&AppName, GenerationId) -> bool,
+    ) -> Vec<TrafficPoint> {
+        self.lock(resolution).points(selection, is_visible)
+    }
+
+    /// Adds the sample of sampling interval number `step` to the traffic history. `duration` is how much of the
+    /// interval was measured.
+    fn push(&self, step: u64, duration: Duration, sample: &Sample) {
+        for resolution in [Resolution::FiveSeconds, Resolution::Minute] {
+            self.lock(resolution).record(step * u64::from(STEP_MS), duration, sample);
+        }
+    }
+
+    fn lock(&self, resolution: Resolution) -> MutexGuard<'_, Series> {
+        let series = match resolution {
+            Resolution::FiveSeconds => &self.five_seconds,
+            Resolution::Minute => &self.minutes,
+        };
+        series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -72,16 +126,16 @@ pub(crate) async fn run(
         let (number, remaining) = current_step(clock::now().0);
         sleep(remaining).await;
         let now = read_stats();
-        history.push(number, delta(&before, &now));
+        history.push(number, remaining, &delta(&before, &now));
         before = now;
     }
 }
 
 pub(crate) type StatsByGeneration = BTreeMap<(AppName, GenerationId), GenerationStats>;
 
-/// The traffic of each app between two samples of the counters. Performs no I/O.
-fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppName, StepStats> {
-    let mut apps: BTreeMap<AppName, StepStats> = BTreeMap::new();
+/// Returns the traffic of each app config generation between two readings of the request counters. Performs no I/O.
+fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> Sample {
+    let mut sample = Sample::new();
     let zero = GenerationStats::default();
     for (key, stats) in now {
         // The counters of a generation restart at 0 when it is prepared again.
@@ -90,21 +144,19 @@ fn delta(before: &StatsByGeneration, now: &StatsByGeneration) -> BTreeMap<AppNam
         if previous.requests == stats.requests {
             continue;
         }
-        let counts = apps.entry(key.0.clone()).or_default();
+        let counts = sample.entry(key.clone()).or_default();
         counts.requests += stats.requests - previous.requests;
         counts.errors +=
             (stats.errors + stats.unreached).saturating_sub(previous.errors + previous.unreached);
+        counts.add_cache([
+            stats.cache_lookups.saturating_sub(previous.cache_lookups),
+            stats.cache_hits.saturating_sub(previous.cache_hits),
+        ]);
         let buckets = stats.latency.iter().zip(&previous.latency);
         let new = buckets.map(|(now, previous)| now.saturating_sub(*previous));
         counts.latency.iter_mut().zip(new).for_each(|(sum, new)| *sum += new);
     }
-    if apps.len() > APPS_MAX {
-        let mut busiest: Vec<_> = apps.into_iter().collect();
-        busiest.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.requests));
-        busiest.truncate(APPS_MAX);
-        apps = busiest.into_iter().collect();
-    }
-    apps
+    sample
 }
 
 /// Converts the traffic history to protobuf. With `raw`, includes the latency buckets instead of the p99, so that the
@@ -119,7 +171,7 @@ pub(crate) fn steps_to_pb(steps: &Steps, raw: bool) -> Vec<AppTraffic> {
             traffic.errors.push(counts.errors);
             match raw {
                 true => traffic.latency.extend(counts.latency),
-                false => traffic.p99_us.push(p99_us(&counts.latency)),
+                false => traffic.p99_us.push(percentile_us(&counts.latency, 99)),
             }
         }
     }
@@ -138,20 +190,18 @@ pub(crate) fn merge(steps: &mut Steps, traffic: &[AppTraffic]) {
             };
             let Some(latency) = traffic.latency.get(index * BUCKETS..(index + 1) * BUCKETS) else { break };
             let counts = steps.entry(step).or_default().entry(app.clone()).or_default();
-            counts.requests = counts.requests.saturating_add(*requests);
-            counts.errors = counts.errors.saturating_add(*errors);
-            counts.latency.iter_mut().zip(latency).for_each(|(sum, more)| *sum = sum.saturating_add(*more));
+            counts.add(*requests, *errors, latency);
         }
     }
 }
 
-/// Estimates the 99th percentile latency from the histogram, in microseconds. Performs no I/O.
-fn p99_us(latency: &[u64; BUCKETS]) -> u64 {
-    let total: u64 = latency.iter().sum();
+/// Estimates a percentile of the latency from the histogram, in microseconds. Performs no I/O.
+fn percentile_us(latency: &[u64; BUCKETS], percent: u8) -> u64 {
+    let total: u128 = latency.iter().copied().map(u128::from).sum();
     if total == 0 {
         return 0;
     }
-    let rank = (u128::from(total) * 99).div_ceil(100);
+    let rank = (total * u128::from(percent)).div_ceil(100);
     let (mut cumulative, mut lower) = (0_u128, 0);
     let bounds = LATENCY_BUCKETS.iter().map(|bound| Duration::from_secs_f64(*bound).as_micros());
     for (upper, count) in bounds.zip(latency) {
@@ -168,6 +218,8 @@ fn p99_us(latency: &[u64; BUCKETS]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const STEP: Duration = Duration::from_secs(5);
 
     fn app(name: &str) -> AppName {
         AppName::parse(name).unwrap()
@@ -190,8 +242,10 @@ mod tests {
             (key(2), generation_stats(4, 0)),
             (key(3), generation_stats(1, 1)),
         ]);
-        let stats = delta(&before, &now);
-        assert_eq!((stats[&app("web")].requests, stats[&app("web")].errors), (15, 3));
+        let traffic = TrafficHistory::default();
+        traffic.push(1, STEP, &delta(&before, &now));
+        let stats = &traffic.steps_after(0, |_, _| true).apps[0];
+        assert_eq!((stats.requests[0], stats.errors[0]), (15, 3));
         assert_eq!(delta(&now, &now), BTreeMap::new());
     }
 
@@ -202,10 +256,10 @@ mod tests {
             &StatsByGeneration::new(),
             &StatsByGeneration::from([((app("web"), GenerationId(1)), generation_stats(10, 1))]),
         );
-        for step in 0..STEPS_MAX as u64 + 5 {
-            traffic.push(step, counts.clone());
+        for step in 0..65 {
+            traffic.push(step, STEP, &counts);
         }
-        let reply = traffic.steps_after(62);
+        let reply = traffic.steps_after(62, |_, _| true);
         assert_eq!((reply.index, reply.apps[0].steps.as_slice()), (64, &[63, 64][..]));
         let mut sum = Steps::new();
         merge(&mut sum, &reply.apps);
@@ -214,7 +268,7 @@ mod tests {
         merge(&mut sum, &[AppTraffic { latency: Vec::new(), ..reply.apps[0].clone() }]);
         let reply = steps_to_pb(&sum, false);
         assert_eq!((reply[0].requests.as_slice(), reply[0].errors.as_slice()), (&[20, 20][..], &[2, 2][..]));
-        assert_eq!(traffic.steps_after(0).apps[0].steps.len(), STEPS_MAX);
+        assert_eq!(traffic.steps_after(0, |_, _| true).apps[0].steps.len(), 60);
     }
 
     #[test]
@@ -222,7 +276,7 @@ mod tests {
         let check = |counts: &[(usize, u64)], expected: std::ops::RangeInclusive<u64>| {
             let mut latency = [0; BUCKETS];
             counts.iter().for_each(|(bucket, count)| latency[*bucket] = *count);
-            let found = p99_us(&latency);
+            let found = percentile_us(&latency, 99);
             assert!(expected.contains(&found), "{counts:?}: {found} is not in {expected:?}");
         };
         let bound = |index: usize| {

@@ -130,6 +130,7 @@ impl From<&Change> for wire::Change {
                 target: target.clone(),
                 order: Some(write_target_override(*order)),
             }),
+            Change::PurgeCache(purge) => Self::PurgeCache(write_json(purge)),
             Change::ApplyApps { apps } => {
                 Self::ApplyApps(wire::ApplyApps { apps: apps.iter().map(Into::into).collect() })
             }
@@ -265,6 +266,7 @@ impl TryFrom<wire::Change> for Change {
                 target: set.target,
                 order: read_target_override(required(set.order, "unknown target override")?),
             },
+            wire::Change::PurgeCache(purge) => Self::PurgeCache(read_json(&purge)?),
             wire::Change::PutBalancer(put) => {
                 let (name, balancer) = read_balancer(required(put.balancer, "missing balancer")?)?;
                 Self::PutBalancer { name, balancer, replace: put.replace }

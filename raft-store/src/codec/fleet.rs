@@ -44,7 +44,7 @@ pub(super) mod wire {
         pub(crate) port_reservations: Vec<restore::Reservation>,
         #[prost(message, repeated, tag = "62")]
         pub(crate) deferred_balancers: Vec<restore::DeferredBalancer>,
-        /// The cluster's keys and users as JSON; absent in a cluster without mTLS.
+        /// The cluster's security state (CAs, keys and users), as JSON; absent in a cluster without mTLS.
         #[prost(bytes = "vec", optional, tag = "40")]
         pub(crate) trust: Option<Vec<u8>>,
         #[prost(message, repeated, tag = "41")]
@@ -70,6 +70,11 @@ pub(super) mod wire {
         /// The cluster's internal CA, encoded as JSON.
         #[prost(bytes = "vec", optional, tag = "133")]
         pub(crate) root: Option<Vec<u8>>,
+        #[prost(uint64, tag = "140")]
+        pub(crate) cache_purge_count: u64,
+        /// The most recent purges of the HTTP caches, each as JSON.
+        #[prost(bytes = "vec", repeated, tag = "141")]
+        pub(crate) cache_purges: Vec<Vec<u8>>,
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -208,8 +213,8 @@ pub(super) mod wire {
         pub(crate) rolled_back_to: Option<u64>,
         #[prost(enumeration = "RolloutState", optional, tag = "5")]
         pub(crate) outcome: Option<i32>,
-        /// App spec as canonical JSON. Only present in a version history entry that has no generation to look the spec
-        /// up in.
+        /// App spec as canonical JSON. Present in an entry of the app's version history only if no stored config
+        /// generation holds that spec.
         #[prost(bytes = "vec", optional, tag = "60")]
         pub(crate) spec: Option<Vec<u8>>,
     }
@@ -413,6 +418,8 @@ impl From<&Fleet> for wire::Fleet {
             recovery: (fleet.recovery != Arc::default()).then(|| write_json(fleet.recovery.as_ref())),
             teams: (!fleet.teams.is_empty()).then(|| write_json(&fleet.teams)),
             time: fleet.time.0,
+            cache_purge_count: fleet.cache_purges.count,
+            cache_purges: fleet.cache_purges.recent.iter().map(|purge| write_json(purge.as_ref())).collect(),
             audit: audit.collect(),
             certificates: certificates.collect(),
             modules: fleet.modules.iter().map(|(digest, module)| write_module(*digest, module)).collect(),
@@ -491,6 +498,10 @@ impl TryFrom<wire::Fleet> for Fleet {
         }
         fleet.root = wire.root.map(|root| read_json(&root)).transpose()?.map(Arc::new);
         fleet.issuer = wire.issuer.map(|issuer| read_json(&issuer)).transpose()?.map(Arc::new);
+        fleet.cache_purges.count = wire.cache_purge_count;
+        for purge in wire.cache_purges {
+            fleet.cache_purges.recent.push_back(Arc::new(read_json(&purge)?));
+        }
         for order in wire.orders {
             fleet.orders.insert(order.name, Arc::new(read_json(&order.content)?));
         }

@@ -114,6 +114,7 @@ impl Fleet {
                     TargetOverride::Weigh(_) => format!("set the weight of target {target} of {app}"),
                 }
             }
+            Change::PurgeCache(purge) => format!("purge the cache of {}", purge.app),
             Change::PutBalancer { name, .. } => format!("put balancer {name}"),
             Change::RemoveBalancer { name } => format!("remove balancer {name}"),
             Change::Tell { source, .. } => format!("report the sync from {source}"),

@@ -43,10 +43,12 @@ pub enum GrantKind {
     Command,
     LogOutput,
     Extension,
+    KubernetesService,
+    ConsulService,
 }
 
 impl GrantKind {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 10] = [
         Self::Secret,
         Self::Certificate,
         Self::File,
@@ -55,6 +57,8 @@ impl GrantKind {
         Self::Command,
         Self::LogOutput,
         Self::Extension,
+        Self::KubernetesService,
+        Self::ConsulService,
     ];
 
     fn name(self) -> &'static str {
@@ -67,6 +71,8 @@ impl GrantKind {
             Self::Command => "command",
             Self::LogOutput => "log",
             Self::Extension => "extension",
+            Self::KubernetesService => "k8s",
+            Self::ConsulService => "consul",
         }
     }
 }
@@ -106,6 +112,9 @@ impl Grant {
                 }
                 if named == GrantKind::LogOutput && !["file:", "syslog:", "*"].iter().any(|start| value.starts_with(start)) {
                     return Err(invalid("a log output in spec syntax, such as file:shop.log or syslog:udp:HOST:PORT"));
+                }
+                if named == GrantKind::KubernetesService && (value.contains(':') || !value.contains(['/', '*'])) {
+                    return Err(invalid("NAMESPACE/SERVICE without a port, or NAMESPACE/* for all services of a namespace"));
                 }
                 Ok(Self::Named(named, value.to_owned()))
             }
@@ -203,6 +212,8 @@ mod tests {
             ("file", "users"),
             ("unix", "/run/shop/"),
             ("log", "shop.log"),
+            ("k8s", "shop"),
+            ("k8s", "shop/web:http"),
             ("node-label", "shop"),
             ("secret", ""),
             ("colour", "red"),

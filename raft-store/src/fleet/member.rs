@@ -22,7 +22,7 @@ pub struct Member {
     pub zone: String,
     /// `host:port` at which other nodes reach this member's gRPC cluster port.
     pub cluster_address: String,
-    /// `host:port` of the admin HTTP port.
+    /// `host:port` of the cluster member's HTTP admin port.
     pub admin_address: String,
     /// Host name or IP address at which external load balancers reach the node's apps, except apps that listen on an
     /// address of their own.
@@ -35,7 +35,7 @@ pub struct Member {
     pub availability: Availability,
     /// Progress of the node's drain; set if and only if the node is `Draining`.
     pub drain: Option<Drain>,
-    /// Relative share of the load that the node takes, in percent of a normal node.
+    /// The node's weight: its relative share of the cluster's load, in percent of a default node's share.
     pub weight: u32,
     /// Version of the binary that runs on the node.
     pub binary_version: String,
@@ -207,6 +207,12 @@ impl Fleet {
     pub fn member(&self, node: NodeId) -> Result<&Arc<Member>, Rejection> {
         let member = self.members.get(&node).filter(|member| member.availability != Availability::Left);
         member.ok_or(Rejection::NoSuchNode { node })
+    }
+
+    /// Returns the members that have not left the cluster, ordered by node id.
+    pub fn current_members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        let members = self.members.iter().map(|(node, member)| (*node, member.as_ref()));
+        members.filter(|(_, member)| member.availability != Availability::Left)
     }
 
     /// The name of a node for use in messages, or its id if there is no such member.

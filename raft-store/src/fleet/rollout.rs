@@ -12,6 +12,9 @@ use super::{
 };
 use crate::Rejection;
 
+const PAUSED_BY_USER: &str = "paused by a user";
+const ABORTED_BY_USER: &str = "aborted by a user";
+
 /// The transition of an app from one config generation to the next, node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
@@ -26,8 +29,8 @@ pub struct Rollout {
     pub progressed: Timestamp,
     /// Why the rollout failed, paused or rolled back; empty otherwise.
     pub reason: String,
-    /// Whether a user has manually promoted the rollout: not at all, past its wait for approval, or fully, which also
-    /// skips canary analysis.
+    /// How far a user has manually advanced (promoted) the rollout: not at all, past its wait for approval, or fully,
+    /// which also skips canary analysis.
     pub promotion: Promotion,
 }
 
@@ -74,7 +77,7 @@ pub enum RolloutState {
     RolledBack,
     Completed,
     /// The rollout failed: either there was no earlier config generation to roll back to, so the new one is withdrawn,
-    /// or a node did not finish rolling back in time and remains assigned to do so.
+    /// or a node did not finish rolling back in time and is still expected to do so.
     Failed,
     /// A later change to the app replaced this rollout.
     Superseded,
@@ -119,6 +122,11 @@ pub enum Step {
 }
 
 impl Rollout {
+    /// Whether the rollout was paused or aborted by a user, and not because it failed.
+    pub fn is_stopped_by_user(&self) -> bool {
+        [PAUSED_BY_USER, ABORTED_BY_USER].contains(&self.reason.as_str())
+    }
+
     pub(super) fn new(from: Option<GenerationId>, steps: BTreeMap<NodeId, Step>, time: Timestamp) -> Self {
         let state = RolloutState::Progressing;
         let promotion = Promotion::default();
@@ -235,8 +243,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Builds the text of a rollout event that names the nodes that start shifting traffic and those that have
-    /// finished; `None` if there are neither.
+    /// Builds the event log message that names the nodes that start shifting traffic to a rollout's new config
+    /// generation, and those that have finished; `None` if there are neither.
     fn describe_steps(&self, steps: &[(NodeId, Step)], reason: &str) -> Option<String> {
         let mut shares: BTreeMap<u8, Vec<String>> = BTreeMap::new();
         let mut done = Vec::new();
@@ -290,8 +298,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Rolls back a rollout that is in progress. This takes a single Raft commit: the older config generation is still
-    /// set to serve on the nodes, so draining the newer one returns the traffic to it.
+    /// Rolls back a rollout that is in progress. This takes a single Raft commit, because the older config generation
+    /// is still loaded and ready to serve on the nodes, so draining the newer one returns the traffic to it.
     pub(super) fn roll_back_rollout(
         &mut self,
         at: LogPosition,
@@ -418,7 +426,7 @@ impl Fleet {
                 return reject("its last rollout has ended");
             }
             (RolloutAction::Pause, RolloutState::Progressing) => {
-                self.set_paused(at, app, generation, "paused by a user");
+                self.set_paused(at, app, generation, PAUSED_BY_USER);
             }
             (RolloutAction::Pause | RolloutAction::Promote { .. }, RolloutState::RollingBack) => {
                 return reject("it is already rolling back");
@@ -438,7 +446,7 @@ impl Fleet {
                 self.resume_rollout(at, app, generation)
             }
             (RolloutAction::Abort, RolloutState::Progressing | RolloutState::Paused) => {
-                self.begin_rollback(at, app, generation, from, "aborted by a user");
+                self.begin_rollback(at, app, generation, from, ABORTED_BY_USER);
             }
             (RolloutAction::Pause, RolloutState::Paused)
             | (RolloutAction::Resume, RolloutState::Progressing | RolloutState::RollingBack)
@@ -502,7 +510,8 @@ impl Fleet {
         }
     }
 
-    /// Adds a node to a rollout that is progressing, or that was paused while progressing.
+    /// Adds a node to those that a rollout updates. The rollout must be progressing, or have been paused while
+    /// progressing.
     pub(super) fn join_rollout(
         &mut self,
         at: LogPosition,

@@ -60,6 +60,8 @@ pub enum Quota {
     Connections,
     /// A quota on the sum of `max_memory` over all of a team's WebAssembly filters, in bytes.
     FilterMemory,
+    /// A quota on the memory of a team's cached responses on one node, in bytes, enforced by the data plane.
+    CacheMemory,
 }
 
 /// A resource that a team can own.
@@ -80,9 +82,9 @@ pub struct Owner {
     pub since: u64,
 }
 
-/// Log indexes that detect a race between a team applying an app and removing a secret or certificate, since both are
-/// authorized against an earlier cluster state. Otherwise an app could reference a deleted secret, and receive the
-/// secret of whoever takes that name next.
+/// The Raft log indexes at which a team last applied an app and last removed a secret or certificate. They detect a
+/// race between the two changes, which are both authorized against an earlier cluster state. Otherwise an app could
+/// reference a deleted secret, and receive the secret of whoever takes that name next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fence {
@@ -152,7 +154,8 @@ impl Teams {
         Self { by_name: self.by_name.clone(), owners, fences: OrdMap::new() }
     }
 
-    /// Removes the record of which team owns an app, secret or certificate, after it was deleted or released.
+    /// Removes the record of which team owns an app, secret or certificate, because the object was deleted or the team
+    /// no longer owns it.
     pub(super) fn remove_owner(&mut self, object: &Object) {
         self.owners.remove(object);
     }
@@ -207,7 +210,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Applies a change on behalf of a team, which owns what the change creates.
+    /// Applies a change to the cluster state on behalf of a team, which becomes the owner of whatever the change
+    /// creates.
     pub(super) fn change_in_team(
         &mut self,
         at: LogPosition,
@@ -286,7 +290,7 @@ impl Fleet {
                 let keys = self.teams.objects_of(team).filter(|object| !matches!(object, Object::App(_)));
                 return Some(keys.count() as u64);
             }
-            Quota::Connections => return None,
+            Quota::Connections | Quota::CacheMemory => return None,
         };
         let app_usage = |object: &Object| {
             let Object::App(name) = object else { return None };
@@ -399,8 +403,8 @@ impl Effect {
     }
 }
 
-/// Rejects growth beyond a quota. A team that is above a lowered quota can still make changes that do not increase its
-/// usage.
+/// Rejects a change that would increase a team's usage beyond one of its quotas. A team that is above a lowered quota
+/// can still make changes that do not increase its usage.
 fn check_quotas(
     team: &str,
     before: &Fleet,
@@ -438,6 +442,7 @@ impl Quota {
             Self::Secrets => "max-secrets",
             Self::Connections => "max-connections",
             Self::FilterMemory => "max-filter-memory",
+            Self::CacheMemory => "max-cache-memory",
         }
     }
 }

@@ -46,6 +46,7 @@ pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
         placement: Default::default(),
         rollout: Default::default(),
         cors: None,
+        cache: None,
         request_headers: Default::default(),
     }
 }
@@ -304,6 +305,10 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
                 (_, Some(weight)) => TargetOverride::Weigh(Some(weight)),
             };
             Change::SetTarget { app, target: format!("10.0.0.{target}:80"), order }
+        }),
+        1 => (0..4_u8, any::<bool>()).prop_map(|(number, is_soft)| {
+            let (urls, prefixes, tags) = (vec!["/a?b".to_owned()], Vec::new(), vec![number.to_string()]);
+            Change::PurgeCache(flotilla_raft_store::CachePurge { app: name(number.into()), urls, prefixes, tags, is_soft })
         }),
         2 => (0..4_u8, arbitrary_balancer(), any::<bool>()).prop_map(|(number, balancer, replace)| {
             Change::PutBalancer { name: format!("lb-{number}"), balancer, replace }

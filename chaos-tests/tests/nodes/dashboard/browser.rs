@@ -167,6 +167,18 @@ impl Browser {
         }
     }
 
+    /// Waits until the text of the first element that matches `selector` contains `text`.
+    pub(crate) async fn wait_for_text(&mut self, selector: &str, text: &str) {
+        let expression = format!("document.querySelector({selector:?})?.innerText.includes({text:?})");
+        self.wait_until(&format!("{selector} contains {text:?}"), &expression).await;
+    }
+
+    /// Waits until exactly `count` elements match `selector`.
+    pub(crate) async fn wait_for_count(&mut self, selector: &str, count: usize) {
+        let expression = format!("document.querySelectorAll({selector:?}).length === {count}");
+        self.wait_until(&format!("{count} elements match {selector}"), &expression).await;
+    }
+
     /// Waits until the first element that matches `selector` is visible, then clicks its centre with the mouse.
     pub(crate) async fn click(&mut self, selector: &str) {
         self.wait_until(
@@ -210,7 +222,7 @@ impl Browser {
         .await;
     }
 
-    /// Sets the viewport size in pixels and the preferred colour scheme.
+    /// Sets the test browser's viewport size in pixels and its preferred colour scheme.
     pub(crate) async fn set_viewport(&mut self, width: u32, height: u32, scheme: &str) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", size).await;

@@ -111,7 +111,11 @@ async fn follow(transcript: &str) {
     for step in steps(transcript) {
         eprintln!("{} {}", step.prompt, step.command);
         match step.prompt.as_str() {
-            "$" => step.run(home.path()).await.unwrap_or_else(|error| panic!("{}: {error}", step.command)),
+            "$" => {
+                let result = step.run(home.path()).await;
+                result
+                    .unwrap_or_else(|error| panic!("{}: {error}\n{}", step.command, log_tails(home.path())));
+            }
             "?" => eventually(&step.command, SOON, async || step.run(home.path()).await).await,
             "&" => {
                 let job = step.start(home.path());
@@ -122,6 +126,13 @@ async fn follow(transcript: &str) {
             other => panic!("unknown line prefix `{other}`"),
         }
     }
+}
+
+/// Returns the last lines of the logs of the nodes that a transcript has started.
+fn log_tails(home: &Path) -> String {
+    let tail =
+        std::process::Command::new("sh").args(["-c", "tail -v -n 15 n?.log"]).current_dir(home).output();
+    String::from_utf8_lossy(&tail.unwrap().stdout).into_owned()
 }
 
 impl Step {

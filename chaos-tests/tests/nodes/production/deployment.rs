@@ -24,7 +24,7 @@ const CONVERGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) struct Deployment {
     pub(super) traffic: Traffic,
-    /// The machines that run the nodes `n1` to `n4`.
+    /// The test machines that run the nodes `n1` to `n4`.
     pub(super) nodes: Vec<Machine>,
     pub(super) balancer: Balancer,
     pub(super) targets: Targets,
@@ -34,7 +34,8 @@ pub(super) struct Deployment {
     /// The nodes and ports on which each app was served when the test last checked the fleet's state.
     pub(super) placement: Placement,
     pub(super) logs: oracle::Logs,
-    /// The random generator that chooses which node a test step acts on, in the long randomized run (`MINUTES` is set).
+    /// The random generator that chooses which node a test step acts on, in the soak test that the environment variable
+    /// `MINUTES` enables.
     random: Option<Random>,
     pub(super) site: Site,
 }
@@ -49,6 +50,8 @@ pub(super) struct ExpectedState {
     pub(super) canary: Option<(String, u16)>,
     /// Whether the last change applied to the app `shop` is expected to have been rolled back automatically.
     pub(super) is_rolled_back: bool,
+    /// The app that is expected to serve its maintenance page.
+    pub(super) in_maintenance: Option<&'static str>,
     /// The certificate that each app with TLS is expected to present.
     pub(super) certificates: BTreeMap<&'static str, CertificateDer<'static>>,
     /// The version of the Basic auth password file (the secret `users`) that the nodes are expected to use.
@@ -115,6 +118,7 @@ impl Deployment {
             versions: BTreeMap::from([("shop", VERSIONS[0]), ("api", VERSIONS[0])]),
             canary: None,
             is_rolled_back: false,
+            in_maintenance: None,
             certificates,
             users: 1,
             has_quorum: true,
@@ -155,7 +159,7 @@ impl Deployment {
         result.unwrap_or_else(|error| panic!("/readyz is 200, but {error:#}"));
     }
 
-    /// Starts a node that has no apps to serve until it has joined the cluster.
+    /// Starts a test node that has no apps to serve until it has joined the cluster.
     pub(super) async fn start_empty_node(&mut self, index: usize) {
         self.nodes[index].start().await;
         self.nodes[index].state = State::Up;
@@ -176,8 +180,8 @@ impl Deployment {
     }
 }
 
-/// Creates the teams by running the second script in the README of `deploy/production`, which needs the current
-/// Flotilla version on all nodes.
+/// Creates the test deployment's teams by running the second script in the README of `deploy/production`, which needs
+/// the current Flotilla version on all nodes.
 pub(super) async fn create_teams() {
     sh(&format!("cd {WORK}; PATH=$(dirname {}):$PATH HOME={WORK} timeout 120 ./teams.sh", site::binary("a")))
         .await;

@@ -13,6 +13,7 @@ use super::{
     shell::{self, sh},
     site::{Site, WORK, binary},
 };
+use crate::{discovery::consul_agent::READ_TOKEN, production::targets::KUBECONFIG};
 
 /// The Unix user id under which the test's nodes run.
 const USER: u32 = 990;
@@ -52,14 +53,19 @@ impl Machine {
         // s instead of 64 s.
         sh(&format!(
             "install -D -m 644 {WORK}/nodes/{name}.toml {root}/etc/node.toml
+             echo {READ_TOKEN} | install -m 400 -o {USER} /dev/stdin {root}/etc/consul.token
+             install -m 400 -o {USER} {KUBECONFIG} {root}/etc/kubeconfig
              mkdir {disk}
              mount -t tmpfs -o size=256m,uid={USER},gid={USER},mode=700 none {disk}
              ip netns exec {name} sh -c 'echo 1 > /proc/sys/net/ipv4/tcp_synack_retries'"
         ))
         .await;
         if release == "0.2" {
-            // Version 0.2 does not support `[admin] certificate`.
-            sh(&format!("sed -i '/^certificate = /d' {root}/etc/node.toml")).await;
+            // Version 0.2 does not support `[admin] certificate`, `[kubernetes]` and `[consul]`.
+            sh(&format!(
+                "sed -i '/^certificate = /d; /^.kubernetes.$/,/^$/d; /^.consul.$/,/^$/d' {root}/etc/node.toml"
+            ))
+            .await;
         }
         machine.install(release).await;
         machine
@@ -71,7 +77,7 @@ impl Machine {
         format!("/run/site/{}", self.name)
     }
 
-    /// Returns the path of the file system that appears to the node as its data directory, `/var/lib/flotilla`.
+    /// Returns the path of the test file system that a node sees as its data directory, `/var/lib/flotilla`.
     pub(super) fn disk(&self) -> String {
         format!("{}/disk", self.root())
     }
@@ -150,7 +156,8 @@ impl Machine {
         }
     }
 
-    /// The binaries of the processes that run the node, excluding the supervisor process that remains after an upgrade.
+    /// Returns the executable paths of the test node's running processes. The original process is excluded if it
+    /// remains only as a supervisor after a binary upgrade.
     pub(super) async fn running_binaries(&self) -> Vec<PathBuf> {
         let runs_node = |pid: &Pid| {
             let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();

@@ -4,9 +4,11 @@
 //! nothing is retried: every app must serve on every live node at once (`probes`). After a step it also accounts for the
 //! background traffic and reads the logs.
 
+mod cache;
 mod logs;
 mod probes;
 mod resumption;
+mod traffic_history;
 mod views;
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
@@ -32,8 +34,8 @@ pub(super) struct Verdict {
     pub(super) problems: Vec<String>,
 }
 
-/// Checks that the fleet is in the expected state. Test steps also call this midway, while a node is down or a canary
-/// is pending.
+/// Checks that the test cluster is in the expected state after a test step. Steps also call this midway, while a node
+/// is down or a canary rollout is pending.
 pub(super) async fn check(deployment: &mut Deployment) {
     deployment.nodes.iter_mut().for_each(Machine::assert_alive);
     let Deployment { nodes, balancer, expected, traffic, .. } = deployment;
@@ -52,6 +54,8 @@ pub(super) async fn after_step(deployment: &mut Deployment, expected_errors: &[&
     let ended = Instant::now();
     check(deployment).await;
     resumption::check(deployment).await;
+    cache::check().await;
+    traffic_history::check(deployment).await;
     deployment.traffic.wait_for_sessions(ended).await;
     let targets = &deployment.targets;
     for (what, count) in [("mirrored requests", &targets.mirrored), ("traces", &targets.traces)] {

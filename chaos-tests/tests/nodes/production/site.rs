@@ -20,7 +20,20 @@ use crate::PROGRAM;
 pub(super) const WORK: &str = "/run/site/production";
 pub(super) const NODE_ADDRESSES: &str = "10.0.0.11,10.0.0.12,10.0.0.13";
 
-const PROGRAMS: [&str; 9] = ["ip", "setpriv", "haproxy", "nft", "socat", "jq", "curl", "dnsmasq", "pebble"];
+const PROGRAMS: [&str; 12] = [
+    "consul",
+    "kube-apiserver",
+    "etcd",
+    "ip",
+    "setpriv",
+    "haproxy",
+    "nft",
+    "socat",
+    "jq",
+    "curl",
+    "dnsmasq",
+    "pebble",
+];
 
 /// A script that sets up the test's network and mounts. `/etc` gets an overlay and `/run` and `/var/lib` a tmpfs, so
 /// that the shipped paths work and the host is not modified.

@@ -1,6 +1,7 @@
 //! The operations of the runbook. Each starts and ends with three healthy nodes, so that they run in any order.
 
 mod disasters;
+mod discovery;
 mod disks;
 mod health_checks;
 mod keys;
@@ -33,7 +34,7 @@ const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed
 const STORE_DAMAGED: &[&str] = &["the store is damaged"];
 
 #[rustfmt::skip]
-pub(super) static RUNBOOK: [Step; 20] = [
+pub(super) static RUNBOOK: [Step; 21] = [
     Step { name: "apply",              run: |d| Box::pin(rollouts::apply(d)),              expected_errors: &[] },
     Step { name: "canary",             run: |d| Box::pin(rollouts::canary(d)),             expected_errors: &[] },
     Step { name: "automatic-rollback", run: |d| Box::pin(rollouts::automatic_rollback(d)), expected_errors: &[] },
@@ -47,6 +48,7 @@ pub(super) static RUNBOOK: [Step; 20] = [
     Step { name: "secrets",            run: |d| Box::pin(keys::change_secrets(d)),         expected_errors: &[] },
     Step { name: "ca-rotation",        run: |d| Box::pin(keys::rotate_ca(d)),              expected_errors: &[] },
     Step { name: "health-checks",      run: |d| Box::pin(health_checks::shared(d)),        expected_errors: &[] },
+    Step { name: "discovery",          run: |d| Box::pin(discovery::update_and_outage(d)), expected_errors: &[] },
     Step { name: "no-quorum",          run: |d| Box::pin(restarts::without_quorum(d)),     expected_errors: &[] },
     Step { name: "full-disk",          run: |d| Box::pin(disks::full(d)),                  expected_errors: STORE_UNAVAILABLE },
     Step { name: "read-only-disk",     run: |d| Box::pin(disks::read_only(d)),             expected_errors: STORE_UNAVAILABLE },

@@ -27,7 +27,18 @@ use super::{
     shell::{self, sh},
     site::{Site, WORK},
 };
+use crate::discovery::{
+    api_server::{ApiServer, pod},
+    consul_agent::ConsulAgent,
+};
 
+/// The last octets of the backend IP addresses of the test app `help`. Between test steps, only the first backend is
+/// registered in Consul.
+pub(super) const HELP_HOSTS: [u8; 2] = [85, 86];
+/// The last octets of the pod IP addresses of the test app `help`. Between test steps, only the first pod is listed.
+pub(super) const HELP_PODS: [u8; 2] = [87, 88];
+/// The kubeconfig that is installed on every test machine.
+pub(super) const KUBECONFIG: &str = "/run/site/kubeconfig";
 /// The backend ports of the two healthy versions of the test apps `shop` and `api`.
 pub(super) const VERSIONS: [u16; 2] = [3000, 3001];
 /// The backend port of a version of the app `shop` that responds correctly, but exceeds the latency limit of the app's
@@ -36,6 +47,7 @@ pub(super) const SLOW_VERSION: u16 = 3002;
 
 const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-record=acme.example.com,10.0.1.90 \
     --host-record=www.internal,10.0.1.11 --host-record=id.internal,10.0.1.91 --host-record=otel.internal,10.0.1.92 \
+    --host-record=consul.internal,10.0.1.93 \
     --host-record=orders-1.internal,10.0.1.65 --srv-host=_grpc._tcp.orders.internal,orders-1.internal,50051";
 
 pub(super) struct Targets {
@@ -45,6 +57,8 @@ pub(super) struct Targets {
     pub(super) traces: Arc<AtomicU64>,
     /// The number of HTTP health checks that the backend of the apps `www` and `docs` has received.
     pub(super) www_checks: Arc<AtomicU64>,
+    pub(super) consul: ConsulAgent,
+    pub(super) kubernetes: ApiServer,
     _servers: Servers,
     _origins: [origin::Http; 2],
     _processes: [Child; 3],
@@ -66,7 +80,8 @@ impl Targets {
             checks.fetch_add((request.uri().path() == "/healthz").into(), Ordering::Relaxed);
             web::app("www", 3000, request)
         });
-        for (app, host) in [("admin", 61), ("reports", 81)] {
+        let help = HELP_HOSTS.into_iter().chain(HELP_PODS).map(|host| ("help", host));
+        for (app, host) in [("admin", 61), ("reports", 81)].into_iter().chain(help) {
             servers.add(host, 3000, Tls::Off, move |request| web::app(app, 3000, request));
         }
         for port in VERSIONS.into_iter().chain([SLOW_VERSION]) {
@@ -91,7 +106,22 @@ impl Targets {
         for address in ["10.0.1.53:53", "10.0.1.90:443", "10.0.1.71:5432"] {
             eventually(&format!("{address} listens"), SOON, async || TcpStream::connect(address).await).await;
         }
-        Self { mirrored, traces, www_checks, _servers: servers, _origins: origins, _processes: processes }
+        let (consul, kubernetes) =
+            tokio::join!(ConsulAgent::start([10, 0, 1, 93].into()), ApiServer::start([10, 0, 1, 94].into()));
+        kubernetes.put_slice("help", "help", &[pod(HELP_PODS[0], "fra-1")]).await;
+        let user = format!("token: {}", kubernetes.create_token("flotilla").await);
+        fs::write(KUBECONFIG, kubernetes.kubeconfig(&user)).unwrap();
+        consul.register(help_instance(HELP_HOSTS[0])).await;
+        Self {
+            mirrored,
+            traces,
+            www_checks,
+            consul,
+            kubernetes,
+            _servers: servers,
+            _origins: origins,
+            _processes: processes,
+        }
     }
 
     /// Returns the root CA certificate of the ACME server, in PEM.
@@ -99,6 +129,12 @@ impl Targets {
         sh(&format!("curl -sSf --noproxy '*' --cacert {WORK}/secrets/acme-ca.pem https://acme.example.com:15000/roots/0"))
             .await
     }
+}
+
+/// Returns the Consul registration of the backend of the app `help` at 10.0.1.`host`.
+pub(super) fn help_instance(host: u8) -> serde_json::Value {
+    let address = format!("10.0.1.{host}");
+    json!({ "Name": "help", "ID": host.to_string(), "Address": address, "Port": 3000, "Tags": ["production"] })
 }
 
 fn pebble(site: &Site, pki: &Pki) -> Child {

@@ -10,9 +10,10 @@ use regex::Regex;
 
 use super::{from_hex, public_interface, read_fixture};
 
-/// Fields added to messages that version 0.1 has, each with the reason why it is safe for 0.1 members. They ignore
-/// unknown fields, so their fleet state could otherwise diverge from that of the other members.
-const ADDED_FIELDS: [(&str, &str); 42] = [
+/// The fields added to Raft log messages since release 0.1, each with the reason why it is safe in a cluster that still
+/// has 0.1 nodes. Those nodes ignore unknown fields, so their replicated state could otherwise diverge from that of the
+/// others.
+const ADDED_FIELDS: [(&str, &str); 45] = [
     ("App 120", "set by a `Change` that is rejected until all members support it"),
     ("Change 40", "rejected until all members support it (`schema_version.rs`)"),
     ("Change 41", "rejected until all members support it"),
@@ -28,6 +29,7 @@ const ADDED_FIELDS: [(&str, &str); 42] = [
     ("Change 130", "rejected until all members support it"),
     ("Change 120", "rejected until all members support it"),
     ("Change 121", "rejected until all members support it"),
+    ("Change 140", "rejected until all members support it"),
     ("Change 180", "rejected until all members support it"),
     ("Change 200", "rejected until all members support it"),
     ("Cluster 60", "lists former clusters, for nodes that knew them"),
@@ -42,6 +44,8 @@ const ADDED_FIELDS: [(&str, &str); 42] = [
     ("Fleet 131", "set by a `Change` that is rejected until all members support it"),
     ("Fleet 132", "set by a `Change` that is rejected until all members support it"),
     ("Fleet 133", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 140", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 141", "set by a `Change` that is rejected until all members support it"),
     ("Fleet 180", "set by a `Change` that is rejected until all members support it"),
     ("Fleet 70", "local to each member until all members support it"),
     ("HistoryEntry 60", "set by a `Change` that is rejected until all members support it"),

@@ -114,7 +114,8 @@ impl Writer {
     }
 }
 
-/// Runs a command that must succeed. Retries on exit code 3, because a node on a busy machine may respond too late.
+/// Runs a CLI command that must succeed. Retries on exit code 3 (no node responded), because a node on a busy machine
+/// may respond too late.
 async fn run_with_retry(cli: &Cli, arguments: &str) {
     eventually(arguments, SOON, async || {
         let output = cli.run(arguments.split(' ')).await;
@@ -144,6 +145,14 @@ async fn check_cli_of_other_version(fleet: &TestFleet, old: &Path, target: &str,
         ] {
             run_with_retry(&cli, command).await;
         }
+        // The node or the leader may be too old to compute the health.
+        eventually("`status` shows the app as healthy", SOON, async || {
+            let output = fleet.cli_at(node, ["status", "-o", "json"]).await;
+            let status: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+            let web = status["apps"].as_array().into_iter().flatten().find(|app| app["name"] == "web");
+            if web.is_some_and(|web| web["state"] == "healthy") { Ok(()) } else { Err(output) }
+        })
+        .await;
         let extra = format!("description = \"{version} by n{}\"", node + 1);
         let file = fleet.file("web.toml", &spec::app("web", "\"http:8080\"", &[target], &extra));
         run_with_retry(&cli, &format!("app plan -f {file}")).await;
@@ -203,7 +212,7 @@ async fn a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_changes()
     fleet.apply(&new).await.assert_exit(0);
 }
 
-/// The arguments of a command and its expected error message, which is empty if the command must succeed.
+/// A CLI test case: a command's arguments and its expected error message, which is empty if the command must succeed.
 type CommandCase<'a> = (&'a str, &'a str);
 
 /// Runs CLI commands in order, and checks that each succeeds or fails with its expected error. `@` in the arguments
@@ -319,6 +328,7 @@ async fn a_new_node_rejects_new_features_itself_while_an_old_node_leads() {
     // The old leader would report the first as an unknown field, and accept the second.
     for settings in [
         "cors.origins = ['*']",
+        "cache = {}",
         "route = [{ name = 'all', request_headers.set.x-id = '{request_id}' }]",
         "hosts = ['shop.test/api']",
     ] {

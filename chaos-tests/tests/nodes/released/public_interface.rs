@@ -39,9 +39,9 @@ fn collect_commands(path: &[&str], found: &mut BTreeSet<String>) {
     for argument in regex(r"[\[<]([A-Z][A-Z_|:]*)[\]>]").captures_iter(usage) {
         found.insert(format!("cli {name} {}", &argument[1]));
     }
-    let subcommands: String =
-        help.split("\n\n").filter(|section| section.starts_with("Commands")).collect::<Vec<_>>().join("\n");
-    for command in regex(r"(?m)^  ([a-z][a-z-]*)").captures_iter(&subcommands) {
+    let subcommands =
+        help.split_once("\nCommands:\n").map(|(_, subcommands)| subcommands.split("\n\n").next().unwrap());
+    for command in regex(r"(?m)^  ([a-z][a-z-]*)").captures_iter(subcommands.unwrap_or_default()) {
         if &command[1] != "help" {
             found.insert(format!("cli {name} > {}", &command[1]));
             collect_commands(&[path, &[command.get(1).unwrap().as_str()]].concat(), found);

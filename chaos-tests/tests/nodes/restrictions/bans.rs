@@ -169,7 +169,43 @@ async fn the_ban_of_a_rate_limit_reaches_all_nodes_and_can_be_removed() {
     for _ in 0..3 {
         assert!(request_from(CLIENT, first, "/").await.contains("429"), "only the limit remains");
     }
+    upgrade(&fleet, 0).await;
+    // The old process accepts connections for a moment longer, and only the new one starts with a full bucket.
+    eventually("the new process responds", SOON, async || {
+        let response = request_from(CLIENT, first, "/").await;
+        assert!(response.contains("200 OK") || response.contains("429"), "the client is banned: {response}");
+        if response.contains("200 OK") { Ok(()) } else { Err(response) }
+    })
+    .await;
+    for _ in 0..3 {
+        assert!(request_from(CLIENT, first, "/").await.contains("429"), "the new process bans nobody");
+    }
     assert_eq!(json(&fleet, 0, "ban list").await["total"], 0);
+}
+
+#[tokio::test]
+async fn a_fleet_wide_limit_that_is_lowered_for_a_dead_node_bans_nobody() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let web = Http::start("web");
+    let limits = r#"limits.rate = { per_second = 12, per = "1h", scope = "fleet", ban_for = "10m" }"#;
+    fleet.apply(&spec::app("web", WEB, &[web.address()], limits)).await.assert_exit(0);
+    fleet.node_mut(2).kill();
+    // Each attempt is a new client, which is rejected early once the dead node's share is set aside.
+    let (node, mut clients) =
+        (fleet.node(0).port(8080), (1..=250).map(|host| Ipv4Addr::new(127, 0, 1, host)));
+    let client = eventually("the limit is lowered", SOON, async || {
+        let client = clients.next().ok_or("too many attempts")?;
+        for _ in 0..10 {
+            if request_from(client, node, "/").await.contains("429") {
+                return Ok(client);
+            }
+        }
+        Err("ten requests were allowed")
+    })
+    .await;
+    for _ in 0..3 {
+        assert!(request_from(client, node, "/").await.contains("429"), "the client is not banned");
+    }
 }
 
 #[tokio::test]

@@ -6,6 +6,8 @@ use flotilla_chaos_tests::{
     process::NodeSettings,
     spec,
 };
+use futures_util::future::join_all;
+use nix::sys::signal::Signal;
 
 use super::*;
 use crate::PROGRAM;
@@ -140,6 +142,63 @@ async fn the_old_process_of_an_upgrade_follows_later_bans_and_the_resume() {
     assert!(held.contains("200 OK"), "{held}");
     run(&fleet, 0, &format!("ban add {CLIENT}")).await.assert_exit(0);
     assert_reset(&mut session).await;
+}
+
+#[tokio::test]
+async fn requests_held_by_upgraded_and_stopping_processes_go_to_the_new_target() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    for _ in 0..3 {
+        fleet.add(NodeSettings { drain: "5m".to_owned(), ..NodeSettings::default() }).await;
+    }
+    fleet.init(0).await;
+    fleet.join(1, 0).await;
+    fleet.join(2, 0).await;
+    fleet.wait_until_settled().await;
+    let (old, new) = (Http::start("old"), Http::start("new"));
+    let app = |target: &Http| spec::app("web", WEB, &[target.address()], "");
+    fleet.apply(&app(&old)).await.assert_exit(0);
+    run(&fleet, 0, "app pause web --max 10m").await.assert_exit(0);
+    let operate = async {
+        for node in 0..3 {
+            wait_for_metric(&fleet, node, "flotilla_requests_held{app=\"web\"} 1").await;
+        }
+        upgrade(&fleet, 1).await;
+        fleet.node(2).signal(Signal::SIGTERM);
+        eventually("the stopping node closes its port", SOON, async || {
+            connect_from(CLIENT, fleet.node(2).port(8080)).await.err().ok_or("it is open")
+        })
+        .await;
+        fleet.apply(&app(&new)).await.assert_exit(0);
+        run(&fleet, 0, "app resume web").await.assert_exit(0).assert_contains("has resumed");
+    };
+    let held = join_all(fleet.port(8080).into_iter().map(|address| request_from(CLIENT, address, "/")));
+    for response in tokio::join!(held, operate).0 {
+        assert!(response.contains("200 OK"), "{response}");
+    }
+    assert_eq!((old.requests(), new.requests()), (0, 3));
+}
+
+#[tokio::test]
+async fn requests_held_by_a_drained_node_go_to_the_new_target() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    let (old, new) = (Http::start("old"), Http::start("new"));
+    let app = |target: &Http| spec::app("web", WEB, &[target.address()], "");
+    fleet.apply(&app(&old)).await.assert_exit(0);
+    run(&fleet, 0, "app pause web --max 10m").await.assert_exit(0);
+    let operate = async {
+        wait_for_metric(&fleet, 1, "flotilla_requests_held{app=\"web\"} 1").await;
+        run(&fleet, 0, "node drain n2 --no-wait").await.assert_exit(0);
+        fleet.apply(&app(&new)).await.assert_exit(0);
+        eventually("n2 loads the new version", SOON, async || {
+            let log = fleet.node(1).log();
+            if log.contains("held requests will use the new generation") { Ok(()) } else { Err(log) }
+        })
+        .await;
+        run(&fleet, 0, "app resume web").await.assert_exit(0);
+    };
+    let response = tokio::join!(request_from(CLIENT, fleet.node(1).port(8080), "/"), operate).0;
+    assert!(response.contains("200 OK"), "{response}");
+    assert_eq!((old.requests(), new.requests()), (0, 1));
 }
 
 #[tokio::test]

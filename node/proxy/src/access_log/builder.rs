@@ -56,7 +56,7 @@ pub(crate) struct RecordBuilder {
     pub(crate) attempt_log: AttemptLog,
     /// Whether an auth provider has rejected the request.
     is_unauthorized: bool,
-    /// The span of the request; `None` if it is not traced.
+    /// The tracing span of the request; `None` if it is not traced.
     span: Option<Box<Span>>,
     /// What to do with the `X-Request-Id` header before the request is sent upstream.
     request_id_action: IdHeaderAction,
@@ -237,7 +237,8 @@ impl RecordBuilder {
         }
     }
 
-    /// Records the scheme and the path with which a traced request is sent to a target of `pool`.
+    /// Records in a request's trace span the scheme and the path with which the request is sent to a target of the
+    /// upstream pool `pool`.
     pub(crate) fn capture_upstream_request(&mut self, pool: &PoolConfig, request: &Head) {
         let (Some(span), Some(source)) = (&mut self.span, &self.source) else { return };
         let logs_query = source.config.as_ref().is_some_and(|config| config.query);
@@ -283,6 +284,10 @@ impl RecordBuilder {
             // `tracestate` belongs to the discarded trace, so it is removed too (W3C Trace Context §3.3).
             request.remove_named(TRACE_STATE.as_bytes());
         }
+    }
+
+    pub(crate) fn set_cache_result(&mut self, result: crate::cache::CacheResult) {
+        self.entry.cache = Some(result);
     }
 
     /// Records why the request or session ended.

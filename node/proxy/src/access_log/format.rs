@@ -75,6 +75,7 @@ fn field_value<'a>(record: Record<'a>, config: &'a LogConfig, field: LogField) -
         LogField::RequestId => text(record.request_id()),
         LogField::TraceId => text(record.trace_id()),
         LogField::End => FieldValue::Plain(record.reason().word()),
+        LogField::Cache => plain(record.cache()),
     }
 }
 
@@ -153,7 +154,8 @@ fn write_logfmt(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes a record in the Common Log Format. A session appears as the request `TCP :PORT` or `UDP :PORT`.
+/// Writes an access log record in the Common Log Format. A TCP or UDP session appears as the request `TCP :PORT` or
+/// `UDP :PORT`.
 fn write_common(record: Record<'_>, out: &mut Vec<u8>) {
     match record.client() {
         Some(client) => write_ip(client, out),

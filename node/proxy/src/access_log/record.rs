@@ -67,7 +67,7 @@ reasons! {
     BadRequest "bad_request",
     /// The request body exceeds the limit (413).
     TooLarge "too_large",
-    /// The client address is not allowed (403).
+    /// The request was rejected because its client address is not allowed (403).
     Denied "denied",
     /// Authentication or authorization rejected the request.
     Unauthorized "unauthorized",
@@ -86,9 +86,9 @@ reasons! {
     Cut "cut",
     /// The client is banned (403), or a ban ended its request or session.
     Banned "banned",
-    /// The app is in maintenance (503).
+    /// Access log reason: the request was rejected because the app is in maintenance mode (503).
     Maintenance "maintenance",
-    /// The app is paused, and its queue of held requests was full (503).
+    /// Access log reason: the app is paused, and the queue in which requests wait for it to resume was full (503).
     Paused "paused",
 }
 
@@ -178,7 +178,7 @@ pub(crate) struct LogSource {
     /// The access log settings; `None` if the app has no access log, and its requests are recorded only for live log
     /// streaming and tracing.
     pub(super) config: Option<LogConfig>,
-    /// The lower-case names of the headers whose values are recorded.
+    /// The lower-case names of the headers whose values are recorded in the access log.
     pub(super) headers: Vec<String>,
     pub(super) generates_trace_ids: bool,
     /// Whether distributed tracing is configured for the app, in which case the proxy decides which requests are
@@ -220,7 +220,8 @@ pub(super) struct Entry {
     pub(super) kind: Kind,
     /// When the request or session ended.
     pub(super) ended_at: Option<Instant>,
-    /// Index of the access log record's app and config generation in the list that its batch keeps of them.
+    /// The app and config generation that this access log record belongs to, as an index into a table shared by all
+    /// records of the same batch.
     pub(super) source: u32,
     pub(super) client: Option<IpAddr>,
     pub(super) port: u16,
@@ -235,6 +236,7 @@ pub(super) struct Entry {
     pub(super) tls: Option<TlsVersion>,
     pub(super) route: Option<u32>,
     pub(super) reason: Reason,
+    pub(super) cache: Option<crate::cache::CacheResult>,
     /// Whether the access log record is written to the app's log sink, and not only published to clients that stream
     /// the log.
     pub(super) is_for_sink: bool,
@@ -333,8 +335,8 @@ impl<'a> Record<'a> {
         micros(self.system_time(self.entry.ended_at).duration_since(UNIX_EPOCH).unwrap_or_default())
     }
 
-    /// Converts an instant to wall-clock time. `None` gives the time at which the access log writer received the
-    /// record's batch.
+    /// Converts a monotonic timestamp of an access log record to wall-clock time. For `None`, returns the time at which
+    /// the log writer received the record's batch.
     pub(super) fn system_time(&self, at: Option<Instant>) -> SystemTime {
         let Some((reference, wall_clock)) = self.batch.clock_reference else { return UNIX_EPOCH };
         let ago = at.map_or(Duration::ZERO, |at| reference.saturating_duration_since(at));
@@ -345,7 +347,7 @@ impl<'a> Record<'a> {
         &self.source().app
     }
 
-    /// Number of the generation that served the request or session.
+    /// Version number (generation) of the app configuration that served the logged request or session.
     pub fn generation(&self) -> u64 {
         self.source().generation
     }
@@ -368,7 +370,7 @@ impl<'a> Record<'a> {
         self.text(TextField::Host)
     }
 
-    /// Path of the request, with its query if the app logs queries.
+    /// Path of the logged request, with its query string if the app's access log includes queries.
     pub fn path(&self) -> &'a [u8] {
         self.text(TextField::Path)
     }
@@ -381,7 +383,7 @@ impl<'a> Record<'a> {
         self.text(TextField::TraceId)
     }
 
-    /// The protocol, such as `HTTP/1.1` or `TCP`.
+    /// The protocol of the logged request or session, such as `HTTP/1.1` or `TCP`.
     pub fn protocol(&self) -> &'static str {
         self.entry.protocol
     }
@@ -434,6 +436,11 @@ impl<'a> Record<'a> {
     pub fn route(&self) -> &'a str {
         let route = self.entry.route.and_then(|route| self.source().routes.get(route as usize));
         route.map_or("", |name| name)
+    }
+
+    /// How the cache handled the request, such as `hit`; empty if it did not.
+    pub fn cache(&self) -> &'static str {
+        self.entry.cache.map_or("", crate::cache::CacheResult::name)
     }
 
     pub fn reason(&self) -> Reason {

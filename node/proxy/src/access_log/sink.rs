@@ -27,6 +27,8 @@ use crate::{
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 /// The syslog priority of access log lines: facility `local0` and severity `info` (RFC 5424 §6.2.1).
 const PRIORITY: &str = "134";
+/// Maximum length of the MSGID field of a syslog message (RFC 5424 §6), which holds the app's name.
+const MSGID_CHARS_MAX: usize = 32;
 /// Timeout for connecting to an access log destination, such as a syslog server, and writing a batch of lines to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long access log lines are dropped after their sink has failed, before the sink is retried.
@@ -81,7 +83,9 @@ pub(super) fn write_prefix(record: Record<'_>, config: &LogConfig, out: &mut Vec
             let host = Some(&*config.node)
                 .filter(|node| !node.is_empty() && is_syslog_hostname(node))
                 .unwrap_or("-");
-            out.extend_from_slice(format!(" {host} flotilla - {} - ", record.app()).as_bytes());
+            out.extend_from_slice(
+                format!(" {host} flotilla - {:.MSGID_CHARS_MAX$} - ", record.app()).as_bytes(),
+            );
         }
     }
 }
@@ -153,7 +157,12 @@ async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<O
         OpenSink::Unix(socket) => {
             // In the journal protocol every field ends with a newline, including the last one.
             for line in lines.iter(if *to == LogTo::Journal { 0 } else { 1 }) {
-                socket.send(line).await?;
+                if let Err(error) = socket.send(line).await {
+                    // A daemon that has restarted listens on a new socket, so this reconnects once, as syslog(3) does.
+                    let OpenSink::Unix(reconnected) = open(to).await? else { return Err(error) };
+                    *socket = reconnected;
+                    socket.send(line).await?;
+                }
             }
         }
         OpenSink::Tcp(stream) => {

@@ -23,6 +23,9 @@ pub(super) const TRACE_STATE: &str = "tracestate";
 /// Maximum number of batches of traced requests that may be queued for the trace exporter. A batch has up to 256
 /// requests.
 const QUEUED_BATCHES_MAX: usize = 256;
+/// Maximum length of a request header that is copied to a span, which is the least that W3C Trace Context §3.3.1.5
+/// recommends for `tracestate`. A longer one is left out.
+const HEADER_BYTES_MAX: usize = 512;
 
 /// The id of a span within a trace.
 pub type SpanId = [u8; 8];
@@ -69,6 +72,9 @@ pub(crate) struct Span {
     /// The path that was sent to the targets, after any rewrite; empty if the request was not forwarded.
     pub(super) upstream_path: Vec<u8>,
     pub(super) is_upstream_tls: bool,
+    /// The `tracestate` of the client's trace; empty if it has none, or if the trace starts at this proxy.
+    state: Vec<u8>,
+    user_agent: Vec<u8>,
 }
 
 impl Span {
@@ -88,6 +94,8 @@ impl Span {
                 attempts: Vec::new(),
                 upstream_path: Vec::new(),
                 is_upstream_tls: false,
+                state: incoming.map(|_| header_list(request, TRACE_STATE)).unwrap_or_default(),
+                user_agent: header_list(request, "user-agent"),
             })
         })
     }
@@ -95,8 +103,17 @@ impl Span {
     pub(super) fn size(&self) -> usize {
         size_of::<Span>()
             + self.upstream_path.capacity()
+            + self.state.capacity()
+            + self.user_agent.capacity()
             + self.attempts.capacity() * size_of::<attempts::AttemptRecord>()
     }
+}
+
+/// Joins the values of a request header with commas. Returns nothing if that is longer than [`HEADER_BYTES_MAX`].
+fn header_list(request: &Head, name: &str) -> Vec<u8> {
+    let headers = request.iter().filter(|header| header.name.eq_ignore_ascii_case(name.as_bytes()));
+    let list = headers.map(|header| header.value).collect::<Vec<_>>().join(&b',');
+    if list.len() <= HEADER_BYTES_MAX { list } else { Vec::new() }
 }
 
 /// The consumer of the traces of all apps. While there is no consumer, no request is traced.
@@ -120,7 +137,7 @@ impl Traces {
         self.batches.recv().await
     }
 
-    /// Returns a batch of traced requests that is already queued, without waiting.
+    /// Returns an already queued batch of access log records with traced requests, without waiting.
     pub fn take(&mut self) -> Option<Arc<Batch>> {
         self.batches.try_recv().ok()
     }
@@ -177,6 +194,16 @@ impl<'a> Trace<'a> {
     /// The client's span id; `None` if the trace starts at this proxy.
     pub fn parent(&self) -> Option<SpanId> {
         self.span.parent
+    }
+
+    /// The `tracestate` header of the client's trace; empty if there is none.
+    pub fn state(&self) -> &'a [u8] {
+        &self.span.state
+    }
+
+    /// The request's `User-Agent` header; empty if there is none.
+    pub fn user_agent(&self) -> &'a [u8] {
+        &self.span.user_agent
     }
 
     pub fn began(&self) -> SystemTime {

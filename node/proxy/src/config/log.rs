@@ -76,49 +76,51 @@ macro_rules! fields {
 fields! {
     /// When the request or session ended, in UTC.
     Time "time",
-    /// Name of the app.
+    /// The name of the app.
     App "app",
-    /// Generation of the app that served the request or session.
+    /// The config generation of the app that served the request or session.
     Generation "generation",
-    /// Access log field with the name of the node that served the request or session.
+    /// The name of the node that served the request or session.
     Node "node",
     /// Port that the client connected to.
     Port "port",
-    /// Access log field with the client's address, as reported by a trusted proxy if there is one.
+    /// The client's address, as reported by a trusted proxy if there is one.
     Client "client",
-    /// The access log field for the HTTP request method.
+    /// The HTTP request method.
     Method "method",
-    /// Host of the request.
+    /// The host of the request.
     Host "host",
-    /// Access log field with the request path as the client sent it, including the query string unless query logging is
+    /// The request path as the client sent it, including the query string unless query logging is
     /// turned off.
     Path "path",
     /// HTTP version of the client, such as `HTTP/1.1`; `TCP` or `UDP` for a session.
     Protocol "protocol",
-    /// Access log field with the HTTP status code of the response.
+    /// The HTTP status code of the response.
     Status "status",
     /// Number of bytes received from the client: the request body for HTTP, or all data of a TCP or UDP session.
     Received "received",
-    /// Access log field with the number of bytes sent to the client: the response body for HTTP, or all data of a TCP
+    /// The number of bytes sent to the client: the response body for HTTP, or all data of a TCP
     /// or UDP session.
     Sent "sent",
-    /// Access log field with the duration in milliseconds, from the request head or the start of the session until the
+    /// The duration in milliseconds, from the request head or the start of the session until the
     /// request or session ended.
     Duration "duration_ms",
-    /// Access log field with the time from the request head to the response head, in milliseconds.
+    /// The time from the request head to the response head, in milliseconds.
     FirstByte "first_byte_ms",
-    /// Access log field with the address of the last upstream target that was tried.
+    /// The address of the last upstream target that was tried.
     Target "target",
-    /// Access log field with the number of attempts to reach an upstream target.
+    /// The number of attempts to reach an upstream target.
     Tries "tries",
     /// TLS version of the client connection.
     Tls "tls",
-    /// Access log field with the name of the route that matched the request.
+    /// The name of the route that matched the request.
     Route "route",
     /// The `X-Request-Id` that the client sent, or a newly generated one. The upstream target receives the same value.
     RequestId "request_id",
-    /// Access log field with the trace id from the `traceparent` header (W3C Trace Context).
+    /// The trace id from the `traceparent` header (W3C Trace Context).
     TraceId "trace_id",
     /// Why the request or session ended.
     End "end",
+    /// How the cache handled the request: `hit`, `stale`, `collapsed`, `revalidated`, `miss` or `bypass`.
+    Cache "cache",
 }

@@ -9,7 +9,7 @@ pub use flotilla_spec::{
     ResolveMode, Target as TargetConfig, UpstreamProtocol,
 };
 
-/// A group of targets, and how traffic is balanced across them.
+/// An upstream pool: a group of targets, and how traffic is balanced across them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolConfig {
     pub targets: Vec<TargetConfig>,
@@ -67,6 +67,11 @@ impl PoolConfig {
     pub(crate) fn target_limits(&self, app: &super::Limits) -> (usize, usize) {
         (self.target_soft.unwrap_or(app.target_soft), self.target_hard.unwrap_or(app.target_hard))
     }
+
+    /// Returns whether the pool's hard limit per endpoint applies to each node or to the whole fleet.
+    pub(crate) fn target_limit_scope(&self, app: &super::Limits) -> super::LimitScope {
+        self.limit_scope.unwrap_or(app.scope)
+    }
 }
 
 impl Default for PoolConfig {
@@ -102,7 +107,7 @@ impl Default for PoolConfig {
 pub struct UpstreamTls {
     /// Server name to send (SNI) and to verify in the endpoint's certificate. `None`: the target's configured host.
     pub server_name: Option<String>,
-    /// PEM file of the trusted CAs; empty = the system's trust store.
+    /// PEM file of the CAs that are trusted for upstream certificates; empty = the system's trust store.
     pub ca: PathBuf,
     /// Client certificate for endpoints that request one (mTLS).
     pub identity: Option<CertificateSource>,

@@ -19,11 +19,13 @@ pub struct ProxyConfig {
     /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::proxy::Proxy::set_balancer_addresses`].
     pub max_connections_per_source: usize,
     /// Total number of open connections above which the per-client connection limit applies; 0 = always. Below this
-    /// threshold, a load balancer that was not configured as one is not limited.
+    /// threshold, a load balancer that is not configured as trusted, and so looks like a single client, is not limited.
     pub source_bound_from: usize,
     /// Memory that connections may use, in bytes. New connections are rejected once usage reaches 95 % of it, until
     /// usage falls below 90 %. `None`: whatever the machine and the cgroups of this process allow; 0 = no limit.
     pub memory_budget: Option<u64>,
+    /// Memory of the HTTP caches of all apps, in bytes. `None`: 256 MiB, or an eighth of the memory budget if that is less.
+    pub cache_bytes: Option<u64>,
     /// How long a client may take to send its PROXY header, counted from accept. Applies only to ports that accept one.
     pub proxy_header_timeout: Duration,
     /// How long a client may take to send a ClientHello that is read only for SNI routing, counted from accept or from
@@ -53,6 +55,7 @@ impl Default for ProxyConfig {
             max_connections_per_source: 1_024,
             source_bound_from: 0,
             memory_budget: None,
+            cache_bytes: None,
             // A proxy sends its header in the first packet; three seconds allow for one retransmission.
             proxy_header_timeout: Duration::from_secs(3),
             hello_timeout: Duration::from_secs(5),

@@ -11,7 +11,8 @@ pub use flotilla_spec::ValueMatch as StringMatch;
 /// One route for HTTP requests. It matches a request that meets all of its conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteConfig {
-    /// Name of the route. It becomes a metric label, so it comes from the user's file and never from a client.
+    /// Name of the route. It always comes from the configuration and never from a client, so it is safe to use as a
+    /// metric label.
     pub name: String,
     /// Host names, without port and in lower case. `*.example.com` matches one or more leading labels, `api.*` one or
     /// more trailing ones. Empty: any host.
@@ -73,14 +74,15 @@ pub struct RoutePolicy {
     /// The route's retry policy; `None` = the app's policy applies.
     pub retry: Option<RetryConfig>,
     pub cors: Override<CorsConfig>,
+    pub cache: Override<super::CacheConfig>,
     pub compression: Override<CompressionConfig>,
     /// Whether the route's requests are left out of the access log and of traces.
     pub skips_log: bool,
 }
 
 impl RoutePolicy {
-    /// Whether the route's policy restricts which requests or CORS origins are allowed. If so, a client could bypass
-    /// the restriction with a request that matches a different route.
+    /// Whether the route has security-relevant settings, such as access rules, limits or a CORS policy. If so, a client
+    /// could bypass them with a request that matches a different route.
     pub(crate) fn is_security_relevant(&self) -> bool {
         let RoutePolicy {
             access,
@@ -92,6 +94,7 @@ impl RoutePolicy {
             timeouts: _,
             retry: _,
             cors,
+            cache,
             compression: _,
             skips_log,
         } = self;
@@ -100,6 +103,7 @@ impl RoutePolicy {
             || !rates.is_empty()
             || max_body_bytes.is_some()
             || *cors != Override::Inherit
+            || *cache != Override::Inherit
             || filters.is_some()
             || *skips_log
     }
@@ -117,7 +121,8 @@ pub enum PathMatch {
     Regex(String),
 }
 
-/// Condition on a header or query parameter. If it occurs several times, one matching occurrence is enough.
+/// A route's condition on a request header or query parameter. If the header or parameter occurs several times, one
+/// matching occurrence is enough.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValueMatch {
     pub name: String,
@@ -203,7 +208,7 @@ pub struct EditConfig {
     pub set: Vec<(String, String)>,
     /// Headers to add, as name and value. Existing headers of the same name are kept.
     pub add: Vec<(String, String)>,
-    /// Names of the headers to remove.
+    /// Names of the headers that a route removes from a request or response.
     pub remove: Vec<String>,
 }
 

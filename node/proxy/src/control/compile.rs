@@ -52,6 +52,7 @@ type OnChange = Arc<dyn Fn(&Arc<str>, &[String]) + Send + Sync>;
 
 /// The proxy-wide settings and services that are needed to compile an app's configuration into a config generation.
 pub(crate) struct Compiler<'a> {
+    pub(crate) caches: &'a crate::cache::Caches,
     pub(crate) workers: usize,
     pub(crate) strategies: &'a Strategies,
     pub(crate) signers: &'a Signers,
@@ -59,7 +60,7 @@ pub(crate) struct Compiler<'a> {
     pub(crate) names: NamesPolicy,
     /// Zone in which this proxy runs.
     pub(crate) zone: Option<&'a str>,
-    /// Resolver for the names of targets; `None` = the resolver of the system.
+    /// DNS resolver for the host names of upstream targets; `None` = the system's resolver.
     pub(crate) resolver: Option<&'a Arc<Resolver>>,
     /// Tracks the DNS resolution and health check tasks.
     pub(crate) tasks: &'a TaskTracker,
@@ -119,8 +120,8 @@ pub struct Compiled {
 }
 
 impl Compiled {
-    /// Returns the digest of this configuration, which [`super::GenerationStatus::digest`] reports while exactly this
-    /// configuration is served.
+    /// Returns the digest of an app's compiled configuration. [`super::GenerationStatus::digest`] reports the same
+    /// value while the proxy serves exactly this configuration.
     pub fn digest(&self) -> [u8; 32] {
         self.digest
     }
@@ -309,7 +310,7 @@ pub(crate) fn compile(
                 existing.name == *name
                     && *existing.config == *pool
                     && existing.upstream.listen_addresses() == listen_addresses
-                    && existing.upstream.protocol == upstream_protocol(config)
+                    && existing.upstream.protocol == upstream_protocol(config, name)
             };
             let same = existing.iter().find(is_same);
             match same {
@@ -338,7 +339,7 @@ pub(crate) fn compile(
         digest: *digest,
         pools: pools.collect(),
         users: Arc::new(UserCount::new(compiler.workers)),
-        stats: Arc::new(SharedStats::new(compiler.workers)),
+        stats: Arc::new(SharedStats::new(compiler.workers, policies.app_cache.is_some())),
         connection_limit,
         membership,
         concurrency_limits,
@@ -387,7 +388,7 @@ fn start_pool(
         Upstream::start_with(
             resolver,
             pool,
-            upstream_protocol(config),
+            upstream_protocol(config, name),
             exclusions,
             weights,
             context,
@@ -401,9 +402,13 @@ fn start_pool(
     Ok(RunningPool { app, name: name.to_owned(), config, transport, upstream, _stop: stop.drop_guard() })
 }
 
-/// Returns the protocol with which an app reaches its targets: UDP if it has only UDP ports, and otherwise TCP.
-fn upstream_protocol(config: &AppConfig) -> TransportProtocol {
-    match config.ports.iter().all(|port| port.protocol == Protocol::Udp) {
+/// Returns the protocol with which an app reaches the targets of a pool: UDP if only UDP ports forward to the pool, and
+/// otherwise TCP.
+fn upstream_protocol(config: &AppConfig, pool: &str) -> TransportProtocol {
+    let mut ports = config.ports.iter().filter(|port| port.pool.as_deref() == Some(pool)).peekable();
+    let is_udp_pool =
+        pool != DEFAULT_POOL && ports.peek().is_some() && ports.all(|port| port.protocol == Protocol::Udp);
+    match is_udp_pool || config.ports.iter().all(|port| port.protocol == Protocol::Udp) {
         true => TransportProtocol::Udp,
         false => TransportProtocol::Tcp,
     }

@@ -43,7 +43,7 @@ pub enum LimitKind {
     },
 }
 
-/// The use of one rate limit on this proxy. Its counters restart when the limit's settings change.
+/// Usage statistics of one rate limit on this proxy. The counters restart when the limit's settings change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RateUsage {
     /// The name of the rate limit: its route's name, or `app` for an app-level limit. Further limits in the same list
@@ -112,8 +112,7 @@ impl AppState {
         }
         for pool in &generation.pools {
             let (_, hard @ 1..) = pool.config.target_limits(limits) else { continue };
-            let (scope, counts) =
-                (pool.config.limit_scope.unwrap_or(limits.scope), concurrency.pool(&pool.name));
+            let (scope, counts) = (pool.config.target_limit_scope(limits), concurrency.pool(&pool.name));
             for endpoint in &pool.upstream.set().load().endpoints {
                 let permits = permit_usage(counts.existing_semaphore(&endpoint.address).as_ref(), scope);
                 let (pool, address) = (pool.name.to_string(), endpoint.address.to_string());

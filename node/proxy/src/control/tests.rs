@@ -80,7 +80,10 @@ fn compiler<'a>(
     runtime: &'a tokio::runtime::Handle,
 ) -> Compiler<'a> {
     let signers = &NO_SIGNERS;
+    static CACHES: std::sync::LazyLock<crate::Caches> =
+        std::sync::LazyLock::new(|| crate::Caches::new(None, None));
     Compiler {
+        caches: &CACHES,
         workers: 1,
         strategies,
         signers,

@@ -5,6 +5,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
+    cache::{AppCache, CachePolicy},
     config::{
         AccessConfig, AppConfig, CompressionConfig, FilterConfig, Override, RateConfig, RetryConfig,
         RoutePolicy, Timeouts,
@@ -49,6 +50,7 @@ pub(crate) struct Policy {
     pub(crate) timeouts: Timeouts,
     pub(crate) retry: RetryConfig,
     pub(crate) cors: Option<Arc<Cors>>,
+    pub(crate) cache: Option<Arc<CachePolicy>>,
     pub(crate) compression: Option<CompressionConfig>,
     pub(crate) is_logged: bool,
 }
@@ -57,11 +59,13 @@ pub(crate) struct Policy {
 /// its routes.
 pub(crate) struct Policies {
     pub(crate) app: Policy,
-    /// The policy of each route, by route index, with `None` where the app's policy applies. Empty if no route has a
-    /// policy.
+    /// The request policy (such as access rules, rate limits and auth) of each route, by route index, with `None` where
+    /// the app's policy applies. Empty if no route has its own.
     routes: Vec<Option<Box<Policy>>>,
     /// Whether the app or any route has a CORS policy.
     pub(crate) has_cors: bool,
+    /// The app's cache, if the app or any route has one.
+    pub(crate) app_cache: Option<Arc<AppCache>>,
 }
 
 /// The rate limiters and auth providers of an app's latest generation. The next generation reuses those whose settings
@@ -72,12 +76,19 @@ pub(crate) struct PolicyState {
     pub(crate) auth: Vec<Arc<Auth>>,
 }
 
-/// Returns the name and the policy overrides of each route; empty if no route has a policy.
+/// Returns each route's name and the app settings that it overrides, such as access rules and rate limits; empty if no
+/// route overrides any.
 pub(crate) fn route_overrides(config: &AppConfig) -> Arc<RouteOverrides> {
     match config.routes.iter().any(|route| route.policy.is_some()) {
         true => config.routes.iter().map(|route| (route.name.clone(), route.policy.clone())).collect(),
         false => Arc::default(),
     }
+}
+
+/// Whether the app or any of its routes has an HTTP cache.
+pub(crate) fn has_cache(config: &AppConfig, routes: &RouteOverrides) -> bool {
+    let mut policies = routes.iter().filter_map(|(_, policy)| policy.as_ref());
+    config.cache.is_some() || policies.any(|policy| matches!(policy.cache, Override::Set(_)))
 }
 
 /// Whether the app's client IP allow and deny rules can be enforced per connection rather than per request. They cannot
@@ -102,12 +113,20 @@ impl Policies {
         previous: &PolicyState,
         context: Option<&AuthContext<'_>>,
         shared_limits: &Arc<SharedLimits>,
+        app_cache: Option<Arc<AppCache>>,
     ) -> Result<(Policies, PolicyState), String> {
         let of_routes =
             routes.iter().filter_map(|(_, policy)| policy.as_deref()).map(|policy| &policy.access);
         let auth_headers = of_routes.chain([&config.access]).flat_map(copied_headers).collect();
-        let mut builder =
-            Builder { config, auth_headers, previous, context, shared_limits, state: PolicyState::default() };
+        let mut builder = Builder {
+            config,
+            auth_headers,
+            previous,
+            context,
+            shared_limits,
+            app_cache,
+            state: PolicyState::default(),
+        };
         let app = Policy {
             address_rules: address_rules(&config.access)
                 .filter(|_| !has_connection_wide_access(config, routes))
@@ -123,6 +142,7 @@ impl Policies {
             timeouts: config.timeouts.clone(),
             retry: config.retry.clone(),
             cors: config.cors.as_ref().map(Cors::compile).transpose()?.map(Arc::new),
+            cache: builder.cache(config.cache.as_ref()),
             compression: config.compression.clone(),
             is_logged: true,
         };
@@ -132,7 +152,7 @@ impl Policies {
         };
         let routes: Vec<_> = routes.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
         let has_cors = app.cors.is_some() || routes.iter().flatten().any(|policy| policy.cors.is_some());
-        Ok((Policies { app, routes, has_cors }, builder.state))
+        Ok((Policies { app, routes, has_cors, app_cache: builder.app_cache }, builder.state))
     }
 
     /// Returns the request policy of the route at the given index, or the app's policy if the index is `None`.
@@ -147,7 +167,8 @@ impl Policies {
         !self.routes.is_empty() || !self.app.address_rules.is_empty()
     }
 
-    /// Returns the maximum size of a request body until the request is routed, in bytes; 0 = no limit.
+    /// Returns the request body size limit that is enforced before a request is matched to a route, in bytes; 0 = no
+    /// limit.
     #[inline]
     pub(crate) fn max_body_bytes_before_routing(&self) -> u64 {
         if self.apply_after_routing() { 0 } else { self.app.max_body_bytes }
@@ -174,6 +195,7 @@ struct Builder<'a> {
     previous: &'a PolicyState,
     context: Option<&'a AuthContext<'a>>,
     shared_limits: &'a Arc<SharedLimits>,
+    app_cache: Option<Arc<AppCache>>,
     state: PolicyState,
 }
 
@@ -189,6 +211,7 @@ impl Builder<'_> {
             timeouts,
             retry,
             cors,
+            cache,
             compression,
             skips_log,
         } = own;
@@ -215,9 +238,14 @@ impl Builder<'_> {
                 Override::Off => None,
                 Override::Set(own) => Some(Arc::new(Cors::compile(own)?)),
             },
+            cache: self.cache(cache.resolve(self.config.cache.as_ref())),
             compression: compression.resolve(app.compression.as_ref()).cloned(),
             is_logged: !skips_log,
         })
+    }
+
+    fn cache(&self, config: Option<&crate::config::CacheConfig>) -> Option<Arc<CachePolicy>> {
+        Some(self.app_cache.as_ref()?.policy(config?))
     }
 
     fn rate_limiter(&mut self, route: &str, config: &RateConfig) -> Arc<RateLimiter> {

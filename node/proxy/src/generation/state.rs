@@ -36,7 +36,7 @@ use crate::{
         route::{DEFAULT_POOL, Router},
     },
     limit::admission::ConnectionLimit,
-    metrics::{AppMetrics, AuthMetrics, PortMetrics, TlsMetrics, UdpMetrics},
+    metrics::{AppMetrics, AuthMetrics, CacheMetrics, PortMetrics, TlsMetrics, UdpMetrics},
     net::port_key::PortKey,
     port::{HostClaims, ListenerState, admit::AccessRules, listener_filters::ListenerFilters},
     runtime::client::AppId,
@@ -57,7 +57,7 @@ pub(crate) struct Generation {
     /// generation number.
     pub(crate) uid: u64,
     /// The app's configuration without its routes and pools, which are stored separately in compiled form. This saves
-    /// memory: an empty `BTreeMap` allocates nothing, while one entry costs as much as eleven.
+    /// memory: an empty `BTreeMap` allocates nothing, while a map with one entry allocates as much as one with eleven.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
     /// SHA-256 digest of the app's whole configuration in this config generation.
@@ -162,6 +162,7 @@ pub(crate) struct LocalGeneration {
     pub(crate) pools: Vec<LocalPool>,
     pub(crate) metrics: Rc<AppMetrics>,
     pub(crate) auth_metrics: Option<Rc<AuthMetrics>>,
+    pub(crate) cache_metrics: Option<Rc<CacheMetrics>>,
     pub(crate) users: Rc<LocalUserCount>,
     pub(crate) retries: retry::RetryBudget,
     /// Middleware layers that requests pass through, registered by the program that embeds the proxy; `None` = none.
@@ -211,6 +212,11 @@ impl LocalGeneration {
                 .policies
                 .has_auth()
                 .then(|| worker.registry.add(AuthMetrics::new(&generation.config.app))),
+            cache_metrics: generation
+                .policies
+                .app_cache
+                .as_ref()
+                .map(|_| worker.registry.add(CacheMetrics::new(&generation.config.app))),
             users: Rc::new(LocalUserCount::new(generation, worker.index)),
             retries: retry::RetryBudget::default(),
             layers: Some(&generation.config.layers).filter(|layers| !layers.is_empty()).map(|layers| {
@@ -254,16 +260,15 @@ pub(crate) struct ActiveConfig {
     pub(crate) session_pool: Option<usize>,
 }
 
-/// The two config generations that apply to a listener that was removed from an app while its port still accepts
-/// clients: the last one that had the listener supplies the port settings, and a newer one decides how requests are
-/// handled.
+/// State of a listener that was removed from an app while its port still accepts clients. The last config generation
+/// that had the listener supplies the port settings, and a newer one decides how requests are handled.
 #[derive(Clone)]
 pub(crate) struct RemovedListener {
     /// The last config generation that had the removed listener. Its settings for the port stay in effect until the
     /// port closes.
     last: Arc<Generation>,
-    /// The id of the app's newer config generation, which no longer has this listener. Its request policy applies to
-    /// the listener's traffic until the port closes.
+    /// The id of the newer config generation that removed this listener from the app. That generation's request policy
+    /// applies to the listener's traffic until the port closes.
     successor: u64,
 }
 
@@ -293,17 +298,18 @@ impl ActiveConfig {
         self.removed.as_ref().map_or(&self.generation, |removed| &removed.last)
     }
 
-    /// Whether this listener was removed from the app's configuration and now applies the policy of the newer config
-    /// generation `successor`.
+    /// Whether this listener is still open after its removal from the app's configuration, and applies the request
+    /// policies of the newer config generation `successor`.
     pub(crate) fn follows(&self, successor: &Generation) -> bool {
         self.removed.as_ref().is_some_and(|removed| removed.successor == successor.uid)
     }
 
-    /// Returns the configuration of the listener `key` after the app switches to `successor`, a config generation that
-    /// no longer has this listener.
+    /// Returns the configuration for the still open listener `key` after the app switches to `successor`, a config
+    /// generation that no longer has this listener.
     ///
-    /// HTTP requests are served by the new generation. TCP and UDP sessions keep their targets, but use its IP allow
-    /// and deny lists. If it requires credentials that this listener cannot check, all clients are rejected.
+    /// HTTP requests are served by the new generation. TCP and UDP sessions keep their targets, but use the new
+    /// generation's IP allow and deny lists. If that generation requires credentials that this listener cannot check,
+    /// all clients are rejected.
     pub(crate) fn following(&self, successor: &Arc<Generation>, key: PortKey) -> ActiveConfig {
         let (last, ports) = (self.port_generation(), &successor.config.ports);
         let takes_requests = self.protocol.is_http() && ports.iter().any(|port| port.protocol.is_http());

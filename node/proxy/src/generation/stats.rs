@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use crate::metrics::LATENCY_BUCKETS;
+use crate::{cache::CacheResult, metrics::LATENCY_BUCKETS};
 
 const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
 
@@ -24,7 +24,7 @@ pub struct GenerationStats {
     pub requests: u64,
     /// Number of requests with a 5xx response, from the target or from the proxy.
     pub errors: u64,
-    /// Number of TCP sessions that found no target.
+    /// Number of TCP sessions for which no upstream target could be reached.
     pub unreached: u64,
     /// Number of TCP sessions that the upstream target reset, plus truncated responses, for one config generation.
     /// Resets by a client are not counted, because the configuration does not cause them.
@@ -36,11 +36,19 @@ pub struct GenerationStats {
     /// everything slower. A request is timed from its head to the end of its response, a TCP session from accept until
     /// it is connected to its target.
     pub latency: [u64; BUCKETS],
+    /// Number of requests that were looked up in the HTTP cache.
+    pub cache_lookups: u64,
+    /// Number of requests that were served without a request of their own to a target.
+    pub cache_hits: u64,
 }
 
 /// The traffic statistics of one config generation, with one set of counters per worker.
 #[derive(Debug)]
-pub(crate) struct SharedStats(Box<[Counters]>);
+pub(crate) struct SharedStats {
+    forwarded: Box<[Counters]>,
+    /// The counters for the requests that were served from the HTTP cache; empty if the generation has none.
+    cached: Box<[Counters]>,
+}
 
 #[repr(align(128))]
 #[derive(Debug, Default)]
@@ -50,17 +58,29 @@ struct Counters {
     no_target: AtomicU64,
     resets: AtomicU64,
     rejected: AtomicU64,
+    cache_lookups: AtomicU64,
     latency: [AtomicU64; BUCKETS],
 }
 
 impl SharedStats {
-    pub(crate) fn new(workers: usize) -> SharedStats {
-        SharedStats((0..workers).map(|_| Counters::default()).collect())
+    pub(crate) fn new(workers: usize, has_cache: bool) -> SharedStats {
+        let counters = |count: usize| (0..count).map(|_| Counters::default()).collect();
+        SharedStats { forwarded: counters(workers), cached: counters(if has_cache { workers } else { 0 }) }
     }
 
     pub(crate) fn sum(&self) -> GenerationStats {
+        let cache_hits = self.cached.iter().map(|counters| counters.requests.load(Relaxed)).sum();
+        GenerationStats { cache_hits, ..Self::sum_of(self.forwarded.iter().chain(&self.cached)) }
+    }
+
+    pub(crate) fn sum_forwarded(&self) -> GenerationStats {
+        Self::sum_of(self.forwarded.iter())
+    }
+
+    fn sum_of<'a>(all: impl Iterator<Item = &'a Counters>) -> GenerationStats {
         let mut sum = GenerationStats::default();
-        for counters in &self.0 {
+        for counters in all {
+            sum.cache_lookups += counters.cache_lookups.load(Relaxed);
             sum.requests += counters.requests.load(Relaxed);
             sum.errors += counters.errors.load(Relaxed);
             sum.unreached += counters.no_target.load(Relaxed);
@@ -85,16 +105,21 @@ impl LocalStats {
         LocalStats { shared: Arc::clone(shared), worker }
     }
 
-    pub(crate) fn record_request(&self, status: u16, elapsed: Duration) {
-        if status >= 500 {
-            increment(&self.counters().errors);
+    pub(crate) fn record_request(&self, status: u16, elapsed: Duration, cache: Option<CacheResult>) {
+        let cached = cache.filter(|result| result.is_hit()).and_then(|_| self.shared.cached.get(self.worker));
+        let counters = cached.unwrap_or_else(|| self.counters());
+        if cache.is_some_and(|result| result != CacheResult::Bypass) {
+            increment(&counters.cache_lookups);
         }
-        self.record_latency(elapsed);
+        if status >= 500 {
+            increment(&counters.errors);
+        }
+        counters.record_latency(elapsed);
     }
 
     /// Counts a TCP session. `elapsed` is the time until it was connected to its target.
     pub(crate) fn record_session(&self, elapsed: Duration) {
-        self.record_latency(elapsed);
+        self.counters().record_latency(elapsed);
     }
 
     pub(crate) fn record_no_target(&self) {
@@ -110,14 +135,16 @@ impl LocalStats {
         increment(&self.counters().rejected);
     }
 
+    fn counters(&self) -> &Counters {
+        &self.shared.forwarded[self.worker]
+    }
+}
+
+impl Counters {
     fn record_latency(&self, elapsed: Duration) {
         let seconds = elapsed.as_secs_f64();
-        increment(&self.counters().requests);
-        increment(&self.counters().latency[LATENCY_BUCKETS.partition_point(|bound| *bound < seconds)]);
-    }
-
-    fn counters(&self) -> &Counters {
-        &self.shared.0[self.worker]
+        increment(&self.requests);
+        increment(&self.latency[LATENCY_BUCKETS.partition_point(|bound| *bound < seconds)]);
     }
 }
 

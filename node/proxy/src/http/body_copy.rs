@@ -9,7 +9,7 @@ use flotilla_http::h1::BodyError;
 use tokio::io::AsyncWrite as _;
 
 use super::{
-    body::{BodyDecoder, BodyReader, MessageWriter, TransferError},
+    body::{BodyDecoder, BodyReader, BodySource, MessageWriter, TransferError},
     compress::{CompressedBody, Compressor},
     connection::{CloseAction, Downstream},
     deadline::{Deadline, TimeoutKind},
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     config::Timeouts,
-    metrics::AppMetrics,
+    metrics::{AppMetrics, LocalCounter},
     net::close::CloseReason,
     runtime::{clock::Expiry, read_buf::ReadBuffer},
     upstream::conn::UpstreamIo,
@@ -238,40 +238,36 @@ impl<C: Downstream> BodyCopy<'_, C> {
             buffers: &worker.buffers,
             received: &metrics.received_upstream,
         };
-        if let Some(chain) = chain.as_deref_mut().filter(|chain| chain.filters_body(Direction::Response)) {
-            let mut filtered_body =
-                FilteredBody { source: &mut response, chain, direction: Direction::Response };
-            return match compressor {
-                None => response_writer.poll_write_message(
-                    cx,
-                    &mut filtered_body,
-                    &mut **io,
-                    &metrics.sent_client,
-                ),
-                Some(compressor) => {
-                    let mut compressed_body = CompressedBody { source: &mut filtered_body, compressor };
-                    response_writer.poll_write_message(
-                        cx,
-                        &mut compressed_body,
-                        &mut **io,
-                        &metrics.sent_client,
-                    )
-                }
-            };
+        let chain = chain.as_deref_mut().filter(|chain| chain.filters_body(Direction::Response));
+        let (to, sent) = (&mut **io, &metrics.sent_client);
+        match (chain, compressor.as_deref_mut()) {
+            (None, None) => splice::poll_send(cx, &worker.pipes, response_writer, &mut response, to, sent),
+            transforms => poll_transformed(cx, response_writer, &mut response, transforms, to, sent),
         }
-        match compressor {
-            None => splice::poll_send(
-                cx,
-                &worker.pipes,
-                response_writer,
-                &mut response,
-                &mut **io,
-                &metrics.sent_client,
-            ),
-            Some(compressor) => {
-                let mut compressed_body = CompressedBody { source: &mut response, compressor };
-                response_writer.poll_write_message(cx, &mut compressed_body, &mut **io, &metrics.sent_client)
-            }
+    }
+}
+
+/// Writes a response body to the client, through the WebAssembly filters and the compressor if there are any.
+pub(super) fn poll_transformed<S: BodySource, C: Downstream>(
+    cx: &mut Context<'_>,
+    writer: &mut MessageWriter,
+    source: &mut S,
+    (chain, compressor): (Option<&mut FilterChain>, Option<&mut Compressor>),
+    to: &mut C,
+    sent: &LocalCounter,
+) -> Poll<Result<(), TransferError>> {
+    let direction = Direction::Response;
+    match (chain.filter(|chain| chain.filters_body(direction)), compressor) {
+        (None, None) => writer.poll_write_message(cx, source, to, sent),
+        (None, Some(compressor)) => {
+            writer.poll_write_message(cx, &mut CompressedBody { source, compressor }, to, sent)
+        }
+        (Some(chain), None) => {
+            writer.poll_write_message(cx, &mut FilteredBody { source, chain, direction }, to, sent)
+        }
+        (Some(chain), Some(compressor)) => {
+            let source = &mut FilteredBody { source, chain, direction };
+            writer.poll_write_message(cx, &mut CompressedBody { source, compressor }, to, sent)
         }
     }
 }

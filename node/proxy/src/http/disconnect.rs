@@ -14,7 +14,7 @@ use std::{
 use super::body::BodyReader;
 use crate::net::body_io::{BodyIo, Disconnected};
 
-/// Tracks whether the sender of a body is still connected, as far as is known.
+/// Tracks whether the peer that sends an HTTP body is still connected, as far as is known.
 #[derive(Default)]
 pub(crate) enum DisconnectWatch {
     /// The peer that sends the HTTP body has not closed its write side of the connection.
@@ -47,16 +47,19 @@ impl DisconnectWatch {
 }
 
 impl<R: BodyIo> BodyReader<'_, R> {
-    /// Ready once the peer has disconnected. Bytes that it sends meanwhile are buffered, as many as fit.
+    /// Polls until the peer that sends an HTTP body has disconnected. Bytes that it sends meanwhile are kept in the
+    /// read buffer, as many as fit.
     pub(crate) fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.release();
         if self.io.is_framed() {
             return self.io.poll_peer_closed(cx);
         }
         ready!(self.io.poll_registered(cx));
+        // Decoded body bytes stay in the read buffer until they are forwarded, and a read may overwrite them.
+        let has_unsent_bytes = !self.decoder.decoded().is_empty();
         loop {
             match &mut self.decoder.sender {
-                DisconnectWatch::Open if self.read_buf.is_full() => return Poll::Pending,
+                DisconnectWatch::Open if has_unsent_bytes || self.read_buf.is_full() => return Poll::Pending,
                 DisconnectWatch::Open => match ready!(self.read_buf.poll_fill(cx, self.buffers, self.io)) {
                     Ok(n) if n > 0 => self.received.add(n as u64),
                     last_read => self.decoder.sender = DisconnectWatch::from_last_read(&last_read),

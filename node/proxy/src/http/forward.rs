@@ -15,6 +15,7 @@ use self::{
         request_filters, rewrite,
     },
     buffer::{Reservation, buffer_body},
+    cache::CacheExchange,
     downstream::DownstreamBody,
     rate_limit::{RateLimitHeaders, limit_rate, wait_for_rate_limits},
     respond::{
@@ -51,6 +52,7 @@ use crate::{
 
 mod admit;
 mod buffer;
+mod cache;
 mod downstream;
 pub(crate) mod phases;
 mod rate_limit;
@@ -64,7 +66,7 @@ pub(crate) struct RequestBuffers {
     pub(super) response: Head,
     /// Decodes the request body from the client.
     pub(super) upload: BodyDecoder,
-    /// Writes the request to the endpoint.
+    /// The writer that sends the HTTP request to the upstream endpoint.
     pub(super) request_writer: MessageWriter,
     /// Decodes the framing of the response body received from the upstream endpoint.
     pub(super) download: BodyDecoder,
@@ -142,8 +144,8 @@ struct Exchange {
     held: HeldTime,
     /// Whether the app is paused and its queue was too full to hold the request.
     is_hold_refused: bool,
-    /// Whether the request counts in the statistics of its config generation. It does not if a ban, a pause or
-    /// maintenance rejects it, because the generation is not the cause.
+    /// Whether the request counts in the statistics of its config generation. It does not if it is rejected because the
+    /// client is banned or the app is paused or in maintenance, since the generation is not the cause.
     is_counted: bool,
     /// The status code that is recorded for the request.
     status: u16,
@@ -161,8 +163,10 @@ struct Exchange {
     accept_encoding: Option<ContentCoding>,
     /// The HTTP/3 port to advertise, as seen by the client; `None` if HTTP/3 is not available.
     http3_port: Option<u16>,
-    /// The filter state of this request; `None` if the app has no filters.
+    /// The state of this request's WebAssembly filter chain; `None` if the app has no filters.
     filter_chain: Option<Box<FilterChain>>,
+    /// The request's state in the HTTP cache; `None` if neither the app nor any of its routes has one.
+    cache: Option<Box<CacheExchange>>,
     /// Whether a WebAssembly filter may change the length of the response body.
     length_may_change: bool,
     /// The request's access log record; `None` if the request is neither logged nor traced.
@@ -206,6 +210,7 @@ impl Exchange {
             accept_encoding: None,
             http3_port: None,
             filter_chain: None,
+            cache: None,
             length_may_change: false,
             log_record: None,
             worker_config,
@@ -252,13 +257,18 @@ impl Drop for Exchange {
         let elapsed_time =
             self.first_byte.filter(|_| self.ends_at_first_byte).unwrap_or_else(|| self.start.elapsed());
         metrics.request_duration.record(elapsed_time);
+        let cache_result = self.cache.as_ref().and_then(|cache| cache.result);
+        if let Some(result) = cache_result {
+            self.worker_config.local.cache_metrics.iter().for_each(|metrics| result.count(metrics));
+            self.log_record.iter_mut().for_each(|log_record| log_record.set_cache_result(result));
+        }
         if let Some(stats) = self.worker_config.stats.as_ref().filter(|_| self.is_counted) {
             let served = if self.held.was_held() {
                 elapsed_time.saturating_sub(self.held.duration())
             } else {
                 elapsed_time
             };
-            stats.record_request(self.status, served);
+            stats.record_request(self.status, served, cache_result);
         }
         self.worker_config.port_metrics.record_request(self.route, self.status, elapsed_time);
         if let Some(log_record) = self.log_record.take().filter(|_| self.policy().is_logged) {
@@ -292,6 +302,9 @@ pub(crate) async fn serve_request<C: Downstream>(
         let parsed = parse(connection, exchange, bufs)?;
         // Normalise, and match route.
         let mut destination = match_route(connection, exchange, bufs, parsed)?;
+        if exchange.worker_config.local.generation.policies.app_cache.is_some() {
+            cache::record_url(exchange, &bufs.request);
+        }
         // Access.
         client_certificate(connection, exchange, &mut bufs.request);
         // Held requests are released together, which is not a burst that their clients have caused.
@@ -319,16 +332,46 @@ pub(crate) async fn serve_request<C: Downstream>(
         };
         // Rewrite.
         rewrite(connection, exchange, bufs)?;
+        // Layers.
+        let layered = match exchange.worker_config.local.layers.is_some() {
+            true => Box::pin(request_layers(connection, exchange, &mut bufs.request)).await?,
+            false => None,
+        };
+        // All decisions on the path are made. The cache key and the signature must cover what the target receives.
+        let pool = &exchange.worker_config.local.pools[routed.pool].config;
+        phases::address_to_pool(pool, exchange.original_path.take().as_deref(), &mut bufs.request);
+        // Cache.
+        let is_cached = exchange.cache.is_some()
+            && match cache::look_up(connection, exchange, bufs, &routed) {
+                cache::Next::Respond => true,
+                cache::Next::Forward => false,
+                cache::Next::Wait(outcome) => {
+                    Box::pin(cache::wait(connection, exchange, bufs, outcome)).await?
+                }
+            };
         // Upstream.
-        let (upstream_response, layered) = forward_upstream(connection, exchange, bufs, routed).await?;
-        if exchange.is_tunnel(&bufs.response) {
-            return switch_protocols(connection, exchange, bufs, upstream_response)
-                .await
-                .map(ResponseKind::Tunnel);
-        }
+        let upstream_response = match is_cached {
+            true => None,
+            false => match forward_upstream(connection, exchange, bufs, &routed).await {
+                result if exchange.cache.is_some() => {
+                    cache::handle_response(connection, exchange, bufs, result)?
+                }
+                result => Some(result?),
+            },
+        };
+        add_affinity_cookies(connection, exchange, &routed, upstream_response.as_ref(), &mut bufs.response);
+        let upstream_response = match upstream_response {
+            Some(upstream_response) if exchange.is_tunnel(&bufs.response) => {
+                return switch_protocols(connection, exchange, bufs, upstream_response)
+                    .await
+                    .map(ResponseKind::Tunnel);
+            }
+            upstream_response => upstream_response,
+        };
         // Response filters.
         if layered.is_some() || exchange.filter_chain.is_some() {
-            Box::pin(response_filters(connection, exchange, &mut bufs.response, &upstream_response, layered))
+            let upstream_response = upstream_response.as_ref();
+            Box::pin(response_filters(connection, exchange, &mut bufs.response, upstream_response, layered))
                 .await?;
         }
         // Response headers.
@@ -340,6 +383,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         Ok(ResponseKind::Body(upstream_response, plan)) => {
             stream_body(connection, exchange, bufs, upstream_response, plan).await
         }
+        Ok(ResponseKind::Cached(plan)) => cache::send_cached_body(connection, exchange, bufs, plan).await,
         Ok(ResponseKind::Tunnel(keep_alive)) => keep_alive,
         // A local response also passes the filters that have seen its request.
         Err(error) => send_local_response(connection, exchange, bufs, error).await,
@@ -351,15 +395,26 @@ pub(crate) async fn serve_request<C: Downstream>(
     keep_alive
 }
 
-/// Passes the request through the tower middleware layers, signs it if configured, sends it upstream and receives the
-/// response head. Also returns the suspended layers, which still have to process that response head.
+/// Passes the request through the tower middleware layers. Returns the suspended layers, which still have to process the
+/// response head.
+async fn request_layers<C: Downstream>(
+    Connection { worker, deadline, client_info, .. }: &mut Connection<C>,
+    exchange: &Exchange,
+    request: &mut Head,
+) -> Result<Option<MiddlewareCall>, ProxyError> {
+    let Some(stack) = &exchange.worker_config.local.layers else { return Ok(None) };
+    deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
+    MiddlewareCall::on_request(stack, request, client_info, deadline, &worker.clock).await.map(Some)
+}
+
+/// Signs the request if that is configured, sends it upstream and receives the response head.
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn forward_upstream<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
-    routed: RoutedRequest,
-) -> impl Future<Output = Result<(UpstreamResponse, Option<MiddlewareCall>), ProxyError>> {
+    routed: &RoutedRequest,
+) -> impl Future<Output = Result<UpstreamResponse, ProxyError>> {
     async move {
         let worker_config = Rc::clone(&exchange.worker_config);
         let policy = worker_config.local.generation.policies.of(exchange.route);
@@ -367,26 +422,6 @@ fn forward_upstream<C: Downstream>(
         let Connection { io, read_buf, deadline, client_info, private_conns, .. } = connection;
         let RequestBuffers { request, response, upload, request_writer, response_writer, .. } = bufs;
         let has_body = routed.body != Framing::Length(0);
-        let layered = match &worker_config.local.layers {
-            None => None,
-            Some(stack) => {
-                let timeout = policy.timeouts.response_header;
-                deadline.start(&worker.clock, TimeoutKind::Upstream, timeout);
-                Some(
-                    Box::pin(MiddlewareCall::on_request(
-                        stack,
-                        request,
-                        client_info,
-                        deadline,
-                        &worker.clock,
-                    ))
-                    .await?,
-                )
-            }
-        };
-        // All decisions on the path are made. The signature must cover what the target receives.
-        let pool = &worker_config.local.pools[routed.pool];
-        phases::address_to_pool(&pool.config, exchange.original_path.take().as_deref(), request);
         for (auth, _) in &policy.auth {
             auth.sign(client_info, request)?;
         }
@@ -457,20 +492,30 @@ fn forward_upstream<C: Downstream>(
         if let Some(log_record) = &exchange.log_record {
             log_record.attempt_log.set_last_target(&upstream_response.in_flight.0.address);
         }
-        if let Some(cookie) = &exchange.pool_cookie {
-            cookie.add_to(response, client_info.is_secure());
-        }
-        if pool.is_sticky()
-            && let Some(sticky) = &pool.view(&worker).sticky
-        {
-            sticky.set_cookie(
-                routed.hash_key,
-                &upstream_response.in_flight.0.address,
-                client_info.is_secure(),
-                response,
-            );
-        }
-        Ok((upstream_response, layered))
+        Ok(upstream_response)
+    }
+}
+
+/// Adds the cookies that keep a client with its pool and its endpoint. They are added after the cache has stored the
+/// response, because they are for one client.
+#[inline]
+fn add_affinity_cookies<C>(
+    Connection { worker, client_info, .. }: &Connection<C>,
+    exchange: &Exchange,
+    routed: &RoutedRequest,
+    upstream_response: Option<&UpstreamResponse>,
+    response: &mut Head,
+) {
+    if let Some(cookie) = &exchange.pool_cookie {
+        cookie.add_to(response, client_info.is_secure());
+    }
+    let pool = &exchange.worker_config.local.pools[routed.pool];
+    let forwarded_to = upstream_response.map(|upstream| &upstream.in_flight.0.address);
+    if pool.is_sticky()
+        && let Some(endpoint) = forwarded_to.or_else(|| exchange.cache.as_ref()?.endpoint.as_ref())
+        && let Some(sticky) = &pool.view(worker).sticky
+    {
+        sticky.set_cookie(routed.hash_key, endpoint, client_info.is_secure(), response);
     }
 }
 

@@ -76,7 +76,7 @@ pub(crate) enum Key<'a> {
     Route(&'a str),
 }
 
-/// The client has sent too many requests.
+/// The error for a request that was rejected because the client exceeded a rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RateLimited {
     /// How long a rate-limited client has to wait until its next request is accepted.
@@ -103,7 +103,8 @@ pub(crate) struct Decision {
 
 impl RateLimitId {
     /// Returns the id of a rate limit. `route` is the name of its route, or empty for an app-level limit. `earlier`
-    /// holds the app's rate limiters that precede it in the configuration.
+    /// holds the app's preceding rate limiters, which determine the number that distinguishes several limits of one
+    /// route.
     pub(crate) fn new(
         app: &Arc<str>,
         route: &str,
@@ -160,6 +161,13 @@ impl RateLimiter {
             Store::Node(buckets) => Check::Decided(buckets.check(key.normalize(), now)),
             Store::Shared(buckets) => buckets.check(key.normalize(), now),
         }
+    }
+
+    /// Whether a client that the rate limit rejects is to be banned. That is not so while a fleet-wide limit is lowered
+    /// because nodes are out of contact, since the client may be within the configured rate.
+    pub(crate) fn bans_clients(&self) -> bool {
+        let is_reduced = matches!(&self.store, Store::Shared(buckets) if buckets.is_reduced());
+        !self.config.ban_for.is_zero() && !is_reduced
     }
 
     /// Returns the number of requests that this node has checked against the rate limit.

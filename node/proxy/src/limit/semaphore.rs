@@ -87,7 +87,7 @@ impl WaitQueue {
 
     /// Wakes the first request in the wait queue, because a concurrency permit may be available. A request that is
     /// enqueued later needs no wakeup, because it checks for a free permit itself.
-    pub(super) fn wake_first(&self) {
+    pub(crate) fn wake_first(&self) {
         if !self.is_empty()
             && let Some((_, first)) = lock(&self.state).waiters.front()
         {

@@ -34,6 +34,9 @@ use rate::{ReportedRate, SharedBuckets};
 /// How often the program that embeds the proxy should report the proxy's usage of fleet-wide rate and concurrency
 /// limits to the node that aggregates them, while they are in use. Urgent reports are sent immediately.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the proxy's usage of fleet-wide rate limits should be reported to the node that aggregates it, while every
+/// client is far below its limit. Reports at [`REPORT_INTERVAL`] would add more than 5 % to a busy proxy's CPU time.
+pub const MINOR_REPORT_INTERVAL: Duration = Duration::from_millis(120);
 /// Maximum number of rate limit keys in one usage report to the node that aggregates fleet-wide limits. Further keys go
 /// into the next report, which is then sent immediately.
 const REPORT_KEYS_MAX: usize = 8192;
@@ -49,13 +52,14 @@ pub struct SharedLimits {
     /// The number of proxies that are assumed to share a fleet-wide limit, until the node that aggregates their usage
     /// reports the exact number.
     nodes: AtomicU32,
-    /// When this proxy created its oldest usage report to which the node that aggregates fleet-wide limits has not
-    /// replied, in nanoseconds since `epoch`; `u64::MAX` if there is none.
+    /// When this proxy created its oldest unanswered usage report to the node that aggregates fleet-wide limits, in
+    /// nanoseconds since the reference instant `epoch`; `u64::MAX` if there is none.
     unanswered_since: AtomicU64,
     /// The fleet-wide rate limits with usage that this proxy has yet to report to the node that aggregates them.
     changed_rates: Mutex<Vec<Arc<SharedBuckets>>>,
     leases: Leases,
     late_decisions: AtomicU64,
+    minor_change: Notify,
     changed: Notify,
     urgent: Notify,
 }
@@ -91,6 +95,7 @@ impl Default for SharedLimits {
             changed_rates: Mutex::default(),
             leases: Leases::default(),
             late_decisions: AtomicU64::new(0),
+            minor_change: Notify::new(),
             changed: Notify::new(),
             urgent: Notify::new(),
         }
@@ -116,6 +121,12 @@ impl SharedLimits {
     /// aggregates them.
     pub async fn changed(&self) {
         self.changed.notified().await;
+    }
+
+    /// Waits until this proxy has allowed requests under a fleet-wide rate limit that are so far below the limit that
+    /// their report to the aggregating node can wait for [`MINOR_REPORT_INTERVAL`].
+    pub async fn minor_change(&self) {
+        self.minor_change.notified().await;
     }
 
     /// Waits until this proxy must send its usage counts immediately to the node that coordinates fleet-wide limits,

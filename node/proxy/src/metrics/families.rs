@@ -207,6 +207,13 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
                 &[APP, ("result", &["ok", "failed", "too_large", "over_limit", "unfinished"])],
                 "Requests selected for mirroring to another pool, by result",
             ),
+            counter(
+                "flotilla_cache_requests_total",
+                &[APP, ("result", &["hit", "stale", "collapsed", "revalidated", "miss", "bypass"])],
+                "Requests to routes with an HTTP cache, by how the cache handled them",
+            ),
+            gauge("flotilla_cache_used_bytes", &[], "Memory of the cached responses of all apps"),
+            gauge("flotilla_cache_capacity_bytes", &[], "Memory that cached responses may use"),
             counter("flotilla_http_compressed_total", &[APP], "Responses compressed by the proxy"),
             counter(
                 "flotilla_http_compressed_bytes_total",

@@ -182,7 +182,8 @@ impl PortSockets {
         }
     }
 
-    /// Clears the minimum TTL that an accepted connection may have inherited after [`PortSockets::reject_new_handshakes`].
+    /// Clears the minimum IP TTL that an accepted connection may have inherited from its listening socket, where
+    /// [`PortSockets::reject_new_handshakes`] can set it to drop new SYNs.
     pub(crate) fn prepare_accepted(&self, connection: &TcpStream) {
         if self.drops_syns.load(SeqCst)
             && let Err(error) = lift_hop_limit(&SockRef::from(connection))
@@ -299,7 +300,7 @@ fn close_horizon_for(retries: u32) -> Duration {
     Duration::from_secs((1 << doublings) - 1 + 1)
 }
 
-/// Replaces `::`, which means IPv4 and IPv6, by the IPv4 address if the kernel has no IPv6.
+/// Replaces the dual-stack wildcard address `::` with `0.0.0.0` if the kernel has no IPv6.
 fn supported_address(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(v6) if v6.is_unspecified() && !has_ipv6() => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -379,7 +380,8 @@ mod tests {
             let port = other.local_addr().unwrap().as_socket().unwrap().port();
             let refused = PortSockets::bind(local(port, transport), 2).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::AddrInUse);
-            let owner = owner::of_port(port, transport).expect("our own process is visible to us");
+            let owner = owner::of_address(([127, 0, 0, 1], port).into(), transport)
+                .expect("our own process is visible to us");
             assert!(owner.contains(&format!("pid {}", std::process::id())), "{owner}");
         }
     }

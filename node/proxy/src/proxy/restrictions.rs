@@ -8,6 +8,7 @@ use super::Proxy;
 use crate::{
     bans::Bans,
     config::CheckKind,
+    control::{Compiled, PrepareError},
     event_loop::WorkerCommand,
     suspension::{Activity, Suspension},
 };
@@ -30,6 +31,12 @@ impl Proxy {
         let before = self.0.shared.suspensions.apps();
         self.0.shared.suspensions.set(apps);
         self.0.notify_changed(&before.into_iter().chain(apps.keys().cloned()).collect());
+    }
+
+    /// During [`Proxy::shutdown`], switches an app's remaining connections to a new config generation, so that the
+    /// requests and sessions that are queued for a paused app go to its new targets. No port is opened.
+    pub fn serve_remaining(&self, app: &Compiled) -> Result<(), PrepareError> {
+        self.0.state().serve_remaining(app, &self.0.compiler())
     }
 
     /// Whether the app is paused or in maintenance, according to the last call of [`Proxy::set_suspensions`].

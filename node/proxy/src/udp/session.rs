@@ -25,8 +25,8 @@ pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The local address that the client sent its datagrams to, if the UDP port listens on several addresses.
     pub(super) local: Option<LocalAddr>,
-    /// The upstream endpoint and the config generation of a UDP session that covers only one request datagram and its
-    /// responses; `None` if the session forwards all datagrams of its client.
+    /// The upstream endpoint and the config generation, which are part of a UDP session's key if the session covers
+    /// only one request datagram and its responses; `None` if the session forwards all datagrams of its client.
     pub(super) route: Option<(usize, u64)>,
 }
 
@@ -60,8 +60,8 @@ pub(super) struct SessionState {
     responses_per_request: u32,
     pending_responses: u64,
     has_response: bool,
-    /// Whether the session's first datagram is a retry, and was therefore already counted in the metrics when it was
-    /// sent to the target that refused it.
+    /// Whether the UDP session's first datagram is a retry after another upstream target refused it, and so has already
+    /// been counted in the metrics.
     is_counted: bool,
     received: u64,
     sent: u64,
@@ -140,7 +140,7 @@ impl SessionState {
         !has_pending
     }
 
-    /// Records datagrams received from the target.
+    /// Updates a UDP session's counters for datagrams received from its upstream target.
     pub(super) fn on_response(&mut self, worker: &Worker, length: usize, datagrams: u64) {
         self.metrics.received_upstream.add(length as u64);
         self.metrics.sent_client.add(length as u64);
@@ -156,6 +156,12 @@ impl SessionState {
         if self.pending_responses == 0 {
             self.retry_datagram.clear();
         }
+    }
+
+    /// Whether the UDP session forwards all of a client's datagrams to an endpoint that service discovery has removed.
+    /// A host that is gone sends no "port unreachable", and the client's datagrams would keep the session alive forever.
+    pub(super) fn has_lost_endpoint(&self) -> bool {
+        self.responses_per_request == 0 && self.picked.is_removed()
     }
 
     /// Whether the UDP session has received all the response datagrams that it expects from its target.

@@ -85,7 +85,7 @@ impl ConcurrencyLimits {
         // Sessions that were opened under a limit per node count too, even if this node gets no new ones.
         for (name, pool) in &config.pools {
             let (_, hard @ 1..) = pool.target_limits(&config.limits) else { continue };
-            if pool.limit_scope.unwrap_or(config.limits.scope) == LimitScope::Fleet {
+            if pool.target_limit_scope(&config.limits) == LimitScope::Fleet {
                 fleet_limit_max = fleet_limit_max.max(hard);
                 for (address, semaphore) in lock(&limits.pool(name).addresses).iter() {
                     let resource = Resource::Target { pool: name.clone(), address: address.to_string() };
@@ -155,7 +155,8 @@ impl ConcurrencyLimits {
 }
 
 impl PoolLimits {
-    /// Returns the semaphore of an upstream address; `None` if no worker has used the address yet.
+    /// Returns the semaphore that limits concurrent requests and sessions to an upstream address; `None` if no worker
+    /// has used the address yet.
     pub(crate) fn existing_semaphore(&self, address: &Address) -> Option<Arc<Semaphore>> {
         lock(&self.addresses).get(address)?.upgrade()
     }

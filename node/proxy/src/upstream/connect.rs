@@ -21,7 +21,10 @@ use std::{
     path::Path,
     pin::pin,
     rc::Rc,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -78,7 +81,7 @@ const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// refused the connection. Any further ones fail without that retry.
 const CONNECT_RETRIES_WAITING_MAX: usize = 1_000;
 
-/// The reason why no endpoint could be connected to.
+/// The reason why no connection to any upstream endpoint could be established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectError {
     /// Connecting failed for every upstream endpoint that could be tried.
@@ -97,7 +100,7 @@ pub(crate) struct Attempts<'a> {
     tried: Vec<u32>,
     deadline: u64,
     options: SocketOptionTiming,
-    /// HTTP version that the request requires, where the version is negotiated by ALPN.
+    /// HTTP version that the request requires of the upstream connection, if the version is negotiated by ALPN.
     required_protocol: UpstreamProtocol,
     /// The last backoff delay after every endpoint refused the connection; zero before the first one.
     backoff: Duration,
@@ -140,7 +143,7 @@ pub(crate) struct PendingQueue<'a> {
 }
 
 impl PendingQueue<'_> {
-    /// Returns how long a request or session that is queued now may wait.
+    /// Returns how long a request or session that is queued now may wait for upstream capacity.
     pub(crate) fn timeout(self) -> Duration {
         self.concurrency
             .map_or(self.limits.pending_timeout, |concurrency| concurrency.pending_timeout(self.limits))
@@ -148,7 +151,8 @@ impl PendingQueue<'_> {
 }
 
 impl PendingGuard {
-    /// Counts one more pending request; `None` if the queue is full or queueing is disabled.
+    /// Takes a place in the queue of requests that wait because a concurrency limit is reached; `None` if the queue is
+    /// full or queueing is disabled.
     pub(crate) fn acquire(services: &Services, queue: PendingQueue<'_>) -> Option<PendingGuard> {
         let PendingQueue { limits, concurrency, metrics } = queue;
         let Some(permit) = concurrency.and_then(|concurrency| concurrency.try_acquire_pending(limits)) else {
@@ -202,6 +206,7 @@ pub(crate) struct PickedEndpoint {
 pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
     stats: Option<Arc<EndpointStats>>,
+    is_removed: Option<Arc<AtomicBool>>,
     is_half_open: bool,
     picked_at: Option<Instant>,
     /// The app name with which per-target metrics are labelled; `None` if they are disabled for the app.
@@ -211,6 +216,11 @@ pub(crate) struct SessionEndpoint {
 impl SessionEndpoint {
     pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
         &self.in_flight.0
+    }
+
+    /// Whether service discovery has removed the session's endpoint.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.is_removed.as_ref().is_some_and(|is_removed| is_removed.load(Relaxed))
     }
 
     /// Records a session's success or failure in the statistics of its upstream endpoint, as [`Attempts::report`] does.
@@ -298,7 +308,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Picks an endpoint even if other requests are queued for capacity.
+    /// Picks an upstream endpoint immediately, even if other requests are queued at a concurrency limit.
     fn pick_bypassing_queue(&self, services: &Services) -> Result<PickedEndpoint, PickError> {
         let mut picked = self.pool.pick(services, &self.view, self.key, &self.tried)?;
         if self.view.set.has_dual_stack {
@@ -430,8 +440,10 @@ impl<'a> Attempts<'a> {
     /// or failure.
     #[cfg(target_os = "linux")]
     pub(crate) fn session_endpoint(&self, picked: PickedEndpoint) -> SessionEndpoint {
-        let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
+        let Endpoint { stats, is_half_open, is_removed, .. } =
+            &self.view.set.endpoints[picked.index as usize];
         SessionEndpoint {
+            is_removed: is_removed.clone(),
             in_flight: picked.in_flight,
             stats: stats.clone(),
             is_half_open: *is_half_open,
@@ -606,7 +618,8 @@ impl<'a> Attempts<'a> {
     }
 }
 
-/// Opens a connection in advance. Returns `None` on failure, which is counted in the metrics.
+/// Opens a connection to an upstream endpoint before any request needs it. Returns `None` on failure, which is counted
+/// in the metrics.
 pub(crate) async fn preconnect(
     clock: &Clock,
     timer: &Timer,
@@ -738,7 +751,8 @@ async fn dial_tcp(
     Ok(stream)
 }
 
-/// Disables TCP_USER_TIMEOUT, for tunnels, whose lifetime only the two peers can decide.
+/// Disables `TCP_USER_TIMEOUT` on an upstream connection that has become a tunnel, so that only the client and the
+/// server decide when it ends.
 pub(crate) fn disable_user_timeout(stream: &TcpStream) {
     // This fails for Unix sockets, which have no such timeout.
     #[cfg(target_os = "linux")]

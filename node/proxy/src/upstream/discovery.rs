@@ -12,7 +12,10 @@ use super::{
 
 /// Name of the service discovery source that resolves targets such as `docker:app=web`.
 const DOCKER: &str = "docker";
-/// Prefix of targets that use any service discovery source other than Docker: `custom:NAME:QUERY`.
+/// Prefixes of the upstream targets that are looked up in Kubernetes or Consul. Each prefix, including its colon, is
+/// also the name of the discovery source, so that `custom:consul:QUERY` still refers to a custom source named `consul`.
+const REGISTRY_PREFIXES: [&str; 2] = ["k8s:", "consul:"];
+/// Prefix of targets that use a custom service discovery source: `custom:NAME:QUERY`.
 const CUSTOM_PREFIX: &str = "custom:";
 
 /// A service discovery source, which resolves a target to its endpoints.
@@ -31,41 +34,82 @@ pub struct Endpoints {
     is_udp: bool,
 }
 
+/// An endpoint that a service discovery [`Source`] has found, with the attributes that load balancing uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiscoveredEndpoint {
+    pub address: SocketAddr,
+    /// The endpoint's share of the traffic, relative to the other endpoints of its target. The largest weight
+    /// corresponds to the weight of the target.
+    pub weight: u16,
+    /// The zone for zone-aware load balancing; `None` = the zone of the target.
+    pub zone: Option<String>,
+    /// Whether the endpoint is shutting down. It then gets new traffic only if no other endpoint of its pool is
+    /// available.
+    pub is_terminating: bool,
+    /// Identifies the server that this endpoint belongs to, so that its IPv4 and IPv6 endpoints count as one dual-stack
+    /// host.
+    pub host: Option<String>,
+}
+
+impl DiscoveredEndpoint {
+    /// Creates an endpoint with weight 1 and no other attributes.
+    pub fn new(address: SocketAddr) -> Self {
+        Self { address, weight: 1, zone: None, is_terminating: false, host: None }
+    }
+}
+
 impl Endpoints {
-    /// Whether the discovered endpoints are for apps that have only UDP ports. Service discovery runs separately for
-    /// such apps, even if other apps use the same query.
+    /// Whether the discovered endpoints will receive only UDP traffic. A service that is used for both TCP and UDP is
+    /// discovered once for each protocol.
     pub fn is_udp(&self) -> bool {
         self.is_udp
     }
 
-    /// Replaces the endpoints with these addresses. Endpoints that remain keep their sessions, counters and health state.
+    /// Replaces the upstream endpoints that a service discovery source has found with these addresses. Endpoints that
+    /// remain keep their sessions, counters and health state.
     pub fn set(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
-        let mut addresses: Vec<SocketAddr> = addresses.into_iter().collect();
-        addresses.sort_unstable();
-        addresses.dedup();
-        let resolved = (0..=u16::MAX).zip(addresses).map(|(host, address)| ResolvedAddress {
-            ip: address.ip(),
-            host,
-            service: Some(SrvData { priority: 0, weight: 1, port: address.port() }),
+        self.set_discovered(addresses.into_iter().map(DiscoveredEndpoint::new));
+    }
+
+    /// Replaces the endpoints like [`Endpoints::set`], with weights, zones and termination state. If an address is
+    /// listed twice, an entry that is not terminating wins. Endpoints beyond the first 65,536 are ignored.
+    pub fn set_discovered(&self, endpoints: impl IntoIterator<Item = DiscoveredEndpoint>) {
+        let mut endpoints: Vec<DiscoveredEndpoint> = endpoints.into_iter().collect();
+        endpoints.sort_by_key(|endpoint| (endpoint.address, endpoint.is_terminating));
+        endpoints.dedup_by_key(|endpoint| endpoint.address);
+        let mut hosts = BTreeMap::new();
+        let addresses = (0..=u16::MAX).zip(&endpoints).map(|(index, endpoint)| ResolvedAddress {
+            ip: endpoint.address.ip(),
+            host: endpoint.host.as_ref().map_or(index, |host| *hosts.entry(host).or_insert(index)),
+            service: Some(SrvData {
+                priority: endpoint.is_terminating.into(),
+                weight: endpoint.weight,
+                port: endpoint.address.port(),
+            }),
         });
-        NameState { resolution: Resolution::Resolved, addresses: resolved.collect() }.publish(&self.sender);
+        let addresses = addresses.collect();
+        let zones = endpoints.into_iter().filter_map(|endpoint| Some((endpoint.address, endpoint.zone?)));
+        NameState { resolution: Resolution::Resolved, addresses, zones: Some(Arc::new(zones.collect())) }
+            .publish(&self.sender);
     }
 
-    /// Reports why discovery failed. The last published endpoints remain in use.
+    /// Reports why service discovery failed for an upstream target. The endpoints that were last discovered remain in
+    /// use.
     pub fn set_error(&self, reason: impl Into<String>) {
-        let addresses = Arc::clone(&self.sender.borrow().addresses);
-        NameState { resolution: Resolution::Failed(reason.into()), addresses }.publish(&self.sender);
+        let last = self.sender.borrow().clone();
+        NameState { resolution: Resolution::Failed(reason.into()), ..last }.publish(&self.sender);
     }
 
-    /// Removes all endpoints, and reports why the target has none.
+    /// Removes all endpoints that service discovery has published for an upstream target, and records the reason.
     pub fn clear(&self, reason: impl Into<String>) {
-        NameState { resolution: Resolution::Failed(reason.into()), addresses: Arc::new([]) }
+        NameState { resolution: Resolution::Failed(reason.into()), addresses: Arc::new([]), zones: None }
             .publish(&self.sender);
     }
 }
 
-/// The registry of discovery sources. Targets use `docker:QUERY` for the source named `docker`, and `custom:NAME:QUERY`
-/// for all others.
+/// The registry of discovery sources. Targets use `docker:QUERY` for the source named `docker`, `k8s:QUERY` and
+/// `consul:QUERY` for those named `k8s:` and `consul:`, and `custom:NAME:QUERY` for all others.
 #[derive(Clone, Default)]
 pub struct Sources(BTreeMap<String, Arc<dyn Source>>);
 
@@ -86,9 +130,13 @@ impl Sources {
 }
 
 /// Splits a target into source name and query; `None` if it is an address or a DNS name. `docker:` followed by a port
-/// number is a host named `docker`.
+/// number is a host named `docker`, and likewise for `k8s:` and `consul:`.
 pub(super) fn parse_target(target: &str) -> Option<(&str, &str)> {
     let is_port = |text: &str| text.parse::<u16>().is_ok();
+    let in_registry = |prefix| Some((prefix, target.strip_prefix(prefix).filter(|query| !is_port(query))?));
+    if let Some(found) = REGISTRY_PREFIXES.into_iter().find_map(in_registry) {
+        return Some(found);
+    }
     match target.strip_prefix(CUSTOM_PREFIX) {
         Some(custom) => custom.split_once(':'),
         None => target.split_once(':').filter(|(name, query)| *name == DOCKER && !is_port(query)),
@@ -131,6 +179,9 @@ mod tests {
             ("docker:3000", None),
             ("custom:consul:web", Some(("consul", "web"))),
             ("custom:consul:", Some(("consul", ""))),
+            ("consul:web", Some(("consul:", "web"))),
+            ("consul:8500", None),
+            ("k8s:shop/web:80", Some(("k8s:", "shop/web:80"))),
             ("custom:3000", None),
             ("web:3000", None),
             ("srv:_http._tcp.a", None),

@@ -3,14 +3,21 @@
 //! Each worker writes to its own counters, and to a shared count of consecutive failures. The pool task sums the
 //! counters and makes the decisions. Picking an endpoint reads none of this unless a circuit is half-open.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{config::PoolConfig, metrics::Outcome};
+
+/// How long after its last failed request an endpoint still counts as failing. Without requests, nothing shows whether
+/// it has recovered.
+const FAILURE_VALIDITY: Duration = Duration::from_secs(30);
 
 /// Outcome counters of one endpoint. They exist only if the pool uses outlier detection or a circuit breaker.
 #[derive(Debug)]
@@ -18,6 +25,9 @@ pub(crate) struct EndpointStats {
     /// Number of consecutive failures at which the pool's background task is woken to eject the endpoint; 0 = off.
     failures_max: u32,
     consecutive_failures: AtomicU32,
+    created_at: Instant,
+    /// When a request to the endpoint last failed, in seconds since these counters were created.
+    last_failure_seconds: AtomicU64,
     /// Request and error counts of the endpoint, one entry per worker; empty without a circuit breaker.
     counts: Box<[WorkerCounts]>,
     /// Number of trial requests that the endpoint's half-open circuit breaker still allows.
@@ -48,6 +58,8 @@ impl EndpointStats {
             Arc::new(EndpointStats {
                 failures_max,
                 consecutive_failures: AtomicU32::new(0),
+                created_at: Instant::now(),
+                last_failure_seconds: AtomicU64::new(0),
                 counts: (0..counts).map(|_| WorkerCounts::default()).collect(),
                 trial_permits: AtomicU32::new(0),
                 notify: Arc::clone(notify),
@@ -72,6 +84,7 @@ impl EndpointStats {
             }
             Outcome::Success | Outcome::Error => {}
             Outcome::Failed if self.failures_max > 0 => {
+                self.last_failure_seconds.store(self.created_at.elapsed().as_secs(), Relaxed);
                 // The pool task is notified again after the same number of further failures, in case the endpoint could
                 // not be ejected the first time.
                 if (self.consecutive_failures.fetch_add(1, Relaxed) + 1).is_multiple_of(self.failures_max) {
@@ -87,6 +100,12 @@ impl EndpointStats {
 
     pub(super) fn has_reached_failure_limit(&self) -> bool {
         self.failures_max > 0 && self.consecutive_failures.load(Relaxed) >= self.failures_max
+    }
+
+    /// Whether the endpoint has recently failed enough requests in a row to be ejected.
+    pub(super) fn is_failing(&self) -> bool {
+        let last_failure = Duration::from_secs(self.last_failure_seconds.load(Relaxed));
+        self.has_reached_failure_limit() && self.created_at.elapsed() < last_failure + FAILURE_VALIDITY
     }
 
     pub(super) fn reset_failures(&self) {
@@ -154,6 +173,22 @@ mod tests {
         assert!(record.has_reached_failure_limit());
         record.reset_failures();
         assert!(!record.has_reached_failure_limit());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_endpoint_is_failing_until_a_request_succeeds_or_the_failures_are_old() {
+        let (record, _notify) = stats(|pool| pool.outlier.consecutive_failures = 2);
+        for (outcome, wait, is_failing) in [
+            (Outcome::Failed, 0, false),
+            (Outcome::Failed, 29, true),
+            (Outcome::Failed, 30, false),
+            (Outcome::Failed, 0, true),
+            (Outcome::Success, 0, false),
+        ] {
+            record.report(0, outcome, false);
+            tokio::time::advance(Duration::from_secs(wait)).await;
+            assert_eq!(record.is_failing(), is_failing, "{outcome:?}, {wait} s ago");
+        }
     }
 
     #[test]

@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use super::weighted_index::scale;
 
+/// Minimum delay between the health checks of a newly discovered endpoint that has not passed one yet.
+const STARTUP_CHECK_DELAY_MIN: Duration = Duration::from_millis(100);
+/// How long a newly discovered endpoint may fail its health checks before it is reported as down, if its target has
+/// another endpoint that works. A rolling update must not degrade an app.
+pub(super) const STARTUP_GRACE: Duration = Duration::from_secs(10);
+
 /// The health state of one endpoint, derived from its health check results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Health {
@@ -68,9 +74,24 @@ pub(super) fn next_check_delay(interval: Duration, is_first: bool, random: u64) 
     interval * percent / 100
 }
 
+/// Returns the delay before the next health check of an endpoint that was discovered `age` ago and has failed every check
+/// so far; `None` once the regular `interval` applies. A container is listed before its server listens, and must get
+/// traffic before the one that it replaces is stopped.
+pub(super) fn startup_check_delay(interval: Duration, age: Duration) -> Option<Duration> {
+    Some((age / 4).max(STARTUP_CHECK_DELAY_MIN)).filter(|delay| *delay < interval)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checks_of_a_starting_endpoint_slow_down_to_the_interval() {
+        for (age, expected) in [(0, Some(100)), (2_000, Some(500)), (19_000, Some(4_750)), (20_000, None)] {
+            let delay = startup_check_delay(Duration::from_secs(5), Duration::from_millis(age));
+            assert_eq!(delay, expected.map(Duration::from_millis), "{age} ms");
+        }
+    }
 
     /// Applies a sequence of health check results (`+` = pass, `-` = failure) and asserts the endpoint's state after
     /// each (`U` = up, `D` = down), with a rise of 2 and a fall of 3.

@@ -58,8 +58,8 @@ struct EndpointLimits {
 }
 
 impl EndpointLimits {
-    /// Acquires a permit for an endpoint if fewer than `max` are in use and, under a fleet-wide limit, this node's lease
-    /// allows it.
+    /// Acquires a concurrency permit for an upstream endpoint if fewer than `max` are in use and, under a fleet-wide
+    /// limit, the permits allocated to this node are not used up.
     fn try_acquire(&self, semaphore: &Arc<Semaphore>, max: usize) -> Option<Permit> {
         match self.shared {
             None => semaphore.try_acquire(max),
@@ -99,15 +99,18 @@ impl LocalPool {
         let balance = balance.expect("the strategy was looked up when the generation was compiled");
         let (soft, hard) = pool.config.target_limits(&config.limits);
         let bounds = concurrency_limits.filter(|_| soft > 0 || hard > 0);
+        let limits = bounds.map(|concurrency_limits| EndpointLimits {
+            pool: concurrency_limits.pool(&pool.name),
+            soft,
+            hard,
+            shared: (hard > 0 && pool.config.target_limit_scope(&config.limits) == LimitScope::Fleet)
+                .then(|| Arc::clone(concurrency_limits.shared())),
+        });
+        if let Some(limits) = &limits {
+            pool.upstream.wake_on_change(&limits.pool.queue);
+        }
         LocalPool {
-            limits: bounds.map(|concurrency_limits| EndpointLimits {
-                pool: concurrency_limits.pool(&pool.name),
-                soft,
-                hard,
-                shared: (hard > 0
-                    && pool.config.limit_scope.unwrap_or(config.limits.scope) == LimitScope::Fleet)
-                    .then(|| Arc::clone(concurrency_limits.shared())),
-            }),
+            limits,
             upstream: Arc::clone(&pool.upstream),
             apps,
             app: Arc::clone(&config.app),
@@ -303,7 +306,7 @@ pub(crate) struct RunningPool {
 }
 
 impl RunningPool {
-    /// Returns a worker's local state for one of the pool's endpoints.
+    /// Returns a worker thread's local state for one endpoint of an upstream pool.
     pub(crate) fn endpoint(
         &self,
         services: &Services,

@@ -7,7 +7,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
@@ -19,16 +22,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::{
-    Endpoint, EndpointSet, EndpointStatus, OnChange, PoolContext, Resolution, TargetStatus, Upstream,
-    Weights,
+    CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, OnChange, PoolContext, Resolution, TargetStatus,
+    Upstream, Weights,
     balance::Layout,
     breaker::{self, Circuit, Transition},
     discovery,
     endpoint_stats::EndpointStats,
-    health::Health,
+    health::{self, Health},
     health_check::Probe,
     outlier::{self, Ejection},
-    resolve::{self, NameState, Query, QueryKind, ResolvedAddress, Resolver, SrvData},
+    resolve::{self, NameState, Query, QueryKind, ResolvedAddress, Resolver, SrvData, Zones},
     select::{self, Candidate, Selection},
     shared_check::{CheckOutcome, SharedCheck},
 };
@@ -49,12 +52,17 @@ const LOOP_REASON: &str = "the address is a port of the app itself, which would 
 /// The status message that explains why an endpoint gets no traffic and no health checks when it is outside the
 /// networks that the app's group may connect to.
 const DENIED_REASON: &str = "the address is outside the target networks that are granted to the app";
+/// The priority of an endpoint that its discovery source has removed, while it is kept as a last resort because the
+/// endpoints that replace it have no health check result yet.
+const REPLACED_PRIORITY: u16 = u16::MAX;
 
 pub(super) struct PoolTask {
     upstream: Arc<Upstream>,
     app: Arc<str>,
     pool: String,
     mode: ResolveMode,
+    /// The zone of the proxy; `None` if load balancing is not zone-aware.
+    zone: Option<String>,
     check: CheckConfig,
     /// PROXY protocol version for health checks, which send the header like every other upstream connection.
     send_proxy: Option<ProxyVersion>,
@@ -62,12 +70,14 @@ pub(super) struct PoolTask {
     layout: Option<Layout>,
     transport: Option<Arc<UpstreamTransport>>,
     workers: usize,
-    /// Notified by workers when an endpoint reaches its consecutive failure limit or a trial request finishes.
+    /// Wakes the upstream pool's background task when an endpoint reaches its limit of consecutive failures, or a trial
+    /// request of its half-open circuit breaker finishes.
     outcome_notify: Arc<Notify>,
     /// Number of the pool's endpoints that outlier detection currently has ejected.
     ejected: usize,
     targets: Vec<Target>,
-    /// The endpoints by address. Targets may share an endpoint, which is still checked and chosen only once.
+    /// The pool's upstream endpoints, by address. If several targets resolve to one address, it is health-checked and
+    /// load-balanced as a single endpoint.
     endpoints: BTreeMap<Address, EndpointState>,
     /// When each endpoint's next health check is due. Every health-checked endpoint is listed here, except while its
     /// check is running.
@@ -97,6 +107,10 @@ struct Target {
     name_state: Option<watch::Receiver<NameState>>,
     resolution: Resolution,
     addresses: Vec<TargetAddress>,
+    /// The zones of discovered endpoints, which override the zone of the target.
+    zones: Option<Arc<Zones>>,
+    /// Whether the addresses come from a service discovery source other than DNS.
+    is_discovered: bool,
 }
 
 /// One address of a target, with its SRV priority, family preference and weight.
@@ -119,19 +133,20 @@ struct TargetAddress {
 enum FamilyPreference {
     /// The host has only IPv4 or only IPv6 addresses.
     SingleStack,
-    /// The host has both IPv4 and IPv6 addresses, and both families share its traffic.
+    /// The upstream host has both IPv4 and IPv6 addresses, and its traffic is balanced across both IP families.
     Equal,
     /// The host has both IPv4 and IPv6 addresses, and this address is of the preferred family.
     Preferred,
-    /// The host has both IPv4 and IPv6 addresses, and this address is used only if no endpoint of the other family is
-    /// available.
+    /// The upstream host has both IPv4 and IPv6 addresses, and this address is used only if no endpoint of the other IP
+    /// family is available.
     Fallback,
 }
 
-/// One endpoint, with its health and the reasons why it may get no traffic.
+/// The state of one upstream endpoint: its health, and the reasons why it may get no traffic.
 struct EndpointState {
     health: Health,
-    /// Keeps the endpoint's shared health check and its schedule alive between checks; `None` before the first one.
+    /// A handle that keeps alive the endpoint's health check, which pools with the same settings share, and its
+    /// schedule; `None` before the first check.
     shared_check: Option<Arc<SharedCheck>>,
     /// Whether the endpoint is one of the app's own listeners, which would cause a forwarding loop.
     is_loop: bool,
@@ -145,6 +160,12 @@ struct EndpointState {
     stats: Option<Arc<EndpointStats>>,
     /// Cancelled when the endpoint is marked down, to close its sessions; `None` if sessions stay open then.
     session_token: Option<Arc<CancellationToken>>,
+    /// A flag that is set when service discovery removes the endpoint, which ends its UDP sessions; `None` for static
+    /// addresses and those from DNS.
+    is_removed: Option<Arc<AtomicBool>>,
+    /// When service discovery added the endpoint, as long as its server may still be starting and is therefore checked
+    /// more often; `None` once it has passed a health check.
+    starting_since: Option<Instant>,
     ejection: Ejection,
     circuit: Circuit,
 }
@@ -174,6 +195,7 @@ impl PoolTask {
             app: app.into(),
             pool: pool.to_owned(),
             mode: config.resolve.mode,
+            zone: zone.map(str::to_owned),
             check: config.check.clone(),
             send_proxy: config.send_proxy,
             config: config.clone(),
@@ -235,9 +257,8 @@ impl PoolTask {
             let has_changed = tokio::select! {
                 () = stop.cancelled() => return,
                 Some((name, target)) = name_updates.next() => {
-                    self.targets[target].update_addresses(self.mode);
+                    self.update_target(target);
                     name_updates.push(next_name_update(name, target));
-                    self.reconcile();
                     true
                 }
                 Some((address, outcome)) = checks.next() => {
@@ -246,7 +267,7 @@ impl PoolTask {
                     while let Some(Some((address, outcome))) = checks.next().now_or_never() {
                         has_changed |= self.record_check(address, outcome);
                     }
-                    has_changed
+                    has_changed | self.remove_replaced()
                 }
                 () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
                     let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
@@ -273,6 +294,54 @@ impl PoolTask {
                 changed(&log_messages);
             }
         }
+    }
+
+    /// Applies the latest resolution of a target. Discovered endpoints that were removed stay until their replacements
+    /// have been checked: otherwise requests would fail between the update and the first health check.
+    fn update_target(&mut self, index: usize) {
+        let has_health_checks = self.has_health_checks();
+        let target = &mut self.targets[index];
+        let before =
+            if target.is_discovered && has_health_checks { target.addresses.clone() } else { Vec::new() };
+        target.update_addresses(self.mode);
+        let current: HashSet<&Address> = target.addresses.iter().map(|current| &current.address).collect();
+        let replaced: Vec<TargetAddress> = before
+            .into_iter()
+            .filter(|old| !current.contains(&old.address) && self.endpoints[&old.address].is_usable())
+            .map(|old| TargetAddress {
+                priority: REPLACED_PRIORITY,
+                family: FamilyPreference::SingleStack,
+                ..old
+            })
+            .collect();
+        target.addresses.extend(replaced);
+        self.reconcile();
+        self.remove_replaced();
+    }
+
+    /// Removes the endpoints with [`REPLACED_PRIORITY`] once another endpoint of their target is usable, or all others
+    /// have been checked. Returns whether any were removed.
+    fn remove_replaced(&mut self) -> bool {
+        let is_replaced = |address: &TargetAddress| address.priority == REPLACED_PRIORITY;
+        let mut has_changed = false;
+        for target in &mut self.targets {
+            // Replaced endpoints are at the end of the list.
+            if !target.is_discovered || !target.addresses.last().is_some_and(is_replaced) {
+                continue;
+            }
+            let others = target.addresses.iter().filter(|address| !is_replaced(address));
+            let mut others = others.map(|other| &self.endpoints[&other.address]);
+            if others.clone().any(EndpointState::is_usable)
+                || others.all(|other| other.health.available().is_some())
+            {
+                target.addresses.retain(|address| !is_replaced(address));
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            self.reconcile();
+        }
+        has_changed
     }
 
     /// Applies the load balancing weights that operators have set for upstream targets, in place of the configured
@@ -308,7 +377,8 @@ impl PoolTask {
         }
     }
 
-    /// Syncs the endpoints with the current addresses of the targets. Endpoints that remain keep their health state.
+    /// Updates a pool's upstream endpoints to match the addresses that its targets currently resolve to. Endpoints that
+    /// remain keep their health state.
     fn reconcile(&mut self) {
         let mut before = std::mem::take(&mut self.endpoints);
         let is_checked = self.has_health_checks();
@@ -344,12 +414,15 @@ impl PoolTask {
                         target: target.label.clone(),
                         stats: EndpointStats::for_pool(&self.config, self.workers, &self.outcome_notify),
                         session_token: self.config.closes_sessions.then(Arc::default),
+                        is_removed: target.is_discovered.then(Arc::default),
+                        starting_since: target.is_discovered.then(Instant::now),
                         ejection: Ejection::default(),
                         circuit: Circuit::default(),
                     }
                 });
             }
         }
+        before.into_values().for_each(EndpointState::remove);
         self.ejected =
             self.endpoints.values().filter(|endpoint_state| endpoint_state.ejection.is_ejected()).count();
         self.due.retain(|(_, address)| {
@@ -377,8 +450,9 @@ impl PoolTask {
         })
     }
 
-    /// Returns an unscheduled check of an endpoint, which yields the current time if it passes. It does not count
-    /// towards `rise` and `fall`, because those assume the configured interval.
+    /// Returns a future that health-checks an endpoint outside its schedule, and yields the current time if the check
+    /// passes. The result does not count towards the `rise` and `fall` thresholds, because those assume the configured
+    /// interval.
     fn recheck(&self, address: &Address) -> impl Future<Output = Option<Instant>> + use<> {
         let (probe, now) = (self.probe(address), Instant::now());
         let shared_check = SharedCheck::get_or_create(&probe, self.check.interval);
@@ -480,20 +554,41 @@ impl PoolTask {
         has_changed
     }
 
-    /// Records the result of a health check. Returns whether the user-visible status changed.
+    /// Records the result of an endpoint's health check. Returns whether its user-visible status changed.
     fn record_check(&mut self, address: Address, outcome: CheckOutcome) -> bool {
-        let CheckOutcome { result, next_at, .. } = outcome;
+        let CheckOutcome { result, mut next_at, .. } = outcome;
         self.checking.remove(&address);
         metrics::target_checked(&self.app, result.is_ok());
         // The endpoint may have been removed or denied while its check was running.
-        let Some(EndpointState { health, slow_start_since, session_token, is_denied: false, .. }) =
-            self.endpoints.get_mut(&address)
+        let Some(EndpointState {
+            health,
+            slow_start_since,
+            session_token,
+            starting_since,
+            stats,
+            is_denied: false,
+            ..
+        }) = self.endpoints.get_mut(&address)
         else {
             return false;
         };
         let before = health.available();
-        let has_changed = health.record(result, self.check.rise, self.check.fall);
         let now = Instant::now();
+        let was_starting = starting_since.is_some();
+        let rise = if was_starting { 1 } else { self.check.rise };
+        let delay = starting_since
+            .filter(|_| result.is_err())
+            .and_then(|since| health::startup_check_delay(self.check.interval, now - since));
+        match delay {
+            Some(delay) => next_at = next_at.min(now + delay),
+            None => *starting_since = None,
+        }
+        // The status of a starting endpoint also depends on its age.
+        let has_changed = health.record(result, rise, self.check.fall) || was_starting;
+        if let (Some(false), Some(true), Some(stats)) = (before, health.available(), stats) {
+            // The requests failed before the endpoint recovered.
+            stats.reset_failures();
+        }
         if before != health.available() {
             *slow_start_since = Some(now);
             if let Some(session_token) = session_token.as_mut().filter(|_| health.available() == Some(false))
@@ -564,7 +659,7 @@ impl PoolTask {
                 let is_same_layout = old.endpoints == set.endpoints && old.available == set.available;
                 set = if is_same_layout { set.with_layout_of(&old) } else { set.with_layout(layout) };
             }
-            old_set.store(Arc::new(set));
+            self.upstream.publish(set);
             self.published = Some(selection);
         }
         let status = self.status();
@@ -590,6 +685,8 @@ impl PoolTask {
         let mut seen = HashSet::new();
         let mut endpoints = Vec::with_capacity(self.endpoints.len());
         let mut candidates = Vec::with_capacity(self.endpoints.len());
+        let has_ready_primary = self.has_ready_endpoint(|target| !target.is_backup);
+        let has_ready_backup = self.has_ready_endpoint(|target| target.is_backup);
         for target in &self.targets {
             let lowest = self.lowest_priority(target);
             let on_preferred_family = self.hosts_on_preferred_family(target);
@@ -602,10 +699,13 @@ impl PoolTask {
                     continue;
                 }
                 let is_fallback = family == FamilyPreference::Fallback && on_preferred_family.contains(&host);
+                // A terminating endpoint ranks below the ready ones of all targets, including the backups.
+                let is_terminating = target.is_terminating(target_address);
+                let is_outranked = priority > lowest || is_terminating && has_ready_primary;
                 candidates.push(Candidate {
-                    weight,
-                    is_backup: target.is_backup || priority > lowest || is_fallback,
-                    is_local_zone: target.is_local_zone,
+                    weight: if is_terminating && !has_ready_primary && has_ready_backup { 0 } else { weight },
+                    is_backup: target.is_backup || is_outranked || is_fallback,
+                    is_local_zone: self.is_local_zone(target, address),
                     is_passing: endpoint_state.health.available(),
                     is_ejected: endpoint_state.ejection.is_ejected(),
                     is_circuit_open: endpoint_state.circuit.state.is_open(),
@@ -614,6 +714,7 @@ impl PoolTask {
                 endpoints.push(Endpoint {
                     stats: endpoint_state.stats.clone(),
                     down_token: endpoint_state.session_token.clone(),
+                    is_removed: endpoint_state.is_removed.clone(),
                     is_half_open: endpoint_state.circuit.state.is_half_open(),
                     keeps_sessions: self.config.sticky_cookie.is_some()
                         && endpoint_state.is_usable()
@@ -625,6 +726,20 @@ impl PoolTask {
             }
         }
         (endpoints, select::select(&candidates, self.config.balance.panic_threshold))
+    }
+
+    /// Whether one of the selected targets has an endpoint that gets traffic and is not shutting down.
+    fn has_ready_endpoint(&self, is_selected: impl Fn(&Target) -> bool) -> bool {
+        self.targets.iter().filter(|target| is_selected(target)).any(|target| {
+            let mut ready = target.addresses.iter().filter(|address| !target.is_terminating(address));
+            ready.any(|address| self.is_available(address) && self.weight(address) > 0)
+        })
+    }
+
+    /// Whether an endpoint is in the zone of the proxy; always true if load balancing is not zone-aware.
+    fn is_local_zone(&self, target: &Target, address: &Address) -> bool {
+        let by_source = || Some(self.zone.as_ref()? == target.zones.as_ref()?.get(&address.inet()?)?);
+        by_source().unwrap_or(target.is_local_zone)
     }
 
     /// Returns the lowest SRV priority that has an available endpoint. Endpoints with higher priority values are backups.
@@ -684,24 +799,36 @@ impl PoolTask {
     }
 
     fn status(&self) -> Vec<TargetStatus> {
-        let endpoint = |address: &Address| {
-            let EndpointState { health, ejection, .. } = &self.endpoints[address];
+        let endpoint = |address: &Address, is_target_usable: bool| {
+            let state @ EndpointState { health, ejection, circuit, .. } = &self.endpoints[address];
+            if is_target_usable && state.is_starting() {
+                return EndpointStatus {
+                    address: address.clone(),
+                    available: None,
+                    last_error: None,
+                    ejected: false,
+                };
+            }
+            let is_circuit_open = state.is_usable() && circuit.state.is_open();
             EndpointStatus {
                 address: address.clone(),
                 available: health.available(),
-                last_error: health.last_error().map(str::to_owned),
+                last_error: is_circuit_open
+                    .then_some(CIRCUIT_OPEN)
+                    .or(health.last_error())
+                    .map(str::to_owned),
                 ejected: ejection.is_ejected(),
             }
         };
-        let targets = self.targets.iter().map(|target| TargetStatus {
-            pool: self.pool.clone(),
-            target: target.label.clone(),
-            resolution: target.resolution.clone(),
-            endpoints: target
-                .addresses
-                .iter()
-                .map(|target_address| endpoint(&target_address.address))
-                .collect(),
+        let targets = self.targets.iter().map(|target| {
+            let addresses = || target.addresses.iter().map(|target_address| &target_address.address);
+            let is_usable = addresses().any(|address| self.endpoints[address].is_usable());
+            TargetStatus {
+                pool: self.pool.clone(),
+                target: target.label.clone(),
+                resolution: target.resolution.clone(),
+                endpoints: addresses().map(|address| endpoint(address, is_usable)).collect(),
+            }
         });
         targets.collect()
     }
@@ -711,6 +838,23 @@ impl EndpointState {
     /// Whether the endpoint passes its health checks and is not ejected by outlier detection.
     fn is_usable(&self) -> bool {
         self.health.available() == Some(true) && !self.ejection.is_ejected()
+    }
+
+    /// Whether service discovery has just added the endpoint, and its server may not be listening yet.
+    fn is_starting(&self) -> bool {
+        let is_new = self.starting_since.is_some_and(|since| since.elapsed() < health::STARTUP_GRACE);
+        is_new && !self.is_loop && !self.is_denied && self.health.available() == Some(false)
+    }
+
+    /// Ends the UDP sessions of an endpoint that service discovery has removed, and its TCP sessions if the pool sets
+    /// `close_sessions`. It is no longer checked, so nothing else would. An address that DNS no longer returns keeps its
+    /// sessions, because many servers return a different subset each time.
+    fn remove(self) {
+        let Some(is_removed) = self.is_removed else { return };
+        is_removed.store(true, Relaxed);
+        if let Some(session_token) = self.session_token {
+            session_token.cancel();
+        }
     }
 }
 
@@ -732,8 +876,10 @@ impl Target {
                 "invalid target: expected `host:port`, `unix:/path` or `srv:_service._proto.name`".to_owned(),
             ),
             addresses: Vec::new(),
+            zones: None,
+            is_discovered: discovery::parse_target(&config.address).is_some(),
         };
-        if discovery::parse_target(&config.address).is_some() {
+        if target.is_discovered {
             // Discovered endpoints have no host name, so health checks use `localhost` unless they configure a host.
             target.host = "localhost".into();
             target.name_state = Some(watch(&config.address, QueryKind::Source));
@@ -769,6 +915,11 @@ impl Target {
         target
     }
 
+    /// Whether service discovery lists the target's endpoint as shutting down, or has already replaced it.
+    fn is_terminating(&self, address: &TargetAddress) -> bool {
+        self.is_discovered && address.priority > 0
+    }
+
     /// Updates an upstream target's addresses from the latest resolution of its host name.
     fn update_addresses(&mut self, mode: ResolveMode) {
         let Some(name) = &mut self.name_state else { return };
@@ -777,6 +928,7 @@ impl Target {
         let current: Vec<IpAddr> = current.map(|address| address.ip()).collect();
         let chosen = resolve::select_addresses(mode, &state.addresses, &current);
         self.resolution = state.resolution.clone();
+        self.zones.clone_from(&state.zones);
         self.addresses = target_addresses(&chosen, self.port, self.weight);
     }
 }
@@ -799,12 +951,12 @@ impl TargetAddress {
 /// are scaled in proportion. A record of weight 0 gets minimal traffic, as RFC 2782 specifies, unless all records have
 /// weight 0.
 fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec<TargetAddress> {
-    let services = || resolved.iter().filter_map(|resolved| resolved.service);
-    let max_weight = |priority: u16| {
-        let same_priority = services().filter(|service| service.priority == priority);
-        same_priority.map(|service| service.weight).max().unwrap_or(0)
-    };
-    let share = |service: SrvData| match max_weight(service.priority) {
+    let mut max_weights: HashMap<u16, u16> = HashMap::new();
+    for service in resolved.iter().filter_map(|resolved| resolved.service) {
+        let max_weight = max_weights.entry(service.priority).or_default();
+        *max_weight = service.weight.max(*max_weight);
+    }
+    let share = |service: SrvData| match max_weights[&service.priority] {
         0 => weight,
         max_weight => {
             let share = u64::from(weight) * u64::from(service.weight) / u64::from(max_weight);

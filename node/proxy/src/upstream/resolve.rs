@@ -38,7 +38,7 @@ mod lookup;
 mod resolv_conf;
 
 pub(crate) use dial::connect_within;
-pub use dial::{connect, connect_from};
+pub use dial::{connect, connect_from, resolve_host};
 
 /// Minimum time for which a DNS answer is cached. It prevents a busy loop of lookups when both the record's TTL and the
 /// configured `min_ttl` are 0.
@@ -84,7 +84,7 @@ impl Query {
     }
 }
 
-/// One address that a name resolves to.
+/// One address that a DNS name resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ResolvedAddress {
     pub(super) ip: IpAddr,
@@ -117,7 +117,12 @@ pub(super) struct NameState {
     /// The resolved addresses, in the order of the DNS answer. After a failed lookup, the last good addresses are kept
     /// while they are younger than the configured `stale` limit.
     pub(super) addresses: Arc<[ResolvedAddress]>,
+    /// The zones that a service discovery source has reported for the addresses; `None` for DNS.
+    pub(super) zones: Option<Arc<Zones>>,
 }
+
+/// The zone of each discovered endpoint that has one.
+pub(super) type Zones = HashMap<SocketAddr, String>;
 
 impl NameState {
     /// Publishes this DNS resolution state. Subscribers are notified only if it has changed.
@@ -130,7 +135,7 @@ impl NameState {
     }
 
     fn pending() -> Self {
-        Self { resolution: Resolution::Pending, addresses: Arc::new([]) }
+        Self { resolution: Resolution::Pending, addresses: Arc::new([]), zones: None }
     }
 }
 
@@ -322,7 +327,7 @@ impl CacheEntry {
                 } else {
                     self.failures = 0;
                 }
-                (NameState { resolution: Resolution::Resolved, addresses }, wait)
+                (NameState { resolution: Resolution::Resolved, addresses, zones: None }, wait)
             }
             Err(error) => {
                 let is_no_response = matches!(error, LookupError::NoResponse(_));
@@ -336,7 +341,10 @@ impl CacheEntry {
                     }
                     _ => Arc::new([]),
                 };
-                (NameState { resolution: Resolution::Failed(error.to_string()), addresses }, wait)
+                (
+                    NameState { resolution: Resolution::Failed(error.to_string()), addresses, zones: None },
+                    wait,
+                )
             }
         }
     }

@@ -274,6 +274,26 @@ async fn rsyslog_parses_the_program_and_the_message_on_its_local_socket() {
 }
 
 #[tokio::test]
+async fn no_line_is_lost_to_a_local_syslog_daemon_that_has_restarted() {
+    let (origin, directory) = (Origin::http("hello").await, TempDir::new().unwrap());
+    let path = directory.path().join("log.sock");
+    let log = LogConfig {
+        to: LogTo::SyslogUnix(path.clone()),
+        fields: vec![LogField::Path],
+        ..LogConfig::default()
+    };
+    let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
+    for request in ["/before", "/after"] {
+        let daemon = tokio::net::UnixDatagram::bind(&path).unwrap();
+        get(&mut connect(listen).await, request).await;
+        let mut message = [0; 1024];
+        let length = timeout(TIMEOUT, daemon.recv(&mut message)).await.expect(request).unwrap();
+        assert!(String::from_utf8_lossy(&message[..length]).contains(request));
+        fs::remove_file(&path).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_stalled_syslog_server_does_not_slow_requests() {
     // The connection is established, but never read.
     let stuck = TcpListener::bind("127.0.0.1:0").await.unwrap();

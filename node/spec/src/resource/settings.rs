@@ -2,7 +2,7 @@
 //! fails to compile here. If it names a resource, list it in the parent module.
 
 use crate::{
-    AbortOn, Autoscale, Backoff, Balance, Breaker, Compression, Cors, Hedge, Limits, Metrics, Mirror,
+    AbortOn, Autoscale, Backoff, Balance, Breaker, Cache, Compression, Cors, Hedge, Limits, Metrics, Mirror,
     Outlier, Policy, Rate, Redirect, Resolve, Retry, Rewrite, Rollout, RouteLimits, RouteTimeouts,
     SocketOptions, StickyCookie, TcpKeepalive, Timeouts, Trace,
 };
@@ -136,6 +136,16 @@ pub(super) fn route_limits(timeouts: &RouteTimeouts, limits: &RouteLimits) {
         tunnel: _,
     } = timeouts;
     let RouteLimits { max_body_size: _, buffer_requests: _, rate: _ } = limits;
+}
+
+pub(super) fn cache(cache: &Cache) {
+    let Cache {
+        max_object_size: _,
+        default_ttl: _,
+        heuristic_max: _,
+        stale_if_unreachable: _,
+        lock_timeout: _,
+    } = cache;
 }
 
 pub(super) fn cors(cors: &Cors) {

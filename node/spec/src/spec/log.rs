@@ -71,7 +71,7 @@ impl Default for Log {
 
 impl LogField {
     /// The names of all access log fields.
-    pub const WORDS: [&'static str; 22] = [
+    pub const WORDS: [&'static str; 23] = [
         "time",
         "app",
         "generation",
@@ -94,6 +94,7 @@ impl LogField {
         "request_id",
         "trace_id",
         "end",
+        "cache",
     ];
 
     pub fn parse(name: &str) -> Option<Self> {

@@ -5,12 +5,12 @@ use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Access, Compression, Cors, HashOn, Override, Retry, RouteLimits, RouteTimeouts, TextPart,
+    Access, Cache, Compression, Cors, HashOn, Override, Retry, RouteLimits, RouteTimeouts, TextPart,
     serde_impls::MatchTable, split_at_groups, units,
 };
 
-/// A route. Its action is one of `pool`, `split`, `respond` and `redirect`; without any of them, requests go to the
-/// pool `default`.
+/// An HTTP route in an app spec. Its action is one of `pool` (forward to an upstream pool), `split` (weighted traffic
+/// split), `respond` and `redirect`; without any of them, requests go to the pool named `default`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Route {
@@ -66,6 +66,8 @@ pub struct Route {
     pub retry: Option<Retry>,
     #[serde(default)]
     pub cors: Override<Cors>,
+    #[serde(default)]
+    pub cache: Override<Cache>,
     #[serde(default)]
     pub compression: Override<Compression>,
     /// Whether the route's requests are logged and traced. With `Some(false)`, they are neither written to the access

@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream, units};
+use crate::{
+    Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream, discovery::split_registry_target, units,
+};
 
 /// A target of a pool, written as `"host:port"` or a table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct Target {
-    /// Address: `host:port`, `host:*` (the port that the client connected to), `srv:_service._proto.name`, `unix:/path`, `docker:LABEL=VALUE` or `custom:SOURCE:QUERY`.
+    /// Address: `host:port`, `host:*` (the port that the client connected to), `srv:_service._proto.name`, `unix:/path`, `docker:LABEL=VALUE`,
+    /// `k8s:NAMESPACE/SERVICE:PORT`, `consul:SERVICE` or `custom:SOURCE:QUERY`.
     pub address: String,
     /// The target's load balancing weight, 0 to 65535: its share of the pool's traffic relative to the other targets; 0
     /// = no traffic.
@@ -26,9 +29,12 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns the service discovery source of the target: `docker`, or a custom source that is compiled into the
-    /// nodes. Returns `None` for an address or a DNS name.
+    /// Returns the service discovery source of the target: `docker`, `k8s`, `consul`, or a custom source that is
+    /// compiled into the nodes. Returns `None` for an address or a DNS name.
     pub fn source(&self) -> Option<&str> {
+        if let Some(registry) = self.registry() {
+            return Some(registry);
+        }
         match self.address.strip_prefix("custom:") {
             Some(custom) => custom.split_once(':').map(|(source, _)| source),
             // A host may be called `docker`.
@@ -38,6 +44,12 @@ impl Target {
                 .filter(|rest| rest.parse::<u16>().is_err())
                 .map(|_| "docker"),
         }
+    }
+
+    /// Returns `k8s` or `consul` if the target is a service in one of these registries. A custom source with the same
+    /// name, as in `custom:consul:web`, is a different source.
+    pub fn registry(&self) -> Option<&str> {
+        split_registry_target(&self.address).map(|(source, _)| source)
     }
 }
 

@@ -4,7 +4,9 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{Findings, balance};
-use crate::{diagnostic::WRONG_VALUE, normalize};
+use crate::{
+    ConsulService, KubernetesService, diagnostic::WRONG_VALUE, discovery::split_registry_target, normalize,
+};
 
 /// Maximum length of a Unix socket path, in bytes (unix(7): 108 including the trailing NUL). Systems other than Linux
 /// allow only 104; nodes on those systems report a longer path themselves.
@@ -17,6 +19,16 @@ pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
         (check_custom_source(custom), "write \"custom:NAME:QUERY\"")
     } else if let Some(labels) = address.strip_prefix("docker:").filter(|rest| rest.parse::<u16>().is_err()) {
         (check_container_labels(labels), "write \"docker:app=web\", or \"docker:app=web:3000\" with the port")
+    } else if let Some(("k8s", query)) = split_registry_target(address) {
+        (
+            KubernetesService::parse(query).map(drop),
+            "write \"k8s:NAMESPACE/SERVICE:PORT\", such as \"k8s:shop/web:http\"",
+        )
+    } else if let Some(("consul", query)) = split_registry_target(address) {
+        (
+            ConsulService::parse(query).map(drop),
+            "write \"consul:web\", or \"consul:web?tag=v2&dc=fra&health=passing\"",
+        )
     } else if let Some(service) = address.strip_prefix("srv:") {
         (check_srv_name(service), "write \"srv:_http._tcp.example.com\"")
     } else if let Some(file) = address.strip_prefix("unix:") {
@@ -36,7 +48,8 @@ pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
             .help("`*` works in the `targets` of an app that has fixed TCP or UDP ports only, no routes, and no pools named `port-N`");
         return;
     }
-    let help = url_hint(address).unwrap_or_else(|| help.to_owned());
+    let url_hint = url_hint(address).filter(|_| split_registry_target(address).is_none());
+    let help = url_hint.unwrap_or_else(|| help.to_owned());
     findings.add(path, WRONG_VALUE, format!("`{address}` is not a target: {reason}")).help(&help);
 }
 
@@ -55,8 +68,8 @@ fn url_hint(address: &str) -> Option<String> {
     Some(format!("write \"{host}{port}\"{tls}"))
 }
 
-/// Validates the part of a target address after `custom:`. Its query is interpreted only by the custom service
-/// discovery source.
+/// Validates the `NAME:QUERY` part of a target address that starts with `custom:`. The query is interpreted only by the
+/// named service discovery source.
 fn check_custom_source(custom: &str) -> Result<(), &'static str> {
     let name = custom.split(':').next().unwrap_or_default();
     if !balance::is_identifier(name) {
@@ -89,7 +102,8 @@ fn check_srv_name(service: &str) -> Result<(), &'static str> {
     if is_host_name(service) && is_host_name(domain) { Ok(()) } else { Err("it is not a DNS name") }
 }
 
-/// Checks the path of a Unix socket, which must exist on every node that runs the app.
+/// Validates the path of an upstream target that is a Unix socket. The socket must exist on every node that runs the
+/// app.
 fn check_unix_socket(path: &str) -> Result<(), &'static str> {
     if !path.starts_with('/') {
         return Err("the Unix socket path must be absolute");
@@ -125,7 +139,7 @@ fn check_host_port(address: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Returns a hint for an invalid host name.
+/// Returns a hint on how to correct an invalid host name in an app spec.
 pub(super) fn host_hint(host: &str) -> String {
     let bare = host.split_once("://").map_or(host, |(_, rest)| rest);
     let bare = bare.split('/').next().unwrap_or_default();

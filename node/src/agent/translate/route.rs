@@ -7,13 +7,14 @@ use flotilla_spec as spec;
 
 use super::NodeSettings;
 
-/// Response headers that `response_headers.security` adds.
+/// The security headers that are added to responses if an app spec enables `response_headers.security`.
 const SECURITY_HEADERS: [(&str, &str); 3] = [
     ("x-content-type-options", "nosniff"),
     ("x-frame-options", "SAMEORIGIN"),
     ("referrer-policy", "strict-origin-when-cross-origin"),
 ];
-/// Name of the route for requests that match no other route. The colon prevents a collision with the routes of a spec.
+/// Name of the implicit route for requests that match no configured route. It contains a colon, so that it cannot
+/// collide with a route name in an app spec.
 const FALLBACK_ROUTE: &str = "app:rest";
 
 /// The routes of an app, with each `secret:NAME` replaced by the path of that secret.
@@ -155,7 +156,7 @@ fn policy(
     name: &str,
     settings: &NodeSettings,
 ) -> proxy::RoutePolicy {
-    let spec::Route { access, limits, timeouts, retry, cors, compression, log, filter, .. } = route;
+    let spec::Route { access, limits, timeouts, retry, cors, cache, compression, log, filter, .. } = route;
     proxy::RoutePolicy {
         access: super::access::access(access, settings, Some(name)),
         skips_app_access: !access.inherit,
@@ -167,6 +168,7 @@ fn policy(
             .then(|| super::timeouts(&timeouts.resolve(&app.timeouts))),
         retry: retry.as_ref().map(super::retry),
         cors: cors.clone(),
+        cache: cache.clone(),
         compression: compression.map(super::compression),
         skips_log: *log == Some(false),
     }

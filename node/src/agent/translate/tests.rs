@@ -272,6 +272,7 @@ fn every_field_of_a_spec_is_translated() {
             ..proxy::AccessConfig::default()
         },
         cors: None,
+        cache: None,
     };
     assert_eq!(app, expected);
 }

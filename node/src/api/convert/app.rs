@@ -20,6 +20,7 @@ use crate::{
         reports::Reports,
     },
     coordinator::plan::WaitStatus,
+    health::{ExpiredCertificates, app_health},
 };
 
 pub(crate) fn app_changed_to_pb(changed: &AppChanged) -> v1::AppChanged {
@@ -49,6 +50,20 @@ fn target_addresses(spec: &flotilla_spec::AppSpec) -> Vec<String> {
     spec.targets.iter().chain(of_listeners).map(|target| target.address.clone()).collect()
 }
 
+/// Returns the host names of an app, its listeners and its routes, in that order and without duplicates.
+fn hosts(spec: &flotilla_spec::AppSpec) -> Vec<String> {
+    let of_listeners = spec.listen.iter().flat_map(|listen| &listen.hosts);
+    let of_routes = spec.route.iter().flat_map(|route| &route.matches.host);
+    let mut seen = std::collections::BTreeSet::new();
+    spec.hosts
+        .iter()
+        .chain(of_listeners)
+        .chain(of_routes)
+        .filter(|host| seen.insert(*host))
+        .cloned()
+        .collect()
+}
+
 /// Converts an app and its status to protobuf. `observed` holds the nodes' status reports; it is `None` on a node that
 /// is not the leader, because only the leader receives them.
 pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&ObservedState>) -> Option<v1::App> {
@@ -62,6 +77,7 @@ pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observe
         serving: app.serving.map_or(0, |generation| generation.0),
         state: app_state(fleet, name, app, &status).to_owned(),
         listen: spec.listen.iter().map(Listen::short).collect(),
+        hosts: hosts(spec),
         targets: target_addresses(spec),
         policy: spec.balance.policy.name().to_owned(),
         nodes_serving: count(status.serving),
@@ -77,7 +93,23 @@ pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observe
         team: fleet.teams.team_of_app(name).unwrap_or_default().to_owned(),
         is_out_of_scope: false,
         suspension: None,
+        health: None,
     })
+}
+
+/// Adds an app's pause state, maintenance mode and health to its API message. `observed` holds the nodes' status
+/// reports; `None` if there is no leader.
+pub(crate) fn with_health(
+    app: v1::App,
+    fleet: &Fleet,
+    observed: Option<&ObservedState>,
+    suspension: Option<v1::Suspension>,
+    expired: &ExpiredCertificates<'_>,
+) -> v1::App {
+    let record = AppName::parse(&app.name).ok().and_then(|name| fleet.apps.get(&name));
+    let mut health = record.map(|record| app_health(fleet, observed, record, suspension.clone(), expired));
+    health.iter_mut().for_each(|health| health.nodes.retain(|node| node.state != "healthy"));
+    v1::App { suspension, health, ..app }
 }
 
 /// Returns the generation and the version of each entry in an app's history.
@@ -101,7 +133,11 @@ pub(super) fn failed_apply_to_pb(fleet: &Fleet, app: &App) -> Option<v1::FailedA
         (Some(serving), None) => format!("{rolled_back} to generation {serving}"),
     };
     let reason = rollout.reason.clone();
-    let message = format!("the last apply failed: version {version} of {name} {outcome} ({reason})");
+    let version_of = |generation| {
+        versions(fleet, name).find(|(known, _)| *known == generation).map(|(_, version)| version)
+    };
+    let cause = flotilla_api::with_versions(&reason, version_of);
+    let message = format!("the last apply failed: version {version} of {name} {outcome} ({cause})");
     Some(v1::FailedApply { version, reason, message })
 }
 
@@ -146,13 +182,15 @@ pub(crate) fn description_to_pb(
             node_generation_to_pb(fleet, node, key.clone(), assignment, reports.generation(node, key))
         })
     });
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by(|one, other| one.node.cmp(&other.node));
     let newest =
         fleet.rollouts.keys().filter(|(app, _)| app == name).map(|(_, generation)| *generation).max();
     Some(v1::AppDescription {
         app: app_to_pb(fleet, name, reports.observed_if_leader().as_ref()),
         spec: current.spec.to_json(),
         digest: hex::encode(current.digest),
-        nodes: nodes.collect(),
+        nodes,
         history: app.history.iter().map(history_to_pb).collect(),
         rollout: newest.and_then(|generation| rollout_to_pb(fleet, name, generation, reports, waiting)),
     })
@@ -170,6 +208,8 @@ pub(super) fn node_generation_to_pb(
         resolution: resolution_to_text(target.resolution).to_owned(),
         endpoints: target.endpoints,
         available: target.available,
+        failing: target.failing,
+        ejected: target.ejected,
         detail: target.detail.clone(),
     });
     v1::NodeGeneration {
@@ -240,6 +280,7 @@ pub(crate) fn ports_to_pb(fleet: &Fleet, app: &str) -> v1::ListPortsReply {
             }
         }
     }
+    ports.sort_by(|one, other| one.node.cmp(&other.node));
     v1::ListPortsReply { ports }
 }
 

@@ -1,4 +1,5 @@
-//! Computes the status of apps from the reports of their nodes. Performs no I/O.
+//! Computes `App.state`, `App.troubles` and the node counts, which describe how many of its nodes serve an app. Performs
+//! no I/O. They keep their released meaning; [`crate::health`] decides whether an app is healthy.
 //!
 //! An assignment alone does not show that an app is serving: the node may be down, may have rejected the generation, or
 //! may have no available target.
@@ -236,10 +237,12 @@ mod tests {
         let reported = |readiness, detail: &str, available: u32| {
             let target = TargetReport {
                 target: "10.0.0.1:80".to_owned(),
+                pool: String::new(),
                 resolution: Resolution::Resolved,
                 endpoints: 1,
                 available,
                 ejected: 0,
+                failing: 0,
                 detail: String::new(),
             };
             let detail = detail.to_owned();

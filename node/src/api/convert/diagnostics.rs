@@ -29,6 +29,8 @@ pub(crate) fn app_traffic_to_pb(
             resets: counters.resets,
             latency: counters.latency.to_vec(),
             rejected: counters.rejected,
+            cache_lookups: counters.cache_lookups,
+            cache_hits: counters.cache_hits,
             ..GenerationTally::default()
         });
     }

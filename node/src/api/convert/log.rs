@@ -41,6 +41,7 @@ pub(crate) fn log_record_to_pb(record: Record<'_>, node: &str) -> LogRecord {
         route: record.route().to_owned(),
         request_id: text(record.request_id()),
         trace_id: text(record.trace_id()),
+        cache: record.cache().to_owned(),
         end: record.reason().word().to_owned(),
         headers: headers.map(|(name, value)| (name.to_owned(), text(value))).collect(),
         ..common
@@ -48,7 +49,7 @@ pub(crate) fn log_record_to_pb(record: Record<'_>, node: &str) -> LogRecord {
 }
 
 pub(crate) fn event_to_log_record(event: Event) -> LogRecord {
-    let Event { index: _, time_ms, app, node, message, versions: _ } = event;
+    let Event { index: _, time_ms, app, node, message, versions } = event;
     let (kind, time_us) = (log_record::Kind::Event.into(), time_ms.saturating_mul(1000));
-    LogRecord { kind, time_us, node, app, message, ..LogRecord::default() }
+    LogRecord { kind, time_us, node, app, message, versions, ..LogRecord::default() }
 }

@@ -47,10 +47,10 @@ pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged
         nodes: if changed.outcome == Outcome::Unchanged {
             Vec::new()
         } else {
-            change::node_changes(before, after, changed)
-                .into_iter()
-                .map(|node_change| node_plan_to_pb(after, node_change))
-                .collect()
+            let changes = change::node_changes(before, after, changed).into_iter();
+            let mut nodes: Vec<_> = changes.map(|node_change| node_plan_to_pb(after, node_change)).collect();
+            nodes.sort_by(|one, other| one.node.cmp(&other.node));
+            nodes
         },
         warnings,
         rollout: match changed.outcome {

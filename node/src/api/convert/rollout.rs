@@ -82,7 +82,9 @@ pub(super) fn steps_to_pb(
             warnings: report.map(|report| report.warnings).unwrap_or_default(),
         }
     });
-    steps.collect()
+    let mut steps: Vec<_> = steps.collect();
+    steps.sort_by(|one, other| one.node.cmp(&other.node));
+    steps
 }
 
 /// Returns the share of the app's traffic assigned to the config generation on the node, in percent.

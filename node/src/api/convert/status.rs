@@ -8,9 +8,14 @@ use openraft::ServerState;
 
 use super::{app_status, count};
 use crate::{
-    api::context::ControlPlane, cluster::reports::Report, coordinator::plan::stranded_apps, raft::membership,
+    api::{context::ControlPlane, fleet_health::current_reports},
+    cluster::reports::Report,
+    coordinator::plan::stranded_apps,
+    health::node_health,
+    raft::membership,
 };
 
+/// Returns the members of the cluster, sorted by name.
 pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
     let replica = &*control.replica;
     let fleet = replica.fleet();
@@ -19,6 +24,7 @@ pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
     let is_leader = metrics.state == ServerState::Leader;
     let drains = control.coordinator.drains.borrow().clone();
     let observed = control.reports.observed_if_leader();
+    let current = current_reports(control);
     let commit = metrics.last_applied.map_or(0, |id| id.index);
     let leader = replica.leader();
     let drain = |node: NodeId, drain: Drain| v1::Drain {
@@ -58,13 +64,16 @@ pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
             connections: report.as_ref().map_or(0, |(_, report)| report.connections),
             store_bytes: report.as_ref().map_or(0, |(_, report)| report.store_bytes),
             weight: member.weight,
+            health: Some(node_health(&fleet, current.as_ref(), id)),
             cpu_percent: report.as_ref().map_or(0, |(_, report)| report.load.cpu_percent),
             drain: member.drain.map(|member_drain| drain(id, member_drain)),
             report_age_ms: report.map(|(age, _)| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         }
     };
     let present = fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
-    present.map(node).collect()
+    let mut nodes: Vec<_> = present.map(node).collect();
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    nodes
 }
 
 /// Returns the applied Raft log index to show in a node's status. Log entries after the last change to the cluster
@@ -139,7 +148,12 @@ pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
     let metrics = replica.raft.metrics().borrow().clone();
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let is_leader = metrics.state == ServerState::Leader;
-    let live = voters.iter().filter(|&&node| is_leader && replica.liveness.is_healthy(node)).count();
+    let reports = current_reports(control).unwrap_or_default().reports;
+    let is_reachable = |node| reports.get(&node).is_none_or(|report| !report.is_unreachable);
+    let live = voters
+        .iter()
+        .filter(|&&node| is_leader && replica.liveness.is_healthy(node) && is_reachable(node))
+        .count();
     let majority = voters.len() / 2 + 1;
     let leader = replica.leader();
     let alarms = replica.alarms();

@@ -1,12 +1,16 @@
 //! Converts the targets of apps and their health to API messages. Performs no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_api::v1;
-use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, TargetSetting, targets_of};
+use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase};
+use flotilla_raft_store::{App, Fleet, GenerationId, NodeId, TargetSetting, targets_of};
 use flotilla_spec::AppName;
 
-use crate::cluster::observed::{ObservedState, TargetReport};
+use crate::{
+    cluster::observed::{ObservedState, TargetReport},
+    health::TargetState,
+};
 
 pub(super) fn target_setting_to_pb((target, setting): (&String, &TargetSetting)) -> v1::TargetSetting {
     let drained_ms = setting.drained.map(|since| since.0);
@@ -37,54 +41,117 @@ fn target_to_pb(
         targets_of(fleet.current_spec(app)).filter(|(_, known)| known.address == target).collect();
     let setting = app.targets.get_key_value(target);
     let weight_override = setting.and_then(|(_, setting)| setting.weight_override());
-    let per_node =
-        observed.map(|observed| status_per_node(fleet, observed, name, target)).unwrap_or_default();
+    let (reports, unknown_nodes) = reports_by_node(fleet, observed, name, target);
+    let states: Vec<_> = reports.iter().map(|(_, report)| TargetState::of(report)).collect();
     v1::Target {
         app: name.to_string(),
         target: target.to_owned(),
         pools: in_spec.iter().map(|(pool, _)| (*pool).to_owned()).collect(),
         weight: weight_override.or(in_spec.first().map(|(_, known)| known.weight)).unwrap_or(0),
         backup: in_spec.iter().any(|(_, known)| known.backup),
-        state: state(app.is_drained(target), &per_node).to_owned(),
+        state: state(app.is_drained(target), &states).to_owned(),
         setting: setting.map(target_setting_to_pb),
-        nodes: per_node,
+        nodes: reports.into_iter().map(target_on_node_to_pb).collect(),
+        unknown_nodes,
+    }
+}
+
+/// Lists the endpoints of one app, or of all apps if `app` is empty, in the config generations that this node serves.
+pub(crate) fn endpoints_to_pb(
+    fleet: &Fleet,
+    generations: &[GenerationStatus],
+    app: &str,
+) -> Vec<v1::EndpointHealth> {
+    let is_listed =
+        |of: &&GenerationStatus| of.phase == Phase::Serving && (app.is_empty() || &*of.app == app);
+    let mut listed = BTreeMap::new();
+    for generation in generations.iter().filter(is_listed) {
+        let record = AppName::parse(&generation.app).ok().and_then(|name| fleet.apps.get(&name));
+        let is_drained = |name: &str| record.is_some_and(|record| record.is_drained(name));
+        for target in &generation.targets {
+            for endpoint in &target.endpoints {
+                let address = endpoint.address.to_string();
+                let state = if is_drained(&target.target) || is_drained(&address) {
+                    "drained"
+                } else {
+                    endpoint_state(endpoint)
+                };
+                let health = v1::EndpointHealth {
+                    app: generation.app.to_string(),
+                    target: target.target.to_string(),
+                    address,
+                    state: state.to_owned(),
+                    detail: endpoint.last_error.clone().unwrap_or_default(),
+                };
+                // A target in several pools may pass only the check of its role, such as primary or replica.
+                let key = (&generation.app, &target.target, &endpoint.address);
+                if health.state == "up" || !listed.contains_key(&key) {
+                    listed.insert(key, health);
+                }
+            }
+        }
+    }
+    listed.into_values().collect()
+}
+
+fn endpoint_state(endpoint: &EndpointStatus) -> &'static str {
+    match endpoint.available {
+        None => "pending",
+        Some(false) => "down",
+        Some(true) if endpoint.ejected => "ejected",
+        Some(true) if endpoint.is_failing() => "failing",
+        Some(true) => "up",
     }
 }
 
 /// Whether any node's status report shows an unavailable endpoint (resolved address) for the upstream target, or no
 /// endpoint at all.
 pub(crate) fn is_degraded(target: &v1::Target) -> bool {
-    target.nodes.iter().any(|node| node.available < node.endpoints || node.available == 0)
+    target
+        .nodes
+        .iter()
+        .any(|node| node.available < node.endpoints || node.available == 0 || node.ejected + node.failing > 0)
 }
 
-fn state(is_drained: bool, per_node: &[v1::TargetOnNode]) -> &'static str {
-    let is_up = |node: &v1::TargetOnNode| node.available > 0 && node.available == node.endpoints;
+fn state(is_drained: bool, per_node: &[TargetState]) -> &'static str {
+    let mut known = per_node.iter().filter(|state| **state != TargetState::Pending).peekable();
     match is_drained {
         true => "drained",
-        false if per_node.is_empty() => "unknown",
-        false if per_node.iter().all(is_up) => "up",
-        false if per_node.iter().all(|node| node.available == 0) => "down",
+        false if known.peek().is_none() => "unknown",
+        false if known.clone().all(|state| *state == TargetState::Up) => "up",
+        false if known.all(|state| *state == TargetState::Down) => "down",
         false => "partly up",
     }
 }
 
-/// Returns the target's status on each node, from the newest config generation that the node serves.
-fn status_per_node(
+fn target_on_node_to_pb((node, report): (String, &TargetReport)) -> v1::TargetOnNode {
+    let TargetReport { endpoints, available, ejected, failing, .. } = *report;
+    v1::TargetOnNode { node, endpoints, available, ejected, failing, detail: report.detail.clone() }
+}
+
+/// Returns an upstream target's status on each node, from the newest config generation that the node serves, and the
+/// nodes with no recent status report. Both lists are sorted by node name.
+fn reports_by_node<'a>(
     fleet: &Fleet,
-    observed: &ObservedState,
+    observed: Option<&'a ObservedState>,
     app: &AppName,
     target: &str,
-) -> Vec<v1::TargetOnNode> {
-    let nodes = fleet.assignments.keys().filter_map(|&node| {
-        let assigned = fleet.assignments_of(node, app);
-        let serving =
-            assigned.filter(|(_, assigned)| assigned.desired == Desired::Serve).map(|(id, _)| id).max()?;
-        let TargetReport { endpoints, available, detail, .. } =
-            target_report(observed, node, app, serving, target)?;
-        let (node, detail) = (fleet.node_name(node), detail.clone());
-        Some(v1::TargetOnNode { node, endpoints: *endpoints, available: *available, detail })
-    });
-    nodes.collect()
+) -> (Vec<(String, &'a TargetReport)>, Vec<String>) {
+    let (mut reports, mut unknown) = (Vec::new(), Vec::new());
+    for &node in fleet.assignments.keys() {
+        let Some(serving) = fleet.newest_serving_generation(node, app) else { continue };
+        let name = fleet.node_name(node);
+        match observed.filter(|observed| observed.recent_report(node).is_some()) {
+            Some(observed) => {
+                reports
+                    .extend(target_report(observed, node, app, serving, target).map(|report| (name, report)));
+            }
+            None => unknown.push(name),
+        }
+    }
+    reports.sort_by(|(one, _), (other, _)| one.cmp(other));
+    unknown.sort();
+    (reports, unknown)
 }
 
 fn target_report<'a>(
@@ -96,14 +163,15 @@ fn target_report<'a>(
 ) -> Option<&'a TargetReport> {
     let reported = observed.recent_report(node)?.generations.get(&(app.clone(), generation))?;
     // A target in several pools may pass only the check of its role, such as primary or replica.
-    reported.targets.iter().filter(|known| known.target == target).max_by_key(|known| known.available)
+    reported.targets.iter().filter(|known| known.target == target).min_by_key(|known| TargetState::of(known))
 }
 
-/// Whether the upstream target is down according to every node whose status report includes it. A target that is in no
-/// report counts as up.
+/// Whether the upstream target is down according to every recent node status report that includes it. A target that is
+/// in no report counts as up.
 pub(crate) fn is_down(observed: Option<&ObservedState>, app: &AppName, target: &str) -> bool {
     let Some(observed) = observed else { return false };
-    let generations = observed.reports.values().flat_map(|node| &node.generations);
+    let generations = observed.reports.keys().filter_map(|node| observed.recent_report(*node));
+    let generations = generations.flat_map(|node| &node.generations);
     let targets = generations.filter(|((of, _), _)| of == app).flat_map(|(_, reported)| &reported.targets);
     let mut known = targets.filter(|known| known.target == target).peekable();
     known.peek().is_some() && known.all(|known| known.available == 0)

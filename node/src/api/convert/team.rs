@@ -10,13 +10,14 @@ pub(crate) fn grants(grants: &[v1::Grant]) -> Result<BTreeSet<Grant>, String> {
 }
 
 pub(crate) fn quotas(quotas: v1::Quotas) -> BTreeMap<Quota, u64> {
-    let v1::Quotas { apps, hosts, secrets, connections, filter_memory } = quotas;
+    let v1::Quotas { apps, hosts, secrets, connections, filter_memory, cache_memory } = quotas;
     let all = [
         (Quota::Apps, apps),
         (Quota::Hosts, hosts),
         (Quota::Secrets, secrets),
         (Quota::Connections, connections),
         (Quota::FilterMemory, filter_memory),
+        (Quota::CacheMemory, cache_memory),
     ];
     all.into_iter().filter_map(|(quota, limit)| Some((quota, limit?))).collect()
 }
@@ -49,5 +50,6 @@ fn quotas_to_pb(value: impl Fn(Quota) -> Option<u64>) -> v1::Quotas {
         secrets: value(Quota::Secrets),
         connections: value(Quota::Connections),
         filter_memory: value(Quota::FilterMemory),
+        cache_memory: value(Quota::CacheMemory),
     }
 }

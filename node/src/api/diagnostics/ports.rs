@@ -1,5 +1,8 @@
 //! Checks that a node listens on all ports that are assigned to it. Performs no I/O.
 
+use std::collections::BTreeMap;
+
+use flotilla_api::health::list_names;
 use flotilla_proxy::{GenerationStatus, PortState, config::TransportProtocol};
 use flotilla_raft_store::{Desired, Fleet, NodeId};
 use flotilla_spec::Protocol;
@@ -15,6 +18,7 @@ pub(super) struct PortCheck {
 /// Compares the ports that `node` should serve with those that it listens on.
 pub(super) fn check(fleet: &Fleet, node: NodeId, running: &[GenerationStatus]) -> PortCheck {
     let mut result = PortCheck::default();
+    let mut closed = BTreeMap::<u16, Vec<String>>::new();
     let assigned = fleet.assignments.get(&node).into_iter().flatten();
     for ((app, generation), assigned) in assigned.filter(|(_, assigned)| assigned.desired == Desired::Serve) {
         let is_match =
@@ -33,15 +37,21 @@ pub(super) fn check(fleet: &Fleet, node: NodeId, running: &[GenerationStatus]) -
             };
             match listening.contains(&(*port, transport)) {
                 true => result.count += 1,
-                false => result.missing.push(Finding {
-                    is_problem: true,
-                    code: "W0711",
-                    message: format!("port {port} of app {app} is not open"),
-                    help: format!("flotilla app describe {app}"),
-                }),
+                false => closed.entry(*port).or_default().push(app.to_string()),
             }
         }
     }
+    // Hundreds of apps may share one port.
+    let finding = |(port, mut apps): (u16, Vec<String>)| {
+        apps.dedup();
+        Finding {
+            is_problem: true,
+            code: "W0711",
+            message: format!("port {port} of {} is not open", list_names("app", &apps)),
+            help: format!("flotilla app describe {}", apps[0]),
+        }
+    };
+    result.missing = closed.into_iter().map(finding).collect();
     result
 }
 

@@ -9,6 +9,7 @@ use nix::sys::{
 };
 
 use super::Finding;
+use crate::health::{Expiry, expiry};
 
 /// Recommended minimum for the open file limit. Below it, a node runs out of descriptors before any other resource.
 const DESCRIPTORS_MIN: u64 = 65_536;
@@ -17,10 +18,6 @@ const BACKLOG_MIN: u64 = 1_024;
 /// Recommended minimum number of ephemeral ports for connections to targets. Each port stays in TIME_WAIT for a minute
 /// after its connection closes.
 const LOCAL_PORTS_MIN: u64 = 16_000;
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// Days before expiry at which a certificate is reported as a warning, and at which it is reported as a problem.
-const EXPIRY_WARNING_DAYS: u64 = 14;
-const EXPIRY_CRITICAL_DAYS: u64 = 3;
 
 /// The resource limits and usage of a host. `None` means that a value is not available.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +25,8 @@ pub struct HostInfo {
     /// The hard limit on open files, and the number of files that the process has open.
     pub descriptors_max: Option<u64>,
     pub descriptors: Option<u64>,
-    /// Free bytes on the file system of the data directory, and the threshold below which changes are rejected.
+    /// Free bytes on the file system of the node's data directory. Below a minimum, changes to the cluster state are
+    /// rejected.
     pub free_bytes: Option<u64>,
     pub free_bytes_min: u64,
     /// The kernel's limit on the listen backlog (`net.core.somaxconn`).
@@ -139,8 +137,7 @@ pub fn check_host(host: &HostInfo) -> Vec<Finding> {
     findings
 }
 
-/// Checks whether a certificate is about to expire. `valid` is its validity period, in seconds since the Unix epoch. A
-/// short-lived certificate is renewed when a third of its lifetime is left, so it is reported only in its last quarter.
+/// Checks whether a certificate is about to expire. `valid` is its validity period, in seconds since the Unix epoch.
 pub(super) fn check_expiry(name: &str, valid: Range<f64>, now: Timestamp) -> Option<Finding> {
     #[allow(
         clippy::cast_possible_truncation,
@@ -148,17 +145,8 @@ pub(super) fn check_expiry(name: &str, valid: Range<f64>, now: Timestamp) -> Opt
         reason = "a timestamp in whole seconds"
     )]
     let [from, until] = [valid.start, valid.end].map(|seconds| (seconds as u64).saturating_mul(1000));
-    let (lifetime, remaining) = (until.saturating_sub(from), until.checked_sub(now.0));
-    let message = match remaining {
-        None => format!("certificate {name} has expired"),
-        Some(remaining) if remaining >= (EXPIRY_WARNING_DAYS * DAY_MS).min(lifetime / 4) => return None,
-        Some(remaining) if remaining < 2 * DAY_MS => {
-            format!("certificate {name} expires in {} h", remaining * 24 / DAY_MS)
-        }
-        Some(remaining) => format!("certificate {name} expires in {} days", remaining / DAY_MS),
-    };
-    let is_problem =
-        remaining.is_none_or(|remaining| remaining < (EXPIRY_CRITICAL_DAYS * DAY_MS).min(lifetime / 8));
+    let Expiry { text, is_critical: is_problem } = expiry(from..until, now)?;
+    let message = format!("certificate {name} {text}");
     let help = "replace it; the node reloads it automatically".to_owned();
     Some(Finding { is_problem, code: "W0706", message, help })
 }
@@ -166,6 +154,8 @@ pub(super) fn check_expiry(name: &str, valid: Range<f64>, now: Timestamp) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
     #[test]
     fn low_limits_are_reported_and_unknown_values_are_not() {

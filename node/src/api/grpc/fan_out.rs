@@ -22,7 +22,7 @@ use crate::{
     security::teams::Visibility,
 };
 
-/// Timeouts for another node to send its diagnostics and, separately, its files for a bug report.
+/// Timeout for another node to send its diagnostics. Collecting its files for a bug report has a separate timeout.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 const DUMP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -138,16 +138,25 @@ async fn query_peer<A: NodeResponse>(
     request: Request<A::Request>,
 ) -> A {
     let Member { name, binary_version, .. } = member;
-    let (sent_ms, start) = (clock::now().0, Instant::now());
-    let response = async {
+    let query = async || {
+        let (sent_ms, start) = (clock::now().0, Instant::now());
         let channel = replica
             .peers
             .channel(node, PeerChannel::Forwarded)
             .map_err(|err| Status::unavailable(err.to_string()))?;
-        A::send(fleet::client(channel), request).await?.message().await
+        let response =
+            A::send(fleet::client(channel), fleet::clone_request(&request)).await?.message().await?;
+        Ok::<_, Status>(response.map(|response| response.with_timing(sent_ms, start.elapsed())))
+    };
+    // The first call on a channel may get the error of a connection attempt that an earlier call has abandoned.
+    let response = async {
+        match query().await {
+            Err(status) if status.code() != Code::Unimplemented => query().await,
+            result => result,
+        }
     };
     let reason = match timeout(A::TIMEOUT, response).await {
-        Ok(Ok(Some(response))) => return response.with_timing(sent_ms, start.elapsed()),
+        Ok(Ok(Some(response))) => return response,
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             format!("it runs {binary_version}, which does not support this request")
         }

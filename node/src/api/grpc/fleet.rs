@@ -19,11 +19,13 @@ use super::{
     watches::{self, EventWatch, ExportWatch},
 };
 use crate::{
-    api::{context::NodeContext, convert},
+    api::{context::NodeContext, convert, fleet_health::current_reports},
     balancer::{self, validate},
     cluster::admission,
     coordinator::pace,
     error::{ApiError, rejected},
+    health::ExpiredCertificates,
+    host::clock,
     security::teams::{Scope, Visibility},
 };
 
@@ -71,7 +73,7 @@ pub(super) fn clone_request<T: Clone>(request: &Request<T>) -> Request<T> {
     copy
 }
 
-/// Whether the status is a transport failure, as opposed to an error returned by the remote node.
+/// Whether a gRPC status is a transport failure, as opposed to an error returned by the remote node.
 pub(super) fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Cancelled | tonic::Code::Unknown)
         && status.metadata().get("flotilla-code").is_none()
@@ -213,16 +215,16 @@ impl fleet_server::Fleet for Service {
             }
         }
         let (fleet, observed) = (caller.fleet(), caller.control.reports.observed_if_leader());
+        let current = current_reports(&caller.control);
         let (visibility, scope) = (caller.visibility(), Scope::of(&fleet, caller.principal.as_ref())?);
+        let certificates = caller.control.certificate_cache.list(&fleet, &visibility);
+        let expired = ExpiredCertificates::new(&certificates, clock::now());
         let apps =
             fleet.apps.keys().filter(|app| visibility.shows_app(&fleet, app.as_str())).filter_map(|app| {
                 let is_out_of_scope = scope.check_app(&fleet, app, None).is_err();
                 let suspension = self.shared.restrictions.suspension(app.as_str());
-                Some(v1::App {
-                    is_out_of_scope,
-                    suspension,
-                    ..convert::app_to_pb(&fleet, app, observed.as_ref())?
-                })
+                let app = v1::App { is_out_of_scope, ..convert::app_to_pb(&fleet, app, observed.as_ref())? };
+                Some(convert::with_health(app, &fleet, current.as_ref(), suspension, &expired))
             });
         Ok(Response::new(v1::ListAppsReply { apps: apps.collect(), index: fleet.index }))
     }
@@ -238,8 +240,15 @@ impl fleet_server::Fleet for Service {
             &caller.control.reports,
             &caller.control.coordinator.waiting.borrow(),
         );
-        if let Some(described) = description.as_mut().and_then(|description| description.app.as_mut()) {
-            described.suspension = self.shared.restrictions.suspension(app.as_str());
+        if let Some(description) = &mut description {
+            let (current, suspension) =
+                (current_reports(&caller.control), self.shared.restrictions.suspension(app.as_str()));
+            let certificates = caller.control.certificate_cache.list(&fleet, &caller.visibility());
+            let expired = ExpiredCertificates::new(&certificates, clock::now());
+            description.app = description
+                .app
+                .take()
+                .map(|app| convert::with_health(app, &fleet, current.as_ref(), suspension, &expired));
         }
         description.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
@@ -361,6 +370,16 @@ impl fleet_server::Fleet for Service {
         }
         let summed = traffic::aggregate(&self.shared, &self.shared.replica()?, request);
         Ok(Response::new(Box::pin(summed)))
+    }
+
+    async fn get_traffic_history(
+        &self,
+        request: Request<v1::TrafficHistoryRequest>,
+    ) -> RpcResult<v1::TrafficHistoryReply> {
+        if forward::is_forwarded(&request) {
+            return Ok(Response::new(traffic::local_history(&self.shared, &request)));
+        }
+        Ok(Response::new(traffic::history(&self.shared, request).await?))
     }
 
     async fn put_balancer(
@@ -504,7 +523,7 @@ impl fleet_server::Fleet for Service {
         if !request.app.is_empty() {
             find_visible_app(&fleet, &visibility, &app_name(&request.app)?)?;
         }
-        let observed = caller.control.reports.observed_if_leader();
+        let observed = current_reports(&caller.control);
         let mut targets = convert::targets_to_pb(&fleet, &request.app, observed.as_ref());
         targets.retain(|target| visibility.shows_app(&fleet, &target.app));
         targets.retain(|target| !request.troubled || convert::is_degraded(target));
@@ -522,23 +541,25 @@ impl fleet_server::Fleet for Service {
             return Err(error.into());
         }
         let (caller, request) = on_leader!(self, request, client, set_node);
-        let describe_node = |node: NodeId| {
-            let describe_node = convert::nodes_to_pb(&caller.control)
-                .into_iter()
-                .find(|describe_node| describe_node.id == node.0);
-            Ok(Response::new(describe_node.unwrap_or_default()))
-        };
+        let describe =
+            |node: NodeId| convert::nodes_to_pb(&caller.control).into_iter().find(|one| one.id == node.0);
         if request.action() == v1::set_node_request::Action::Lead {
-            return describe_node(nodes::transfer_leadership(&caller, &request.node).await?);
+            let leader = nodes::transfer_leadership(&caller, &request.node).await?;
+            return Ok(Response::new(describe(leader).unwrap_or_default()));
         }
         let (node, change) = nodes::change(&caller.fleet(), &request)?;
         if matches!(change, Change::DrainNode { leaves: true, .. }) {
             admission::allow_rejoin(&caller, caller.principal.as_ref(), node).await?;
         }
-        match caller.propose(request_id(request.request), change).await? {
-            Ok(_) => describe_node(node),
-            Err(rejection) => Err(rejected(&rejection)),
-        }
+        let before = describe(node).unwrap_or_default();
+        caller
+            .propose(request_id(request.request), change)
+            .await?
+            .map_err(|rejection| rejected(&rejection))?;
+        // A forced removal may be complete already.
+        let drain =
+            Some(v1::Drain { phase: "cut".to_owned(), over: true, leaves: true, ..v1::Drain::default() });
+        Ok(Response::new(describe(node).unwrap_or(v1::Node { drain, ..before })))
     }
 
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesReply> {

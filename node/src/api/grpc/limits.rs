@@ -6,7 +6,7 @@ use flotilla_api::v1::{
     LimitsRequest, LimitsResponse, ListLimitsReply, ListLimitsRequest, limits_client::LimitsClient,
     limits_server::Limits, peer_limits_server::PeerLimits,
 };
-use flotilla_raft_store::{Availability, NodeId};
+use flotilla_raft_store::NodeId;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
@@ -39,13 +39,11 @@ impl Limits for Service {
         let (replica, visibility) = (self.shared.replica()?, Visibility::of_request(&request));
         let (fleet, app) = (replica.fleet(), &request.get_ref().app);
         let (mut limits, mut unreachable) = (limit_usage::local(&self.shared.proxy), Vec::new());
-        let others = fleet.members.iter().filter(|(node, member)| {
-            !forward::is_forwarded(&request)
-                && member.availability != Availability::Left
-                && **node != replica.me()
-        });
+        let others = fleet
+            .current_members()
+            .filter(|(node, _)| !forward::is_forwarded(&request) && *node != replica.me());
         let replies =
-            others.map(async |(node, member)| (&member.name, query_peer(&replica, *node, &request).await));
+            others.map(async |(node, member)| (&member.name, query_peer(&replica, node, &request).await));
         for (name, reply) in join_all(replies).await {
             match reply {
                 Some(reply) => limits.extend(reply.limits),

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     api::context::NodeContext,
     error::{ApiError, rejected, status},
-    restrictions::{self, protected::parse_network, replication},
+    restrictions::{self, protected::parse_network, replication, upkeep::KnownApps},
 };
 
 mod activity;
@@ -72,7 +72,7 @@ impl Call {
         restrictions::details(&self.fleet, app, by)
     }
 
-    /// Records a change in the node's log and in the audit log.
+    /// Records a change to a client ban, app pause or maintenance period in the node's log and in the audit log.
     fn audit(&self, what: String) {
         let Some(who) = &self.caller.principal else { return };
         info!(%who, what, "traffic restriction changed");
@@ -158,7 +158,7 @@ impl restrictions_peer_server::RestrictionsPeer for peers::Service {
     ) -> RpcResult<v1::PushRestrictionsReply> {
         let v1::PushRestrictionsRequest { envelope, runs, fetch } = request.into_inner();
         let (replica, _) = self.check_envelope(envelope.as_ref())?;
-        let mut reply = self.shared.restrictions.receive(&replica, runs).await;
+        let mut reply = self.shared.restrictions.receive(KnownApps::of(&replica), runs).await;
         if fetch {
             reply.runs = self.shared.restrictions.entries_for_start().await;
         }

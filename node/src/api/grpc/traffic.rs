@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_api::v1::{TrafficReply, WatchTrafficRequest};
-use flotilla_raft_store::{Availability, NodeId};
+use flotilla_api::v1::{TrafficHistoryReply, TrafficHistoryRequest, TrafficReply, WatchTrafficRequest};
+use flotilla_raft_store::{GenerationId, NodeId, Rejection};
+use flotilla_spec::AppName;
 use futures_util::{Stream, future::join_all};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Status};
@@ -11,10 +12,13 @@ use tonic::{Request, Status};
 use super::{fleet, forward};
 use crate::{
     api::context::NodeContext,
+    error::{ApiError, rejected},
     host::clock,
     raft::{peer::channel::PeerChannel, replica::Replica},
     security::teams::Visibility,
-    telemetry::traffic_history::{STEP_MS, Steps, current_step, merge, steps_to_pb},
+    telemetry::traffic_history::{
+        Resolution, STEP_MS, Selection, Steps, current_step, merge, steps_to_pb, sum_nodes,
+    },
 };
 
 /// How long a peer may take to send its traffic history. After that, the reply is sent without that peer's traffic.
@@ -32,9 +36,69 @@ struct TrafficWatch {
 /// The traffic of this node alone, for the apps that the caller may see.
 pub(super) fn local(shared: &NodeContext, request: &Request<WatchTrafficRequest>) -> TrafficReply {
     let (fleet, visibility) = (shared.fleet().unwrap_or_default(), Visibility::of_request(request));
-    let mut reply = shared.traffic.steps_after(request.get_ref().after);
-    reply.apps.retain(|traffic| visibility.shows_app(&fleet, &traffic.app));
-    reply
+    let is_visible =
+        |app: &AppName, generation: GenerationId| visibility.shows_entry(&fleet, app.as_str(), generation.0);
+    shared.traffic.steps_after(request.get_ref().after, is_visible)
+}
+
+/// The traffic history of this node alone, with latency histograms, for the apps that the caller may see.
+pub(super) fn local_history(
+    shared: &NodeContext,
+    request: &Request<TrafficHistoryRequest>,
+) -> TrafficHistoryReply {
+    let (fleet, visibility) = (shared.fleet().unwrap_or_default(), Visibility::of_request(request));
+    let is_visible =
+        |app: &AppName, generation: GenerationId| visibility.shows_entry(&fleet, app.as_str(), generation.0);
+    let selection = match (AppName::parse(&request.get_ref().app), visibility.team()) {
+        (Ok(app), _) => Selection::App(app),
+        (Err(_), Some(_)) => Selection::Team,
+        (Err(_), None) => Selection::All,
+    };
+    let points = shared.traffic.series(resolution(request.get_ref()), &selection, is_visible);
+    TrafficHistoryReply { points, ..TrafficHistoryReply::default() }
+}
+
+/// Sums the traffic history of the selected nodes. A node that does not respond in time is reported as missing.
+pub(super) async fn history(
+    shared: &NodeContext,
+    request: Request<TrafficHistoryRequest>,
+) -> Result<TrafficHistoryReply, Status> {
+    let replica = shared.replica()?;
+    let fleet = replica.fleet();
+    let request = forward::mark(request);
+    let TrafficHistoryRequest { app, node, recent: _ } = request.get_ref();
+    if !app.is_empty() {
+        let name = AppName::parse(app).map_err(|err| Status::invalid_argument(err.to_string()))?;
+        if !fleet.apps.contains_key(&name) || !Visibility::of_request(&request).shows_app(&fleet, app) {
+            return Err(rejected(&Rejection::NoSuchApp { app: name }));
+        }
+    }
+    // The newest step may not have ended on every node yet.
+    let until_ms = clock::now().0.saturating_sub(CLOCK_SKEW_ALLOWANCE.as_millis().try_into().unwrap_or(0));
+    let query = async |id: NodeId| {
+        if id == replica.me() {
+            return Some(local_history(shared, &request));
+        }
+        let mut client = fleet::client(replica.peers.channel(id, PeerChannel::Forwarded).ok()?);
+        let response =
+            timeout(PEER_TIMEOUT, client.get_traffic_history(fleet::clone_request(&request))).await;
+        Some(response.ok()?.ok()?.into_inner())
+    };
+    let mut queries = Vec::new();
+    for (id, member) in fleet.current_members().filter(|(_, member)| node.is_empty() || member.name == *node)
+    {
+        let (name, reply) = (member.name.clone(), query(id));
+        queries.push(async move { (name, reply.await.unwrap_or_default().points) });
+    }
+    if queries.is_empty() {
+        return Err(ApiError::NoSuchNode(node.clone()).into());
+    }
+    let by_node = join_all(queries).await.into_iter().collect();
+    Ok(sum_nodes(resolution(request.get_ref()), until_ms, &by_node))
+}
+
+fn resolution(request: &TrafficHistoryRequest) -> Resolution {
+    if request.recent { Resolution::FiveSeconds } else { Resolution::Minute }
 }
 
 pub(super) fn aggregate(
@@ -68,11 +132,9 @@ impl TrafficWatch {
         let after = self.request.get_ref().after;
         let local_reply = local(&self.shared, &self.request);
         let fleet = self.replica.fleet();
-        let others = fleet.members.iter().filter(|(node, member)| {
-            member.availability != Availability::Left && **node != self.replica.me()
-        });
+        let others = fleet.current_members().filter(|(node, _)| *node != self.replica.me());
         let response =
-            join_all(others.map(async |(node, member)| (&member.name, self.query_peer(*node).await))).await;
+            join_all(others.map(async |(node, member)| (&member.name, self.query_peer(node).await))).await;
         let mut steps = Steps::new();
         merge(&mut steps, &local_reply.apps);
         let mut silent = Vec::new();

@@ -80,6 +80,7 @@ fn me_path() -> Value {
         "properties": {
             "who": { "type": "string" },
             "role": { "type": "string", "enum": ["none", "viewer", "deployer", "operator", "admin"] },
+            "team": { "type": "string" },
         },
     });
     json!({ "get": {

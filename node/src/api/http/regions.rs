@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, anyhow, bail};
 use flotilla_api::Token;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use http::{Request, header};
 use http_body_util::Full;
 use serde_json::{Map, Value, json};
@@ -15,8 +15,8 @@ use crate::{
     host::token_file,
 };
 
-/// The HTTP API resources under `/v1/` that the dashboard fetches from each other region.
-pub(super) const RESOURCES: [&str; 4] = ["cluster", "apps", "rollouts", "traffic"];
+/// The HTTP API resources under `/v1/` that are fetched from each remote cluster (region) for display in the dashboard.
+pub(super) const RESOURCES: [&str; 5] = ["cluster", "apps", "rollouts", "traffic", "health"];
 /// How long a remote cluster (region) may take to respond before the dashboard shows it as unreachable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size of a response from another region's HTTP API, in bytes. A list of 10,000 apps takes a few MiB.
@@ -48,8 +48,11 @@ async fn fetch_resources(region: &OtherRegion) -> anyhow::Result<Map<String, Val
         None => None,
     };
     let responses =
-        try_join_all(RESOURCES.map(|resource| fetch(&region.dashboard, resource, token.as_ref()))).await?;
-    Ok(RESOURCES.map(str::to_owned).into_iter().zip(responses).collect())
+        join_all(RESOURCES.map(|resource| fetch(&region.dashboard, resource, token.as_ref()))).await;
+    // Regions before version 0.3 have no `/v1/health`.
+    let responses =
+        RESOURCES.into_iter().zip(responses).filter(|(name, response)| *name != "health" || response.is_ok());
+    responses.map(|(name, response)| Ok((name.to_owned(), response?))).collect()
 }
 
 async fn read_token(file: &Path) -> anyhow::Result<Token> {

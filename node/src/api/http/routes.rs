@@ -29,8 +29,8 @@ pub(crate) enum ResponseMode {
     Single,
     /// Each message of the gRPC response stream holds the complete current state, and replaces the previous message.
     Latest,
-    /// Each message of the gRPC response stream is an incremental update. When the stream is delivered as server-sent
-    /// events, the request field named by `follow` is set, so that new messages keep arriving.
+    /// Each message of the gRPC response stream is an incremental update. `follow` names the boolean request field that
+    /// keeps the stream open for new messages; it is set when the stream is delivered as server-sent events.
     Incremental { follow: &'static str, cursor: Cursor },
     /// The gRPC response messages are the chunks of a file download.
     File,
@@ -87,6 +87,7 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         Method::FleetTellEvent => single(Post, "/v1/events"),
         Method::FleetWatchLogs => incremental("/v1/logs", "follow", Cursor::Time { after: "after_us" }),
         Method::FleetWatchTraffic => incremental("/v1/traffic", "follow", Cursor::Index { after: "after" }),
+        Method::FleetGetTrafficHistory => single(Get, "/v1/traffic/history"),
         Method::FleetListBalancers => single(Get, "/v1/balancers"),
         Method::FleetPutBalancer => single(Put, "/v1/balancers"),
         Method::FleetRemoveBalancer => single(Delete, "/v1/balancers/{name}"),
@@ -94,6 +95,7 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         Method::FleetListNodes => single(Get, "/v1/nodes"),
         Method::FleetSetNode => single(Post, "/v1/nodes/{node}"),
         Method::FleetClusterStatus => single(Get, "/v1/cluster"),
+        Method::FleetHealthGetHealth => single(Get, "/v1/health"),
         Method::ClusterClearAlarms => single(Post, "/v1/alarms/clear"),
         Method::ClusterInvite => single(Post, "/v1/invitations"),
         Method::ClusterBackup => {
@@ -115,6 +117,7 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         Method::TeamsAssignToTeam => single(Post, "/v1/teams/{name}/assign"),
         // `/v1/me` serves this, also to callers without a role.
         Method::ClusterWhoAmI => None,
+        Method::CachePurgeCache => single(Post, "/v1/apps/{app}/cache/purge"),
         Method::RestrictionsListBans => single(Get, "/v1/bans"),
         Method::RestrictionsAddBans => single(Post, "/v1/bans"),
         Method::RestrictionsRemoveBans => single(Post, "/v1/bans/remove"),
@@ -149,6 +152,8 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         | Method::PeerRecall
         | Method::PeerAnnounce
         | Method::PeerLimitsExchange
+        | Method::PeerCacheCountPurges
+        | Method::PeerCacheAwaitPurges
         | Method::PeerBalance
         | Method::PeerIdentify
         | Method::TicketKeysExchange
@@ -166,7 +171,8 @@ impl HttpMethod {
         }
     }
 
-    /// Whether requests with this HTTP method carry the fields of the gRPC request message in the body.
+    /// Whether HTTP API requests with this method carry the fields of the corresponding gRPC request message in their
+    /// body.
     pub(crate) fn has_body(self) -> bool {
         matches!(self, Self::Put | Self::Post)
     }

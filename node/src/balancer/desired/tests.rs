@@ -97,10 +97,12 @@ impl Scenario {
 fn target(available: u32) -> TargetReport {
     TargetReport {
         target: "10.0.0.1:80".to_owned(),
+        pool: String::new(),
         resolution: crate::cluster::observed::Resolution::Resolved,
         endpoints: 1,
         available,
         ejected: 0,
+        failing: 0,
         detail: String::new(),
     }
 }

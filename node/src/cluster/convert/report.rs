@@ -186,6 +186,8 @@ pub(crate) fn generation_stats_to_pb(
         requests_before: requests,
         steady_before: min_rate,
         rejected_before: rejected,
+        cache_lookups: counters.cache_lookups,
+        cache_hits: counters.cache_hits,
     }
 }
 
@@ -200,7 +202,15 @@ pub(crate) fn generation_stats(
         .try_into()
         .map_err(|_| MalformedMessage("wrong number of latency buckets".to_owned()))?;
     let v1::GenerationTally { requests, errors, unreached, resets, rejected, .. } = counters;
-    let stats = GenerationStats { requests, errors, unreached, resets, rejected, latency };
+    let stats = GenerationStats {
+        requests,
+        errors,
+        unreached,
+        resets,
+        rejected,
+        latency,
+        ..GenerationStats::default()
+    };
     let baseline = Baseline {
         requests: counters.requests_before,
         min_rate: counters.steady_before,
@@ -243,11 +253,13 @@ pub(crate) fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
     };
     v1::TargetReport {
         target: target.target.clone(),
+        pool: target.pool.clone(),
         resolution: resolution.into(),
         endpoints: target.endpoints,
         available: target.available,
         detail: target.detail.clone(),
         ejected: target.ejected,
+        failing: target.failing,
     }
 }
 
@@ -263,10 +275,12 @@ pub(crate) fn target(target: v1::TargetReport) -> Result<TargetReport, Malformed
     };
     Ok(TargetReport {
         target: target.target,
+        pool: target.pool,
         resolution,
         endpoints: target.endpoints,
         available: target.available,
         ejected: target.ejected,
+        failing: target.failing,
         detail: target.detail,
     })
 }

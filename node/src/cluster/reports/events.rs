@@ -4,7 +4,7 @@
 //!
 //! A rollout records its own events; this module covers the time after it has finished.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Ordering, collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_raft_store::{GenerationId, NodeId, Transition};
 use flotilla_spec::AppName;
@@ -18,17 +18,22 @@ type Key = (AppName, GenerationId);
 /// Minimum interval between two event log entries for one app on one node. This keeps flapping health from flooding the
 /// Raft log; the latest state is reported once the interval has passed.
 const EVENT_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time since the previous event before logging one that only reports that endpoints were ejected or returned
-/// to service. Ejections expire automatically.
+/// Minimum time since the previous entry in the cluster's event log for an app on a node before another is added that
+/// only reports that upstream endpoints were ejected or returned to service. Ejections expire automatically.
 const EJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of cluster events that the leader derives from node status reports within `EVENT_INTERVAL`, across
 /// all nodes and apps. Further events are dropped, as the event log is bounded anyway.
 const EVENTS_MAX: usize = 256;
+/// Maximum number of apps for which the same change on one node becomes an event within `EVENT_INTERVAL`. Otherwise one
+/// target that hundreds of apps share would push everything else out of the event log.
+const EQUAL_EVENTS_MAX: usize = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct EventDetector {
     pub(super) pending: Vec<Transition>,
     last_event_at: BTreeMap<(NodeId, AppName), Instant>,
+    /// For each recent event message of a node, when it first occurred and for how many apps.
+    recent_messages: BTreeMap<(NodeId, String), (Instant, usize)>,
     /// For each config generation whose status change event is delayed by rate limiting, the status that its node
     /// reported before the change. The node's next report is compared with it, so that the change is not missed.
     deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
@@ -40,6 +45,7 @@ impl EventDetector {
     /// reports are equal.
     pub(super) fn compare(&mut self, node: NodeId, before: &Generations, after: &Generations, now: Instant) {
         self.last_event_at.retain(|_, last| now.duration_since(*last) < EJECTION_EVENT_INTERVAL);
+        self.recent_messages.retain(|_, (first, _)| now.duration_since(*first) < EVENT_INTERVAL);
         let mut recent =
             self.last_event_at.values().filter(|last| now.duration_since(**last) < EVENT_INTERVAL).count();
         let mut previous_reports = BTreeMap::new();
@@ -55,7 +61,7 @@ impl EventDetector {
             *owner != node
         });
         for (key, before) in previous_reports {
-            let Some((message, interval)) =
+            let Some((mut message, interval)) =
                 after.get(&key).and_then(|after| describe_changes(&before, after))
             else {
                 continue;
@@ -64,6 +70,13 @@ impl EventDetector {
             if self.last_event_at.get(&at).is_some_and(|last| now.duration_since(*last) < interval) {
                 self.deferred.insert((node, key), before);
             } else if recent.max(self.pending.len()) < EVENTS_MAX {
+                let (_, apps) = self.recent_messages.entry((node, message.clone())).or_insert((now, 0));
+                *apps += 1;
+                match (*apps).cmp(&EQUAL_EVENTS_MAX) {
+                    Ordering::Less => {}
+                    Ordering::Equal => message += " (further apps with the same change get no event)",
+                    Ordering::Greater => continue,
+                }
                 recent += 1;
                 self.last_event_at.insert(at, now);
                 self.pending.push(Transition::Note { app: key.0, node, message });
@@ -158,10 +171,12 @@ mod tests {
     fn targets(available: u32, detail: &str) -> Generations {
         let target = TargetReport {
             target: "shop:3000".to_owned(),
+            pool: String::new(),
             resolution: Resolution::Resolved,
             endpoints: 2,
             available,
             ejected: 0,
+            failing: 0,
             detail: detail.to_owned(),
         };
         let passing = report(ProbeState::Passing, 0);
@@ -253,14 +268,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn simultaneous_events_of_many_apps_are_capped() {
-        let apps = |state| -> Generations {
-            let one = report(state, 0).get_min().unwrap().1.clone();
-            let key = |number| (AppName::parse(&format!("app-{number}")).unwrap(), GenerationId(7));
-            (0..2 * EVENTS_MAX).map(|number| (key(number), one.clone())).collect()
-        };
-        let all = [ProbeState::Passing, ProbeState::Failing, ProbeState::Passing];
-        let reports: Vec<_> = [0, 1, 2].into_iter().zip(all.map(apps)).collect();
-        assert_eq!(collect_events(&reports).len(), EVENTS_MAX);
+    async fn simultaneous_events_of_many_apps_are_capped_and_equal_ones_sooner() {
+        for (causes, expected) in [(2 * EVENTS_MAX, EVENTS_MAX), (2, 2 * EQUAL_EVENTS_MAX)] {
+            let apps = |available| -> Generations {
+                let app = |number| {
+                    let key = (AppName::parse(&format!("app-{number}")).unwrap(), GenerationId(7));
+                    (
+                        key,
+                        targets(available, &format!("error {}", number % causes))
+                            .get_min()
+                            .unwrap()
+                            .1
+                            .clone(),
+                    )
+                };
+                (0..2 * EVENTS_MAX).map(app).collect()
+            };
+            assert_eq!(
+                collect_events(&[(0, apps(2)), (1, apps(1)), (2, apps(1))]).len(),
+                expected,
+                "{causes} causes"
+            );
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use flotilla_api::health::list_names;
 use flotilla_raft_store::{
     Cause, Desired, Generation, GenerationId, NodeId, Promotion, Rollout, RolloutState, Step, Timestamp,
     Transition,
@@ -65,7 +66,7 @@ struct ActiveRollout<'a> {
     awaits_join: bool,
 }
 
-/// The app that takes over a host name from the app being rolled out, together with the new owner's latest rollout.
+/// The app that takes over a host name from the app being rolled out, together with its own latest rollout.
 struct NextOwner<'a> {
     app: AppName,
     host: String,
@@ -335,8 +336,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Builds the event log message for nodes that advance in a rollout, from the summary of the traffic observed on
-    /// each of them.
+    /// Builds the event log message for the nodes that move to their next rollout stage, by joining the summaries of
+    /// the traffic observed on each of them.
     fn gate_summary(&self, moves: &[(NodeId, Step)], observations: Vec<(NodeId, String)>) -> String {
         let advances = |node: &NodeId| moves.iter().any(|(moved, _)| moved == node);
         let summaries = observations.into_iter().filter(|(node, _)| advances(node));
@@ -346,7 +347,8 @@ impl ActiveRollout<'_> {
     }
 
     /// Shifts more traffic to a rollout's new config generation on the nodes that have passed the observation period at
-    /// their current percentage. Nodes that must advance together wait for each other.
+    /// their current percentage. With canary nodes, or in a blue-green or all-at-once rollout, nodes wait for each
+    /// other before advancing.
     fn advance_passed(
         &self,
         passed: &[(NodeId, u8)],
@@ -394,8 +396,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a rollout must wait for a user to promote it before it sends the given percentage of traffic to the new
-    /// config generation. That is required only once, before reaching 100%.
+    /// Whether a rollout must wait for a user's approval (promotion) before it sends the given percentage of traffic to
+    /// the new config generation. Approval is required only once, before reaching 100%.
     fn waits_for_promotion(&self, percent: u8) -> bool {
         let needs_promotion =
             !self.record.spec.rollout.auto_promote && self.rollout.promotion == Promotion::AsSpecified;
@@ -489,8 +491,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Shifts traffic to the new config generation on the canary nodes first, through all percentage steps, and then on
-    /// the other nodes, `max_parallel` at a time.
+    /// Shifts traffic to the new config generation on the canary nodes first, through all configured traffic
+    /// percentages, and then on the other nodes, at most `max_parallel` nodes at a time.
     fn shift_in_waves(
         &self,
         may_shift: &[NodeId],
@@ -536,8 +538,8 @@ impl ActiveRollout<'_> {
 
     /// Whether a node counts as still shifting traffic to the new config generation, and so against the rollout's limit
     /// on concurrently updated nodes (`max_parallel`). A node that went down while shifting counts until it is back and
-    /// has reported its status, because the new generation may have crashed it. The exceptions are a first rollout, in
-    /// which all nodes shift together, and a rollout that an operator has expedited.
+    /// has reported its status, because the new generation may have crashed it. It does not count in an app's first
+    /// rollout, in which all nodes shift together, or in one that skips its canary checks.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {
@@ -613,10 +615,19 @@ impl ActiveRollout<'_> {
     }
 
     fn fail(&self, failures: Vec<(NodeId, String)>, plan: &mut Plan) {
-        let messages: Vec<String> = failures
-            .iter()
-            .map(|(node, reason)| format!("node {}: {reason}", self.view.fleet.node_name(*node)))
-            .collect();
+        let mut nodes_by_reason: Vec<(&str, Vec<String>)> = Vec::new();
+        for (node, reason) in &failures {
+            let name = self.view.fleet.node_name(*node);
+            match nodes_by_reason.iter_mut().find(|(known, _)| known == reason) {
+                Some((_, nodes)) => nodes.push(name),
+                None => nodes_by_reason.push((reason, vec![name])),
+            }
+        }
+        let describe = |(reason, mut nodes): (&str, Vec<String>)| {
+            nodes.sort();
+            format!("{}: {reason}", list_names("node", &nodes))
+        };
+        let messages: Vec<String> = nodes_by_reason.into_iter().map(describe).collect();
         let is_new = |(node, _): &(NodeId, String)| !matches!(self.rollout.steps[node], Step::Failed { .. });
         let steps: Vec<_> = failures
             .into_iter()

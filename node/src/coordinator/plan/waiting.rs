@@ -33,14 +33,14 @@ pub(crate) enum WaitReason {
     /// The rollout is waiting because the maximum number of nodes are already shifting traffic to the new config
     /// generation.
     WaveFull,
-    /// The node waits because the rollout has not finished on the canary nodes yet.
+    /// The rollout is waiting to update this node, because it has not finished on the canary nodes yet.
     Canaries,
     /// The rollout is waiting because the new config generation has passed its observation period on this node, but not
     /// yet on the other nodes that are updated in the same batch.
     OthersBaking,
-    /// The rollout needs a manual promotion to continue.
+    /// The rollout is waiting for a user to promote the app's new version.
     Promotion,
-    /// The limit on apps whose rollouts shift traffic at the same time has been reached.
+    /// The rollout waits because the maximum number of apps are already shifting traffic to a new config generation.
     ShiftLimit,
     /// The rollout waits for another app to take over one of this app's host names; otherwise no app would serve that
     /// host in between.
@@ -60,8 +60,8 @@ pub(crate) enum WaitReason {
         required: u64,
         left: Duration,
     },
-    /// The rollout is waiting, although the observation period of its current step has elapsed, because the app's
-    /// previously steady traffic has stopped.
+    /// The rollout is waiting, although the new config generation has been observed for the required time, because the
+    /// app's previously steady traffic has stopped.
     Silent {
         description: String,
         left: Duration,
@@ -80,8 +80,8 @@ pub(crate) enum WaitReason {
         required: Duration,
         percent: u8,
     },
-    /// The new config generation is unhealthy on the node. Once it recovers, the period for which the rollout monitors
-    /// it before advancing starts again.
+    /// The rollout is waiting because the new config generation is unhealthy on the node. Once it recovers, the
+    /// rollout's observation period on that node starts again.
     Unhealthy {
         detail: String,
     },
@@ -118,8 +118,61 @@ impl WaitReason {
 }
 
 impl WaitStatus {
+    #[cfg(test)]
+    pub(crate) fn new(app: AppName, generation: GenerationId, node: NodeId, reason: WaitReason) -> Self {
+        Self { app, generation, node, reason }
+    }
+
     pub(crate) fn app(&self) -> &AppName {
         &self.app
+    }
+
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        self.reason == WaitReason::Promotion
+    }
+
+    /// Describes the fault that blocks a rollout; `None` if the rollout is waiting for a normal reason, or only as a
+    /// result of another wait.
+    pub(crate) fn blocker(&self, fleet: &Fleet) -> Option<String> {
+        let node = fleet.node_name(self.node);
+        match &self.reason {
+            WaitReason::Preparing { detail }
+            | WaitReason::NotReady { detail }
+            | WaitReason::Shifting { detail }
+            | WaitReason::Unhealthy { detail } => {
+                Some(format!("node {node} is not ready{}", detail_suffix(detail)))
+            }
+            WaitReason::SpecMismatch => Some(format!("node {node} has built a different spec")),
+            WaitReason::LastReplica => Some(format!("no node other than {node} serves the app")),
+            WaitReason::HostHandover { host, to } => {
+                Some(format!("app {to} does not serve the host {host} yet"))
+            }
+            WaitReason::NoCapacity { reason } => Some(format!("the app cannot be placed: {reason}")),
+            // A failed order is a problem of its own.
+            WaitReason::Certificate { host, reason } => {
+                let has_failed = fleet.orders.get(host).is_some_and(|order| !order.problem.is_empty());
+                (!has_failed).then(|| format!("there is no certificate for {host}: {reason}"))
+            }
+            WaitReason::Down
+            | WaitReason::DownDuringShift { .. }
+            | WaitReason::NoReportYet
+            | WaitReason::OthersNotReady
+            | WaitReason::WaveFull
+            | WaitReason::Canaries
+            | WaitReason::OthersBaking
+            | WaitReason::Promotion
+            | WaitReason::ShiftLimit
+            | WaitReason::Gate { .. }
+            | WaitReason::Silent { .. }
+            | WaitReason::Baking { .. }
+            | WaitReason::RollingBack { .. }
+            | WaitReason::Draining { .. }
+            | WaitReason::StillServing
+            | WaitReason::Removing { .. }
+            | WaitReason::AwaitingReplacement
+            | WaitReason::StableFirst
+            | WaitReason::OlderMembers => None,
+        }
     }
 
     pub(crate) fn display<'a>(&'a self, fleet: &'a Fleet) -> impl fmt::Display + 'a {

@@ -21,9 +21,9 @@ const IDLE_TIME: u64 = 60_000 * NANOS_PER_MILLI;
 /// The token buckets of all fleet-wide rate limits, kept by the node that sums the usage of all nodes.
 #[derive(Default)]
 pub(in crate::limits) struct Rates {
-    /// The bucket tables of the fleet-wide rate limits, keyed by limit id and interval per request. After a limit's
-    /// rate has changed, it has one table per rate; when a node reports usage for a client key, that key's bucket moves
-    /// to the table for the rate in the report.
+    /// The token bucket tables of the fleet-wide rate limits, keyed by limit id and rate (as the interval per request).
+    /// After a limit's rate has changed, it has one table per rate. Nodes report each client's usage with the rate that
+    /// they apply, and the client's bucket then moves to the table for that rate.
     limits: BTreeMap<(u64, u64), Limit>,
     /// Whether changed buckets of cluster-wide rate limits are being replicated to a standby node for failover.
     is_copying: bool,
@@ -36,6 +36,9 @@ struct Limit {
     max_keys: u32,
     /// When the last of the rate limit's buckets is fully replenished, in nanoseconds.
     all_full_at: u64,
+    /// When the last of the rate limit's buckets that were charged at a lowered rate, while nodes were out of contact,
+    /// is fully replenished; in nanoseconds.
+    reduced_until: u64,
     /// The fleet-wide rate limit keys whose token buckets have changed since they were last replicated to the standby
     /// node, which takes over the buckets if this node fails.
     changed: Vec<u64>,
@@ -51,8 +54,8 @@ pub(in crate::limits) enum Forward {
 
 impl Rates {
     /// Charges the requests that a node has allowed to the token buckets of a fleet-wide rate limit, and allows or
-    /// rejects the requests that await a decision. The requests in the node's first usage report are charged at the
-    /// full rate, because the node did not yet know that the rate is reduced while other nodes are out of contact.
+    /// rejects the requests that await a decision. While some nodes are unreachable, the limit's rate is scaled down. A
+    /// node's first usage report is still charged at the full rate, because the node did not know of the reduction yet.
     pub(super) fn charge(
         &mut self,
         report: &RateReport,
@@ -68,6 +71,11 @@ impl Rates {
             let full_at = limit.buckets.full_at_mut(key.key, now);
             let before = *full_at;
             let known = before.max(now + earlier_debt.max(u64::from(key.min_debt_millis) * NANOS_PER_MILLI));
+            // The other side of a partition may have charged this debt, at its lowered rate.
+            let reported = now + u64::from(key.min_debt_millis) * NANOS_PER_MILLI;
+            if reported > before.max(now + earlier_debt) + COPIED_DEBT_MIN {
+                limit.reduced_until = limit.reduced_until.max(reported);
+            }
             let charged = match key.allowed {
                 0 => quota.check(known, now).ok(),
                 allowed if is_first_report => Some(report.quota.charge(known, allowed, now)),
@@ -81,7 +89,11 @@ impl Rates {
             }
             KeyReply { debt: after.saturating_sub(now), is_allowed: charged.is_some() }
         });
-        let reply = RateReply { share, keys: keys.collect() };
+        let keys = keys.collect();
+        if share.in_contact < share.nodes {
+            limit.reduced_until = limit.all_full_at.max(now + 1);
+        }
+        let reply = RateReply { share, is_reduced: now < limit.reduced_until, keys };
         self.limits.insert(table, limit);
         reply
     }
@@ -92,6 +104,9 @@ impl Rates {
         let (now, is_copying) = (nanos(now), self.is_copying && forward == Forward::Yes);
         let table = (copy.id, copy.interval);
         let mut limit = self.take_limit(table, copy.max_keys, now);
+        if copy.reduced_for > 0 {
+            limit.reduced_until = limit.reduced_until.max(now.saturating_add(copy.reduced_for));
+        }
         for &(key, debt) in &copy.debts {
             let debt = debt.max(self.take_debt_at_other_rates(table, key, now));
             let (full_at, copied) = (limit.buckets.full_at_mut(key, now), now.saturating_add(debt));
@@ -127,15 +142,22 @@ impl Rates {
     pub(in crate::limits) fn take_copies(&mut self, now: Duration) -> Vec<BucketCopy> {
         let now = nanos(now);
         let changed = self.limits.iter_mut().filter(|(_, limit)| !limit.changed.is_empty());
-        let copies = changed.map(|(&(id, interval), Limit { buckets, max_keys, changed, .. })| {
-            let mut keys = changed.split_off(changed.len().saturating_sub(COPY_KEYS_MAX));
-            changed.shrink_to(2 * changed.len().max(COPY_KEYS_MAX));
-            keys.sort_unstable();
-            keys.dedup();
-            let debts =
-                keys.into_iter().filter_map(|key| Some((key, buckets.full_at(key)?.checked_sub(now)?)));
-            BucketCopy { id, interval, max_keys: *max_keys, debts: debts.collect() }
-        });
+        let copies =
+            changed.map(|(&(id, interval), Limit { buckets, max_keys, changed, reduced_until, .. })| {
+                let mut keys = changed.split_off(changed.len().saturating_sub(COPY_KEYS_MAX));
+                changed.shrink_to(2 * changed.len().max(COPY_KEYS_MAX));
+                keys.sort_unstable();
+                keys.dedup();
+                let debts =
+                    keys.into_iter().filter_map(|key| Some((key, buckets.full_at(key)?.checked_sub(now)?)));
+                BucketCopy {
+                    id,
+                    interval,
+                    max_keys: *max_keys,
+                    debts: debts.collect(),
+                    reduced_for: reduced_until.saturating_sub(now),
+                }
+            });
         copies.collect()
     }
 
@@ -149,8 +171,8 @@ impl Rates {
         self.limits.retain(|_, limit| nanos(now) < limit.all_full_at.saturating_add(IDLE_TIME));
     }
 
-    /// Removes a key's token buckets that were created while the rate limit had a different rate. Returns how long the
-    /// requests consumed from them take to replenish at the given interval per request.
+    /// Removes a rate limit key's token buckets that were created while the limit had a different rate. Returns how
+    /// long the tokens consumed from them take to refill at the current rate, given as the interval per request.
     fn take_debt_at_other_rates(&mut self, (id, interval): (u64, u64), key: u64, now: u64) -> u64 {
         let others = self.limits.range_mut((id, 0)..=(id, u64::MAX));
         let debts = others.filter_map(|(&(_, other_interval), other)| {
@@ -167,6 +189,7 @@ impl Rates {
             buckets: Buckets::new(0),
             max_keys: 0,
             all_full_at: now,
+            reduced_until: 0,
             changed: Vec::new(),
         });
         // During a rollout, nodes may differ in this setting.
@@ -217,6 +240,47 @@ mod tests {
         let reply =
             rates.charge(&report, Share { in_contact: 1, nodes: 1 }, false, Duration::from_secs(at_second));
         reply.keys.iter().filter(|key| key.is_allowed).count()
+    }
+
+    #[test]
+    fn a_limit_counts_as_reduced_until_the_requests_charged_at_a_lower_rate_have_returned() {
+        let mut rates = Rates::default();
+        let keys = vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0 }; 4];
+        let quota = Quota { interval: 10 * SECOND, burst: 120 * SECOND };
+        let report = RateReport { id: 1, app: "web".into(), quota, max_keys: 100, keys };
+        let mut is_reduced = |in_contact, second| {
+            rates
+                .charge(&report, Share { in_contact, nodes: 3 }, false, Duration::from_secs(second))
+                .is_reduced
+        };
+        assert!(!is_reduced(3, 0));
+        assert!(is_reduced(2, 100));
+        assert!(is_reduced(3, 159));
+        assert!(!is_reduced(3, 160));
+    }
+
+    #[test]
+    fn a_limit_stays_reduced_after_a_partition_whichever_way_the_debt_arrives() {
+        let quota = Quota { interval: 10 * SECOND, burst: 120 * SECOND };
+        let report = |min_debt_millis| RateReport {
+            id: 1,
+            app: "web".into(),
+            quota,
+            max_keys: 100,
+            keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis }],
+        };
+        let charge = |rates: &mut Rates, in_contact, debt, second| {
+            rates
+                .charge(&report(debt), Share { in_contact, nodes: 3 }, false, Duration::from_secs(second))
+                .is_reduced
+        };
+        let (mut minority, mut by_copy) = (Rates::default(), Rates::default());
+        minority.restart_copying(Duration::ZERO);
+        charge(&mut minority, 1, 0, 0);
+        by_copy.merge(&minority.take_copies(Duration::ZERO)[0], Forward::Yes, Duration::ZERO);
+        assert!(charge(&mut by_copy, 3, 0, 29));
+        assert!(!charge(&mut by_copy, 3, 0, 30));
+        assert!(charge(&mut Rates::default(), 3, 30_000, 0), "reported by a node before the copy");
     }
 
     #[test]

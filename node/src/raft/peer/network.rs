@@ -203,7 +203,9 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         option: RPCOption,
     ) -> Result<AppendResponse, RpcError> {
         let sent = SentAppend::from_request(&rpc);
+        self.peers.pending_appends.record_request(self.target);
         let response = self.append(rpc, option.hard_ttl()).await?;
+        self.peers.pending_appends.record_response(self.target);
         self.peers.acknowledged.check(self.target, sent, &response).map_err(|err| Unreachable::new(&err))?;
         Ok(response)
     }
@@ -262,7 +264,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
     }
 }
 
-/// Reads the next snapshot chunk. A read error ends the stream early, and the receiver detects the missing bytes.
+/// Reads the next chunk of a Raft snapshot that is being streamed to a peer. A read error ends the stream early, and
+/// the receiver detects the missing bytes.
 async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
     let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
     let read = file.read(&mut chunk).await.unwrap_or(0);

@@ -21,8 +21,8 @@ const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app on
 /// detecting conflicts between them.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
-    /// The team whose apps are being checked for conflicts with others' resources; `None` if the check is instead for a
-    /// user who is restricted to deploying certain apps.
+    /// The team whose apps are being checked for using resources, such as host names, that belong to others; `None` if
+    /// the check is instead for a user who may deploy only certain apps.
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
@@ -186,6 +186,8 @@ impl<'a> Conflicts<'a> {
                 | Resource::Address(_)
                 | Resource::UnixSocket(_)
                 | Resource::Containers(_)
+                | Resource::KubernetesService(_)
+                | Resource::ConsulService(_)
                 | Resource::Command(_)
                 | Resource::LogOutput(_)
                 | Resource::Module(_)
@@ -292,8 +294,8 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks a spec's use of a certificate. A deployer who is restricted to certain apps may use a shared certificate
-    /// only to serve its own hosts.
+    /// Checks that the caller may use a certificate in an app spec. A user who may deploy only certain apps may use a
+    /// certificate shared with other apps only to serve their own hosts.
     fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), ConflictError> {
         self.check_unowned(&Object::Certificate(name.to_owned()))?;
         let info =
@@ -329,7 +331,7 @@ impl<'a> Conflicts<'a> {
         self.others.has_secret(name)
     }
 
-    /// Finds a host name of another app that a certificate for `host` would also be valid for.
+    /// Finds a host name that belongs to another app and that a certificate for `host` would also be valid for.
     pub(super) fn other_host_covered_by<'s>(&'s self, host: &'s str) -> Option<&'s str> {
         // The app with the whole host presents the certificate for the apps at its path prefixes.
         let is_at_own_host =
@@ -390,8 +392,8 @@ impl<'a> UsedResources<'a> {
         self.hosts.insert(host);
     }
 
-    /// Returns the host names used by apps that overlap with `host`: one of the two names covers the other through a
-    /// wildcard or a path prefix.
+    /// Returns the apps' host patterns that overlap with `host`, meaning that one of the two matches everything that
+    /// the other does. A pattern may have a wildcard or a path prefix.
     fn overlapping<'s>(&'s self, host: &'s str) -> impl Iterator<Item = &'s str> {
         let candidates = if host.contains(['*', '/']) { &self.hosts } else { &self.wildcards };
         let candidates = candidates.iter().chain(self.hosts.get(host)).map(String::as_str);

@@ -53,7 +53,7 @@ impl MissingGrant {
             | Resource::File(..)
             | Resource::Address(_)
             | Resource::UnixSocket(_)
-            | Resource::Containers(_)
+            | Resource::Containers(_) | Resource::KubernetesService(_) | Resource::ConsulService(_)
             | Resource::Command(_)
             | Resource::LogOutput(_)
             | Resource::Module(_)

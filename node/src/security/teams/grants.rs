@@ -78,6 +78,8 @@ impl<'a> Grants<'a> {
             Resource::CaBundle(name) => named(GrantKind::Certificate, name),
             Resource::File(path, _) => named(GrantKind::File, path),
             Resource::UnixSocket(path) => named(GrantKind::UnixSocket, path),
+            Resource::KubernetesService(service) => named(GrantKind::KubernetesService, service),
+            Resource::ConsulService(service) => named(GrantKind::ConsulService, service),
             Resource::Command(program) => named(GrantKind::Command, program),
             Resource::LogOutput(output) => named(GrantKind::LogOutput, output),
             Resource::Extension(name) => named(GrantKind::Extension, name),
@@ -151,9 +153,8 @@ impl<'a> Grants<'a> {
         })
     }
 
-    /// Whether the team is permitted to use a host name. The name in an app's internal client certificate
-    /// (`APP.app.internal`) is always permitted here; whether the team owns that app is checked separately, in the
-    /// `conflicts` module.
+    /// Whether the team is permitted to use a host name. A name of the form `APP.app.internal`, which identifies an app
+    /// in its client certificate, always passes; the `conflicts` module checks separately that the team owns that app.
     fn has_host(&self, host: &str) -> bool {
         identified_app(host).is_some() || granted_hosts(self.team).any(|pattern| covers(pattern, host))
     }

@@ -59,6 +59,8 @@ pub(crate) const USES: &[ResourceUse] = &[
     ("ext_authz identity", |of| json!({ "access": { "ext_authz": { "targets": ["10.1.0.1:80"], "tls": { "certificate": of } } } })),
     ("Unix socket", |of| json!({ "targets": [format!("unix:/run/{of}/a")] })),
     ("containers", |of| json!({ "targets": [format!("docker:app=web,team={of}:80")] })),
+    ("Kubernetes service", |of| json!({ "targets": [format!("k8s:{of}/web:http")] })),
+    ("Consul service", |of| json!({ "targets": [format!("consul:{of}?tag=a")] })),
     ("command", |of| json!({ "probe": [{ "name": "p", "type": "command", "command": [of] }] })),
     ("log file", |of| json!({ "log": { "output": format!("file:{of}.log") } })),
     ("syslog socket", |of| json!({ "log": { "output": format!("syslog:unix:/run/{of}/log") } })),
@@ -133,7 +135,7 @@ impl TestFleet {
             );
             fixture.grant(
                 owner,
-                &format!("log=file:{owner}.* log=syslog:unix:/run/{owner}/* node-label=pool={owner}"),
+                &format!("log=file:{owner}.* log=syslog:unix:/run/{owner}/* node-label=pool={owner} k8s={owner}/* consul={owner}"),
             );
         }
         for owner in ["shop", "bank", "nobody"] {

@@ -1,7 +1,9 @@
 //! What a caller may see: everything, or what concerns one team.
 
+use std::collections::BTreeSet;
+
 use flotilla_api::v1;
-use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Owner};
+use flotilla_raft_store::{Fleet, Grant, GrantKind, NodeId, Object, Owner};
 use flotilla_spec::AppName;
 
 use crate::security::{Caller, Principal};
@@ -39,8 +41,8 @@ impl Visibility {
         owner.is_some_and(|Owner { team: owner, since }| owner == team && *since <= index)
     }
 
-    /// Prefixes the caller's team to the source name in an event about syncing app specs from a directory. Such an
-    /// event names no app, so nothing else would identify the team.
+    /// Prepends the caller's team to `source`, the name under which a sync of app specs from a directory appears in the
+    /// event log. Such an event names no app, so nothing else would identify the team.
     pub(crate) fn event_source(&self, source: String) -> String {
         self.team().map(|team| format!("team {team}/{source}")).unwrap_or(source)
     }
@@ -69,13 +71,18 @@ impl Visibility {
         });
     }
 
-    /// Removes the drain details that may name other teams' apps from a list of nodes, if the caller is confined to a
-    /// team.
+    /// If the API caller is confined to one team, counts only that team's apps in a list of nodes, and removes the
+    /// details of node drains that may name other teams' apps.
     pub(crate) fn filter_nodes(&self, fleet: &Fleet, nodes: &mut [v1::Node]) {
-        for drain in nodes.iter_mut().filter_map(|node| node.drain.as_mut()).filter(|_| self.team().is_some())
-        {
-            drain.waiting.clear();
-            drain.last_of.retain(|app| self.shows_app(fleet, app));
+        for node in nodes.iter_mut().filter(|_| self.team().is_some()) {
+            let assigned = fleet.assignments.get(&NodeId(node.id)).into_iter().flat_map(|of| of.keys());
+            let apps: BTreeSet<_> =
+                assigned.map(|(app, _)| app).filter(|app| self.shows_app(fleet, app.as_str())).collect();
+            node.apps = u32::try_from(apps.len()).unwrap_or(u32::MAX);
+            if let Some(drain) = &mut node.drain {
+                drain.waiting.clear();
+                drain.last_of.retain(|app| self.shows_app(fleet, app));
+            }
         }
     }
 
@@ -90,5 +97,6 @@ impl Visibility {
     pub(crate) fn filter_survey(&self, fleet: &Fleet, survey: &mut v1::NodeSurvey) {
         survey.apps.retain(|totals| self.shows_app(fleet, &totals.app));
         survey.targets.retain(|target| self.shows_app(fleet, &target.app));
+        survey.endpoints.retain(|endpoint| self.shows_app(fleet, &endpoint.app));
     }
 }

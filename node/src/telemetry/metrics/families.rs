@@ -5,7 +5,7 @@ use flotilla_proxy::metrics::families::{self as proxy, ANY, Family, counter, gau
 use flotilla_spec::MetricsDetail;
 
 use super::{
-    REPLICAS_WANTED, TAP_SESSIONS, limits,
+    REPLICAS_WANTED, TAP_SESSIONS, health, limits,
     rollouts::{DURATION, PHASES},
 };
 
@@ -29,11 +29,33 @@ const FAMILIES: &[(&str, &[Family])] = &[
             ),
             gauge("flotilla_apps", &[], "Apps in the fleet"),
             gauge(
+                health::FLEET,
+                &[("state", &health::FLEET_STATES)],
+                "On the leader: 1 for the state of the fleet that `flotilla status` shows",
+            ),
+            gauge(
+                health::PROBLEMS,
+                &[("kind", ANY), ("severity", &["critical", "warning", "info"])],
+                "On the leader: the problems that `flotilla status` lists, one for each cause",
+            ),
+            gauge(health::NODES, &[("state", &health::NODE_STATES)], "On the leader: nodes by health"),
+            gauge(health::APPS, &[("state", &health::APP_STATES)], "On the leader: apps by health"),
+            gauge(
                 "flotilla_apps_suspended",
                 &[("state", &["paused", "maintenance"])],
                 "Apps whose traffic is paused, and apps in maintenance",
             ),
             gauge("flotilla_bans", &[("source", &["manual", "automatic"])], "Bans in effect on this node"),
+            gauge(
+                "flotilla_discovery_targets_stale",
+                &[("source", &["docker", "k8s", "consul"])],
+                "Targets whose service discovery source is unavailable, and which keep their last known endpoints",
+            ),
+            counter(
+                "flotilla_discovery_failures_total",
+                &[("source", &["docker", "k8s", "consul"])],
+                "Failed requests to service discovery sources",
+            ),
             gauge(
                 "flotilla_cluster_alarms",
                 &[],
@@ -286,7 +308,8 @@ pub(in crate::telemetry) fn all() -> impl Iterator<Item = &'static (&'static str
     FAMILIES.iter().chain(proxy::FAMILIES)
 }
 
-/// Returns the `metrics.detail` level that an app needs to get series of this metric. Performs no I/O.
+/// Returns the level of metrics detail (app, route or target) that an app must set in `metrics.detail` for this metric
+/// to be exported for it. Performs no I/O.
 pub(super) fn required_detail(name: &str) -> MetricsDetail {
     match name {
         "flotilla_route_request_duration_seconds" => MetricsDetail::Route,
@@ -372,6 +395,7 @@ of objects that were removed disappear within seconds. An app's traffic series a
             "src/api/scrape.rs",
             "src/restrictions/upkeep.rs",
             "src/telemetry/metrics.rs",
+            "src/telemetry/metrics/health.rs",
             "src/telemetry/metrics/limits.rs",
             "src/telemetry/metrics/process.rs",
             "src/telemetry/metrics/rollouts.rs",

@@ -13,7 +13,7 @@ use flotilla_spec::{AppName, MetricsDetail};
 use metrics::{Key, Label};
 use tokio::time::MissedTickBehavior;
 
-use super::{Exporter, REPLICAS_WANTED, families, registry::OTHER};
+use super::{Exporter, REPLICAS_WANTED, families, health, registry::OTHER};
 
 /// How often stale metric series are removed.
 const GC_INTERVAL: Duration = Duration::from_secs(5);
@@ -107,9 +107,12 @@ impl LiveLabels {
     }
 }
 
-/// Whether a metric series that belongs to no app should still be exported. Only the leader exports series for external
-/// load balancers and Raft peers, and only while those exist. Performs no I/O.
+/// Whether a metric series that belongs to no app should still be exported. Only the leader exports the health of the
+/// fleet, and series for the external load balancers and Raft peers that exist. Performs no I/O.
 pub(super) fn is_live(fleet: &Fleet, is_leader: bool, key: &Key) -> bool {
+    if health::is_health_metric(key.name()) {
+        return is_leader;
+    }
     key.labels().all(|label| match label.key() {
         "balancer" => is_leader && fleet.balancers.contains_key(label.value()),
         "peer" => {

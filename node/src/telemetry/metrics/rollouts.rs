@@ -44,7 +44,8 @@ pub(super) fn observe(fleet: &Fleet, tracked: &TrackedRollouts) {
     }
 }
 
-/// The phase of a rollout; `None` if it has finished.
+/// Returns the phase of a rollout as a metric label, such as `preparing` or `paused`; `None` if the rollout has
+/// finished.
 fn phase(rollout: &Rollout) -> Option<&'static str> {
     let any = |wanted: fn(&Step) -> bool| rollout.steps.values().any(wanted);
     match rollout.state {
@@ -101,7 +102,8 @@ impl RolloutOutcome {
         Some(Self { app: app.clone(), result, duration: now.since(started) })
     }
 
-    /// Returns the rollouts that a user's change would supersede, unless the change turns out to be a no-op.
+    /// Returns the app rollouts that a user's change to the cluster state would supersede, unless the change turns out
+    /// to be a no-op.
     pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<SupersededRollout> {
         let apps: Vec<&AppName> = match change {
             Change::ApplyApps { apps } => apps.iter().map(|app| &app.spec.name).collect(),
@@ -128,6 +130,7 @@ impl RolloutOutcome {
             | Change::Steer { .. }
             | Change::ScaleApp { .. }
             | Change::SetTarget { .. }
+            | Change::PurgeCache(_)
             | Change::SetServingTarget { .. }
             | Change::PutBalancer { .. }
             | Change::RemoveBalancer { .. }
@@ -161,8 +164,8 @@ pub(crate) struct SupersededRollout {
 }
 
 impl SupersededRollout {
-    /// Counts the rollout in the metrics if a change has superseded it. `fleet` is the cluster state after that change
-    /// was applied.
+    /// Counts an app's rollout in the metrics if a change to the cluster state has superseded it. `fleet` is the
+    /// cluster state after that change was applied.
     pub(crate) fn record_if_superseded(self, fleet: &Fleet) {
         if self.is_confirmed(fleet) {
             self.outcome.record();

@@ -52,7 +52,7 @@ pub(super) struct PartialSuccess {
 pub(super) enum ExportError {
     /// The OTLP export request failed, but may succeed if it is retried.
     Retryable(String),
-    /// The collector is overloaded, and accepts no request before `delay` has passed.
+    /// The OTLP collector is overloaded, and accepts no export request before `delay` has passed.
     Throttled { message: String, delay: Duration },
     /// The OTLP export request failed and must not be retried.
     Permanent(String),
@@ -140,6 +140,10 @@ impl CollectorClient {
     async fn exchange(&self, body: Vec<u8>) -> anyhow::Result<Response<Bytes>> {
         let mut request = Request::post(&self.config.path).body(body.into())?;
         let headers = request.headers_mut();
+        headers.insert(
+            header::USER_AGENT,
+            HeaderValue::from_static(concat!("flotilla/", env!("CARGO_PKG_VERSION"))),
+        );
         headers.extend(self.config.headers.clone());
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
         self.config.receiver.send(request, RESPONSE_BYTES_MAX).await
@@ -181,7 +185,7 @@ struct StatusDetails {
     details: Vec<AnyMessage>,
 }
 
-/// `google.protobuf.Any`.
+/// The protobuf message `google.protobuf.Any`: a serialized message with the URL of its type.
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnyMessage {
     #[prost(string, tag = "1")]
@@ -190,14 +194,14 @@ struct AnyMessage {
     value: Vec<u8>,
 }
 
-/// `google.rpc.RetryInfo`.
+/// The protobuf message `google.rpc.RetryInfo`, in which a gRPC server states how long to wait before a retry.
 #[derive(prost::Message)]
 struct RetryInfo {
     #[prost(message, optional, tag = "1")]
     retry_delay: Option<ProtoDuration>,
 }
 
-/// `google.protobuf.Duration`.
+/// The protobuf message `google.protobuf.Duration`: a time span in seconds and nanoseconds.
 #[derive(Clone, PartialEq, prost::Message)]
 struct ProtoDuration {
     #[prost(int64, tag = "1")]

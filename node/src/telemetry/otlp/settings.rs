@@ -17,11 +17,18 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(60);
 /// The port that OTLP reserves for gRPC.
 const GRPC_PORT: u16 = 4317;
+/// The exporter options that cannot be changed, each with the value that is in effect, if it has one.
+const UNSUPPORTED_OPTIONS: [(&str, Option<&str>); 4] = [
+    ("COMPRESSION", Some("none")),
+    ("CLIENT_CERTIFICATE", None),
+    ("TEMPORALITY_PREFERENCE", Some("cumulative")),
+    ("DEFAULT_HISTOGRAM_AGGREGATION", Some("explicit_bucket_histogram")),
+];
 
 /// What the node exports over OTLP, and where to.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
-    /// Where traces are sent; `None` = nowhere.
+    /// The OTLP collector that traces are exported to; `None` disables the export.
     pub(super) traces: Option<Destination>,
     /// The OTLP collector that metrics are exported to; `None` disables the export.
     pub(super) metrics: Option<Destination>,
@@ -45,7 +52,8 @@ pub(super) struct Destination {
 }
 
 impl Settings {
-    /// Resolves the export settings. `variable` returns the value of an environment variable.
+    /// Resolves the OTLP export settings from the node's configuration and the `OTEL_*` environment variables. The
+    /// callback `variable` returns the value of an environment variable.
     pub(crate) fn new(config: Option<&OtlpConfig>, variable: &dyn Fn(&str) -> Option<String>) -> Self {
         let mut environment = Environment { variable, warnings: Vec::new() };
         if environment.get("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
@@ -94,8 +102,8 @@ impl Environment<'_> {
         None
     }
 
-    /// Returns the name of the variable that sets an exporter option for a signal: the signal's own if it is set, and
-    /// otherwise the one for all signals.
+    /// Returns the name of the OpenTelemetry environment variable that sets an OTLP exporter option for traces or
+    /// metrics: the signal-specific variable if it is set, and otherwise the general one.
     fn option_name(&self, signal: &str, option: &str) -> String {
         let own = format!("OTEL_EXPORTER_OTLP_{signal}_{option}");
         if self.get(&own).is_some() { own } else { format!("OTEL_EXPORTER_OTLP_{option}") }
@@ -112,6 +120,14 @@ impl Environment<'_> {
         let [endpoint, protocol, headers, timeout, ca, insecure] =
             ["ENDPOINT", "PROTOCOL", "HEADERS", "TIMEOUT", "CERTIFICATE", "INSECURE"]
                 .map(|option| self.option_name(signal, option));
+        let unsupported = UNSUPPORTED_OPTIONS.map(|(option, only)| (self.option_name(signal, option), only));
+        for (name, only) in unsupported {
+            self.parse(&name, |value| match only {
+                Some(only) if value.eq_ignore_ascii_case(only) => Ok(()),
+                Some(only) => bail!("only `{only}` is supported"),
+                None => bail!("it is not supported"),
+            });
+        }
         let timeout = self.parse(&timeout, parse_millis).unwrap_or(DEFAULT_TIMEOUT);
         let mut headers = self.parse(&headers, parse_headers).unwrap_or_default();
         let mut path = format!("/v1/{}", signal.to_ascii_lowercase());
@@ -134,13 +150,16 @@ impl Environment<'_> {
             let url = if url.contains("://") { url.to_owned() } else { format!("{default_scheme}://{url}") };
             Remote::parse(&url, ca.filter(|_| url.starts_with("https:")), None)
         })?;
+        let url = self.get(&endpoint).unwrap_or_default();
+        let (url, query) = url.split_at(url.find('?').unwrap_or(url.len()));
         // The URL for one signal is used as it is.
         if endpoint.contains(signal) {
             path = std::mem::take(&mut receiver.path);
-            if path.is_empty() || self.get(&endpoint).is_some_and(|url| url.ends_with('/')) {
+            if path.is_empty() || url.ends_with('/') {
                 path.push('/');
             }
         }
+        path += query;
         let by_port = if receiver.port == GRPC_PORT { OtlpProtocol::Grpc } else { OtlpProtocol::Http };
         Some(Destination { receiver, path, protocol: protocol.unwrap_or(by_port), headers, timeout })
     }
@@ -215,6 +234,7 @@ mod tests {
             ),
             ("*TRACES_ENDPOINT=http://t:1 *HEADERS=key=a%20b=", "http://t:1/ key=a b=", "none"),
             ("*ENDPOINT=http://c:1 *METRICS_ENDPOINT=http://m:2/in", "http://c:1/v1/traces", "http://m:2/in"),
+            ("*TRACES_ENDPOINT=http://t:1/in/?key=1 *COMPRESSION=none", "http://t:1/in/?key=1", "none"),
             ("*ENDPOINT=http://c:1 OTEL_METRICS_EXPORTER=none", "http://c:1/v1/traces", "none"),
             ("*ENDPOINT=http://c:1 OTEL_SDK_DISABLED=true", "none", "none"),
         ] {
@@ -253,9 +273,15 @@ mod tests {
 
     #[test]
     fn an_invalid_variable_is_ignored_with_one_warning_that_reveals_no_secret() {
-        for invalid in
-            ["*PROTOCOL=http/json", "*TIMEOUT=5s", "*HEADERS=secret", "OTEL_METRIC_EXPORT_INTERVAL=0"]
-        {
+        for invalid in [
+            "*PROTOCOL=http/json",
+            "*TIMEOUT=5s",
+            "*HEADERS=secret",
+            "*COMPRESSION=gzip",
+            "*CLIENT_CERTIFICATE=secret.pem",
+            "*METRICS_TEMPORALITY_PREFERENCE=delta",
+            "OTEL_METRIC_EXPORT_INTERVAL=0",
+        ] {
             let settings = resolve(None, &format!("*ENDPOINT=http://c:1 {invalid}"));
             assert!(matches!(&settings.warnings[..], [one] if !one.contains("secret")), "{settings:?}");
             assert_eq!(describe(settings.metrics), "http://c:1/v1/metrics");

@@ -22,7 +22,8 @@ pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServi
     }
 }
 
-/// The methods that the conventions allow in `http.request.method`: those of RFC 9110, and PATCH (RFC 5789).
+/// The HTTP methods that the OpenTelemetry semantic conventions allow in `http.request.method`: those of RFC 9110, and
+/// PATCH (RFC 5789).
 const KNOWN_METHODS: [&str; 9] =
     ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE"];
 
@@ -30,9 +31,11 @@ const KNOWN_METHODS: [&str; 9] =
 pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
     let method = String::from_utf8_lossy(trace.record.method());
     let trace_id = decode_hex(trace.record.trace_id());
+    let trace_state = String::from_utf8_lossy(trace.state());
     let error = server_error(trace.record.status(), trace.record.reason());
     let mut spans = vec![Span {
         trace_id: trace_id.clone(),
+        trace_state: trace_state.to_string(),
         span_id: trace.id().to_vec(),
         parent_span_id: trace.parent().map(Vec::from).unwrap_or_default(),
         name: span_name(&method, trace.record.route()),
@@ -45,6 +48,7 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
     }];
     let child_span = |kind: SpanKind, name: &str| Span {
         trace_id: trace_id.clone(),
+        trace_state: trace_state.to_string(),
         span_id: rand::random::<[u8; 8]>().to_vec(),
         parent_span_id: trace.id().to_vec(),
         name: name.to_owned(),
@@ -111,9 +115,10 @@ fn common_attributes(method: &str, error: Option<&str>) -> Vec<KeyValue> {
 
 fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
     let record = &trace.record;
-    let [path, authority, id] =
-        [record.path(), record.host(), record.request_id()].map(String::from_utf8_lossy);
+    let [path, authority, id, user_agent] =
+        [record.path(), record.host(), record.request_id(), trace.user_agent()].map(String::from_utf8_lossy);
     let (path, query) = path.split_once('?').unwrap_or((&path, ""));
+    let query = &redact_query(query);
     let (host, port) = split_authority(&authority);
     let protocol = match record.protocol() {
         "HTTP/2.0" => "2",
@@ -121,7 +126,7 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
         protocol => protocol.trim_start_matches("HTTP/"),
     };
     let client = record.client().map(|client| client.to_string()).unwrap_or_default();
-    let texts: [(&str, &str); 11] = [
+    let texts: [(&str, &str); 12] = [
         ("flotilla.app", record.app()),
         ("flotilla.route", record.route()),
         ("flotilla.end", record.reason().word()),
@@ -130,6 +135,7 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
         ("url.query", query),
         ("server.address", host),
         ("client.address", &client),
+        ("user_agent.original", &user_agent),
         ("network.protocol.version", protocol),
         ("tls.protocol.version", record.tls()),
         ("http.request.header.x-request-id", &id),
@@ -143,6 +149,25 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
         int_attribute("http.response.body.size", record.sent()),
     ];
     texts.map(|(key, value)| string_attribute(key, value)).chain(numbers).collect()
+}
+
+/// Replaces the values of the query parameters that carry the credentials of signed URLs, as OpenTelemetry's conventions
+/// for `url.query` and `url.full` recommend.
+fn redact_query(query: &str) -> String {
+    const KEYS: [&str; 7] = [
+        "AWSAccessKeyId",
+        "Signature",
+        "sig",
+        "X-Goog-Signature",
+        "X-Amz-Signature",
+        "X-Amz-Credential",
+        "X-Amz-Security-Token",
+    ];
+    let redact = |parameter: &str| match parameter.split_once('=') {
+        Some((key, _)) if KEYS.contains(&key) => format!("{key}=REDACTED"),
+        Some(_) | None => parameter.to_owned(),
+    };
+    query.split('&').map(redact).collect::<Vec<_>>().join("&")
 }
 
 /// Splits the value of a `Host` header into the host, without the brackets of an IPv6 address, and the port.
@@ -174,7 +199,11 @@ fn client_attributes(
     };
     // `OPTIONS *` and CONNECT requests have no path.
     let path = String::from_utf8_lossy(trace.upstream_path());
-    let path = if path.starts_with('/') { &*path } else { "" };
+    let path = match path.split_once('?') {
+        _ if !path.starts_with('/') => String::new(),
+        Some((path, query)) => format!("{path}?{}", redact_query(query)),
+        None => path.into_owned(),
+    };
     attributes
         .push(string_attribute("url.full", &format!("{}://{authority}{path}", trace.upstream_scheme())));
     if resend_count > 0 {
@@ -204,6 +233,15 @@ fn decode_hex(digits: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_signatures_of_signed_urls_are_redacted() {
+        assert_eq!(
+            redact_query("a=1&sig=S&&design=x&X-Amz-Signature=T=&b"),
+            "a=1&sig=REDACTED&&design=x&X-Amz-Signature=REDACTED&b"
+        );
+        assert_eq!(redact_query(""), "");
+    }
 
     #[test]
     fn an_authority_is_split_into_host_and_port() {

@@ -19,7 +19,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -73,7 +73,7 @@ pub(crate) enum Change {
     ReplaceMember(ReplaceMember),
     #[prost(message, tag = "45")]
     ClearAlarms(ClearAlarms),
-    /// A change to a team or to what it owns (`TeamChange`), as JSON.
+    /// A Raft command (`TeamChange`) that changes a team of users or the resources that it owns, as JSON.
     #[prost(bytes = "vec", tag = "46")]
     Team(Vec<u8>),
     #[prost(message, tag = "47")]
@@ -93,6 +93,9 @@ pub(crate) enum Change {
     SetTarget(SetTarget),
     #[prost(message, tag = "121")]
     SetServingTarget(SetTarget),
+    /// A purge of the HTTP caches (`CachePurge`), as JSON.
+    #[prost(bytes = "vec", tag = "140")]
+    PurgeCache(Vec<u8>),
     #[prost(message, tag = "180")]
     Module(Module),
     #[prost(message, tag = "200")]
@@ -107,8 +110,8 @@ pub(crate) struct Module {
     pub(crate) change: Option<ModuleChange>,
 }
 
-/// A Raft command that changes a stored WebAssembly module. In the variants that hold a `u64`, it is the log index at
-/// which the module's upload started.
+/// A Raft command that changes a stored WebAssembly module. Where a variant holds a `u64`, that value is the log index
+/// at which the module's upload started.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ModuleChange {
     #[prost(message, tag = "2")]
@@ -173,7 +176,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -182,7 +185,7 @@ pub(crate) struct By {
 pub(crate) struct FoundCluster {
     #[prost(message, optional, tag = "1")]
     pub(crate) cluster: Option<InitCluster>,
-    /// The cluster's keys and users as JSON.
+    /// The new cluster's security state (CAs, keys and users), as JSON.
     #[prost(bytes = "vec", tag = "2")]
     pub(crate) trust: Vec<u8>,
 }
@@ -205,8 +208,8 @@ pub(crate) struct ReplaceMember {
     pub(crate) former: u64,
     #[prost(message, optional, tag = "2")]
     pub(crate) member: Option<Member>,
-    /// The joining node's key record as JSON, including the digest of its identity key and its public key for key
-    /// exchange; absent in a cluster without mTLS.
+    /// The joining node's public key information as JSON, including the digest of its identity key and its key exchange
+    /// public key; absent in a cluster without mTLS.
     #[prost(bytes = "vec", optional, tag = "3")]
     pub(crate) key: Option<Vec<u8>>,
     #[prost(string, optional, tag = "4")]

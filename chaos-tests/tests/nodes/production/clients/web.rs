@@ -103,6 +103,9 @@ async fn api_policies(http: &mut Http<'_>, bearer: &str) -> Result<()> {
     let cookie = cookie.split(';').next().unwrap_or_default();
     let response = http.get("/feeds/a", &[("x-api-key", API_KEY), ("cookie", cookie)]).await?;
     ensure!(!response.headers().contains_key("set-cookie"), "the sticky cookie {cookie} was replaced");
+    let response = http.get("/help", &[]).await?;
+    expect_body(&response, 200, targets::page("help", "/help").as_bytes())
+        .context("the app with discovered targets")?;
     let response = http.get("/docs/intro", &[]).await?;
     expect_body(&response, 200, targets::page("www", "/intro").as_bytes()).context("the app below /docs")
 }

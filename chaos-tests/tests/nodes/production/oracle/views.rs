@@ -22,8 +22,8 @@ use crate::production::{
 /// The exit code of commands that need a leader and find none.
 const NO_LEADER: i32 = 4;
 
-/// Waits until the CLI output, `/readyz` and the load balancer all agree with the expected state, and returns the nodes
-/// and ports on which each app is served.
+/// Waits until the CLI output, `/readyz` and the load balancer all agree with the cluster state that the test expects,
+/// and returns the nodes and ports on which each app is served.
 pub(in crate::production) async fn converge(
     nodes: &[Machine],
     balancer: &Balancer,
@@ -47,11 +47,12 @@ pub(in crate::production) async fn converge(
             wait_until("all replicas hold the same state", async || replicas(nodes).await),
         );
     }
+    wait_until("`status` agrees", async || status_command(nodes, &placement, expected).await).await;
     wait_until("`check` agrees", async || check_command(nodes, expected).await).await;
     placement
 }
 
-/// Whether a node is expected to serve traffic.
+/// Whether the test expects a node to serve traffic, given the state that it has put the node in.
 pub(super) fn should_serve(node: &Machine) -> bool {
     match node.state {
         State::Up | State::BadDisk => true,
@@ -112,8 +113,12 @@ async fn no_quorum(nodes: &[Machine]) -> Result<()> {
 async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     let ports = json("app ports").await?;
     let mut placement = Placement::new();
-    // The client of `api` also checks `docs`, which shares its host.
-    for app in CLIENTS.iter().map(|client| client.app).chain(has_0_3_settings().then_some("docs")) {
+    // The client of `api` also checks `docs` and `help`, which share its host.
+    for app in CLIENTS
+        .iter()
+        .map(|client| client.app)
+        .chain(["docs", "help"].into_iter().filter(|_| has_0_3_settings()))
+    {
         let serving = items(&ports["items"]).filter(|port| port["app"] == app && port["desired"] == "serve");
         let assigned =
             serving.map(|port| (text(&port["node"]).to_owned(), port["port"].to_string().parse().unwrap()));
@@ -230,6 +235,36 @@ async fn applied_index(node: &Machine) -> Result<String> {
     let (_, metrics) = node.get("/metrics").await.map_err(anyhow::Error::msg)?;
     let line = metrics.lines().find(|line| line.starts_with("flotilla_raft_applied_index"));
     line.map(str::to_owned).context("no applied index")
+}
+
+/// Checks that `flotilla status` reports each faulty node exactly once, and no app as impaired by it.
+async fn status_command(nodes: &[Machine], placement: &Placement, expected: &ExpectedState) -> Result<()> {
+    if !expected.has_quorum {
+        for node in nodes.iter().filter(|node| node.is_running()) {
+            let output = try_flotilla(&format!("--addr {} status -o json", node.address)).await;
+            ensure!(output.code == Some(NO_LEADER) && output.json()["state"] == "unknown", "{output}");
+        }
+        return Ok(());
+    }
+    let status = json("status").await?;
+    let faulty = nodes.iter().filter(|node| matches!(node.state, State::Down | State::BadDisk));
+    let mut wanted: Vec<&str> = faulty.map(|node| node.name.as_str()).collect();
+    wanted.extend((expected.is_rolled_back && expected.canary.is_none()).then_some("shop"));
+    let faults = items(&status["problems"]).filter(|problem| problem["severity"] != "info");
+    let mut subjects: Vec<&str> = faults.map(|problem| text(&problem["subject"])).collect();
+    subjects.sort_unstable();
+    ensure!(subjects == wanted, "expected problems of {wanted:?}: {}", status["problems"]);
+    ensure!(status["state"] == if wanted.is_empty() { "healthy" } else { "degraded" }, "{}", status["state"]);
+    for app in items(&status["apps"]) {
+        let name = text(&app["name"]);
+        let serving = serving_nodes(nodes, placement, name).len();
+        let state = if expected.in_maintenance == Some(name) { "maintenance" } else { "healthy" };
+        ensure!(
+            app["state"] == state && app["nodesServing"] == serving,
+            "expected {state} on {serving} nodes: {app}"
+        );
+    }
+    Ok(())
 }
 
 /// Verifies that `flotilla check` succeeds if and only if the test cluster has a quorum and no node is down or has a

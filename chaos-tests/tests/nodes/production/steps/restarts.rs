@@ -78,6 +78,7 @@ pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     site::edit("apps/admin.toml", ADMIN_CLIENTS[0], ADMIN_CLIENTS[1]);
     ["apps/api.toml", "apps/postgres.toml", "apps/reports.toml"].into_iter().for_each(remove_0_3_settings);
     fs::remove_file(format!("{WORK}/apps/docs.toml")).unwrap();
+    fs::remove_file(format!("{WORK}/apps/help.toml")).unwrap();
     site::edit("apps/dns.toml", ":*", ":53");
     site::edit("apps/api.toml", API_KEY_SECRET, crate::production::pki::API_KEY);
     site::edit("apps/dns.toml", "responses = 1", "answers = 1");
@@ -103,9 +104,14 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
     wait_for_old_processes(&deployment.nodes[..3]).await;
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[1], CHAT_CERTIFICATE[0]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[1], ADMIN_CLIENTS[0]);
-    for file in
-        ["apps/api.toml", "apps/dns.toml", "apps/docs.toml", "apps/postgres.toml", "apps/reports.toml"]
-    {
+    for file in [
+        "apps/api.toml",
+        "apps/dns.toml",
+        "apps/docs.toml",
+        "apps/help.toml",
+        "apps/postgres.toml",
+        "apps/reports.toml",
+    ] {
         fs::copy(site::shipped().join(file), format!("{WORK}/{file}")).unwrap();
     }
     flotilla("app apply -f apps/").await;

@@ -28,8 +28,10 @@ pub(super) async fn ban_pause_and_maintenance(deployment: &mut Deployment) {
     // HTTP/3 requests arrive from the load balancer's UDP address.
     flotilla("app maintenance www on --allow 203.0.113.100,10.0.0.0/16").await;
     assert_eq!(visit().await.unwrap(), "<h1>Back soon</h1>503");
+    deployment.expected.in_maintenance = Some("www");
     oracle::check(deployment).await;
     flotilla("app maintenance www off").await;
+    deployment.expected.in_maintenance = None;
 }
 
 /// Requests a page of the test app `www` through the load balancer, and returns the response body followed by the HTTP

@@ -109,7 +109,7 @@ fn enforce<C: Downstream>(
         }
         return Ok(());
     }
-    if !config.ban_for.is_zero() {
+    if limiter.bans_clients() {
         exchange.worker_config.ban_client(&connection.worker, connection.client_info.ip, config.ban_for);
     }
     exchange.metrics().rate_limited.inc();

@@ -29,9 +29,10 @@ use crate::{
     net::{body_io::BodyIo as _, close::CloseReason},
 };
 
-/// What follows the head of an upstream response: a body, or a tunnel.
+/// What follows the head of a response: a body from a target or from the cache, or a tunnel.
 pub(super) enum ResponseKind {
     Body(UpstreamResponse, ResponsePlan),
+    Cached(ResponsePlan),
     Tunnel(KeepAlive),
 }
 
@@ -40,7 +41,7 @@ pub(super) async fn response_filters<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     response: &mut Head,
-    upstream_response: &UpstreamResponse,
+    upstream_response: Option<&UpstreamResponse>,
     layered: Option<MiddlewareCall>,
 ) -> Result<(), ProxyError> {
     if let Some(layered) = layered {
@@ -49,40 +50,46 @@ pub(super) async fn response_filters<C: Downstream>(
     if let Some(chain) = &mut exchange.filter_chain {
         let bodiless = exchange.is_head || is_bodiless(response.status());
         let body = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
-        let endpoint = upstream_response.in_flight.0.address.to_string();
+        let endpoint = upstream_response.map(|upstream| upstream.in_flight.0.address.to_string());
         exchange.length_may_change =
-            chain.on_response_headers(response, body, Some(endpoint), &connection.deadline).await?;
+            chain.on_response_headers(response, body, endpoint, &connection.deadline).await?;
     }
     Ok(())
 }
 
-/// Applies error pages and the route's `response_headers`, and sends or queues the response head.
+/// Applies error pages and the route's `response_headers`, and sends or queues the response head. Without an
+/// `upstream_response`, the response comes from the cache.
 pub(super) fn response_headers<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
-    upstream_response: UpstreamResponse,
+    upstream_response: Option<UpstreamResponse>,
 ) -> Result<ResponseKind, ProxyError> {
     let RequestBuffers { request, response, download, .. } = bufs;
     let local = &exchange.worker_config.local;
     if let Some(page) =
         error_page::for_upstream_response(&local.generation.config.error_pages, request, response)
     {
-        error_page::discard_body(
-            upstream_response,
-            response,
-            download,
-            exchange.is_head,
-            &connection.worker,
-            &local.metrics,
-        );
+        if let Some(upstream_response) = upstream_response {
+            error_page::discard_body(
+                upstream_response,
+                response,
+                download,
+                exchange.is_head,
+                &connection.worker,
+                &local.metrics,
+            );
+        }
         return Err(ProxyError::from_response(page));
     }
-    let plan = write_head(connection, exchange, bufs, &upstream_response)?;
+    let plan = write_head(connection, exchange, bufs, upstream_response.as_ref())?;
     if C::IS_FRAMED && connection.io.send_head(&bufs.response, plan.end_stream).is_err() {
         return Err(ProxyError::ClientDisconnected);
     }
-    Ok(ResponseKind::Body(upstream_response, plan))
+    Ok(match upstream_response {
+        Some(upstream_response) => ResponseKind::Body(upstream_response, plan),
+        None => ResponseKind::Cached(plan),
+    })
 }
 
 /// Whether the client and upstream connections can be reused after a response, and how the response body is sent.
@@ -91,11 +98,11 @@ pub(super) struct ResponsePlan {
     /// Whether the response allows the upstream connection to be reused.
     reuse_upstream: bool,
     /// Whether the client connection can be reused.
-    reuse_downstream: bool,
+    pub(super) reuse_downstream: bool,
     /// The coding with which the body is compressed for the client; `None` if it is not compressed.
-    content_coding: Option<ContentCoding>,
+    pub(super) content_coding: Option<ContentCoding>,
     /// Whether the response has no body.
-    end_stream: bool,
+    pub(super) end_stream: bool,
 }
 
 /// Prepares the response head for the client, and decides whether the upstream and client connections are reused.
@@ -103,7 +110,7 @@ fn write_head<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
-    upstream_response: &UpstreamResponse,
+    upstream_response: Option<&UpstreamResponse>,
 ) -> Result<ResponsePlan, ProxyError> {
     let RequestBuffers { request, response, download, response_writer, auth_headers, policy_state, .. } =
         bufs;
@@ -133,7 +140,7 @@ fn write_head<C: Downstream>(
         || exchange.max_requests_reached
         || exchange.close_requested
         || connection.should_close()
-        || upstream_response.upload == UploadState::AwaitingContinue
+        || upstream_response.is_some_and(|upstream| upstream.upload == UploadState::AwaitingContinue)
         || exchange.is_connect && !connection.read_buf.is_empty()
         || is_http10 && !has_length;
     let chunked = !has_length && !is_http10 && !C::IS_FRAMED;
@@ -156,7 +163,8 @@ fn write_head<C: Downstream>(
         headers::advertise_http3(response, port);
     }
     if let Some(route_filters) = exchange.route_filters() {
-        if route_filters.rewrite.is_reversed {
+        // A cached response was mapped before it was stored.
+        if let Some(upstream_response) = upstream_response.filter(|_| route_filters.rewrite.is_reversed) {
             route_filters.rewrite.reverse(
                 request,
                 &upstream_response.in_flight.0,
@@ -295,7 +303,7 @@ pub(super) fn stream_body<C: Downstream>(
 
 /// Returns the access log's reason for the end of a response. `abort` is how the client connection is closed if the
 /// response is incomplete.
-fn log_reason(abort: Option<&CloseAction>) -> Reason {
+pub(super) fn log_reason(abort: Option<&CloseAction>) -> Reason {
     match abort {
         None => Reason::Done,
         Some(CloseAction::ResetAfterDelivery) => Reason::TargetBroke,

@@ -30,8 +30,9 @@ pub struct RateReport {
 pub struct KeyReport {
     /// The hash of the rate limit key.
     pub key: u64,
-    /// Number of requests that the proxy has already allowed for one key of a fleet-wide rate limit; negative to return
-    /// unused permits. Zero means that one request is waiting for a decision from the node that aggregates the limit.
+    /// Number of requests that the proxy has already allowed for one key of a fleet-wide rate limit, as reported to the
+    /// node that sums all proxies' usage. A negative number returns unused permits. Zero means that one request is
+    /// waiting for that node's decision.
     pub allowed: i32,
     /// A lower bound, in milliseconds, of the time until a rate limit key's token bucket is full again, as known to one
     /// proxy. The node that keeps the buckets of fleet-wide limits recreates the bucket from this value if it has no
@@ -45,11 +46,11 @@ pub struct LeaseReport {
     /// The id of the concurrency limit, which is the same on all proxies.
     pub id: u64,
     pub app: Arc<str>,
-    /// The fleet-wide concurrency limit, as the maximum number of permits on all proxies together; 0 = the sending
-    /// proxy returns all permits allocated to it.
+    /// The cluster-wide concurrency limit: the maximum number of permits in use on all proxies together. A proxy sends
+    /// 0 to give back all permits allocated to it.
     pub limit: u32,
-    /// Whether the aggregator node leases unused permits of this fleet-wide concurrency limit to the proxies in
-    /// advance, so that requests rarely have to wait for one.
+    /// Whether the node that allocates the permits of this fleet-wide concurrency limit should hand out unused ones to
+    /// the proxies in advance, so that requests rarely have to wait for one.
     pub wants_spare: bool,
     /// Number of permits of a cluster-wide concurrency limit that this proxy uses or may still use: the larger of the
     /// number last granted to it and the number in use.
@@ -63,8 +64,8 @@ pub struct LeaseReport {
 /// usage of all proxies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
-    /// The fleet-wide state of each rate limit for which a proxy has reported its request counts, in the order in which
-    /// it listed them.
+    /// The cluster-wide state of each rate limit, in reply to a proxy that has sent its request counts. The limits are
+    /// in the same order as in the proxy's message.
     pub rates: Vec<RateReply>,
     /// The permits of fleet-wide concurrency limits that the coordinating node newly grants to a proxy in reply to its
     /// usage report. They may include limits that the report did not list.
@@ -75,6 +76,9 @@ pub struct Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RateReply {
     pub share: Share,
+    /// Whether buckets of the fleet-wide rate limit may have been charged at a lowered rate, because some nodes are or
+    /// recently were out of contact. A rejected client may then be within the configured limit.
+    pub is_reduced: bool,
     /// The fleet-wide token bucket state of each rate limit key for which the proxy reported request counts, in the
     /// order in which it reported them.
     pub keys: Vec<KeyReply>,

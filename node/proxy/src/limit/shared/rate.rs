@@ -42,16 +42,22 @@ pub(crate) struct SharedBuckets {
     app: Arc<str>,
     quota: Quota,
     max_keys: u32,
-    /// The time that each request adds to the replenishment of its rate limit bucket, in nanoseconds. It exceeds the
-    /// configured interval, which lowers the rate, while the node that aggregates the fleet-wide limit is in contact
-    /// with only some of the app's nodes.
+    /// The refill time that each request adds to its rate limit bucket, in nanoseconds. Normally this is the configured
+    /// interval. It is longer, which lowers the rate, while the node that sums the usage of this fleet-wide limit is in
+    /// contact with only some of the app's nodes.
     interval: AtomicU64,
     /// The number of nodes that share the fleet-wide rate limit, as last reported by the node that aggregates its
     /// usage; 0 before that node's first reply.
     nodes: AtomicU32,
+    /// Whether the fleet-wide rate limit may reject clients that are within its configured rate, because some nodes are
+    /// or recently were out of contact.
+    is_reduced: AtomicBool,
     /// Whether this fleet-wide rate limit is queued for the next report to the aggregator, the node that sums the
     /// request counts of all nodes.
     is_changed: AtomicBool,
+    /// Whether the next report of this fleet-wide rate limit's usage has been requested at the normal interval, instead
+    /// of the longer one for clients that are far below the limit.
+    is_due: AtomicBool,
     shards: Box<[Mutex<Shard>]>,
 }
 
@@ -70,8 +76,8 @@ struct Shard {
 /// keeps the limit's token buckets has not acknowledged yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Uncharged {
-    /// Number of requests that a shared rate limit has allowed locally and that are not yet reported to the aggregating
-    /// node; negative if unused permits are to be returned.
+    /// Number of requests that this proxy has allowed under a fleet-wide rate limit but not yet reported to the node
+    /// that sums all nodes' usage; negative if unused permits are to be returned.
     unreported: i32,
     /// Number of requests allowed under a fleet-wide rate limit that this proxy has reported to the aggregator node,
     /// but for which it has no reply yet.
@@ -86,9 +92,9 @@ pub(crate) struct PendingCheck {
     decision: oneshot::Receiver<Decision>,
 }
 
-/// The keys of one fleet-wide rate limit whose usage was sent to the coordinating node, which has not replied yet. A
-/// key may come with a request that waits to be allowed or rejected. If this value is dropped, the counts of already
-/// allowed requests are sent again.
+/// The client keys of one fleet-wide rate limit whose usage was sent to the node that sums all nodes' usage, which has
+/// not replied yet. A key may come with a request that waits to be allowed or rejected. If this value is dropped, the
+/// counts of already allowed requests are sent again.
 pub(super) struct ReportedRate {
     buckets: Arc<SharedBuckets>,
     keys: Vec<(u64, Option<oneshot::Sender<Decision>>)>,
@@ -113,7 +119,9 @@ impl SharedBuckets {
             max_keys: u32::try_from(max_keys).unwrap_or(u32::MAX),
             interval: AtomicU64::new(quota.interval),
             nodes: AtomicU32::new(0),
+            is_reduced: AtomicBool::new(false),
             is_changed: AtomicBool::new(false),
+            is_due: AtomicBool::new(false),
             shards: (0..SHARDS).map(shard).collect(),
         }
     }
@@ -131,14 +139,19 @@ impl SharedBuckets {
         };
         let uncharged = quota.interval.saturating_mul(bucket.extra.count() + 1);
         let remaining = quota.burst - (full_at - now) + quota.interval;
-        if uncharged.saturating_mul(UNREPORTED_DIVISOR * self.nodes()) <= remaining
-            || uncharged <= nanos(REPORT_INTERVAL)
-        {
+        let allowance_used = uncharged.saturating_mul(UNREPORTED_DIVISOR * self.nodes());
+        if allowance_used <= remaining || uncharged <= nanos(REPORT_INTERVAL) {
             bucket.full_at = full_at;
-            if bucket.extra.add(1) {
+            let is_first = bucket.extra.add(1);
+            if is_first {
                 shard.list(key);
-                drop(guard);
+            }
+            drop(guard);
+            // With half of the allowance left, the reply still arrives before a request has to wait for it.
+            if allowance_used > remaining / 2 {
                 self.mark_changed();
+            } else if is_first {
+                self.mark_minor_change();
             }
             return Check::Decided(Decision { debt: Ok(full_at - now), quota, has_evicted });
         }
@@ -173,14 +186,16 @@ impl SharedBuckets {
         Decision { debt: full_at.map(|full_at| full_at - now), quota, has_evicted }
     }
 
-    /// Returns this fleet-wide rate limit's usage for the next report to the aggregator node; `None` if there is
-    /// nothing to report. It includes at most `budget` keys, and subtracts their number from `budget`.
+    /// Returns this proxy's usage of a fleet-wide rate limit, to be sent to the node that sums the usage of all nodes;
+    /// `None` if there is nothing to send. It includes at most `budget` rate limit keys, and subtracts their number
+    /// from `budget`.
     pub(super) fn take_report(
         self: &Arc<Self>,
         now: u64,
         budget: &mut usize,
     ) -> Option<(RateReport, ReportedRate)> {
         self.is_changed.store(false, SeqCst);
+        self.is_due.store(false, SeqCst);
         let quota = self.current_quota();
         let min_debt_millis = |bucket: &Bucket<Uncharged>| {
             let uncharged = quota.interval.saturating_mul(bucket.extra.count());
@@ -224,6 +239,10 @@ impl SharedBuckets {
         })
     }
 
+    pub(in crate::limit) fn is_reduced(&self) -> bool {
+        self.is_reduced.load(Relaxed)
+    }
+
     pub(in crate::limit) fn checked(&self) -> u64 {
         self.shards.iter().map(|shard| lock(shard).checked).sum()
     }
@@ -243,16 +262,24 @@ impl SharedBuckets {
     }
 
     fn mark_changed(self: &Arc<Self>) {
+        self.mark_minor_change();
+        if !self.is_due.load(SeqCst) && !self.is_due.swap(true, SeqCst) {
+            self.shared.changed.notify_one();
+        }
+    }
+
+    fn mark_minor_change(self: &Arc<Self>) {
         if !self.is_changed.load(SeqCst) && !self.is_changed.swap(true, SeqCst) {
             lock(&self.shared.changed_rates).push(Arc::clone(self));
-            self.shared.changed.notify_one();
+            self.shared.minor_change.notify_one();
         }
     }
 }
 
 impl Shard {
-    /// Queues a key for the next usage report to the aggregator of cluster-wide rate limits. Once the queue reaches
-    /// twice the capacity of the bucket table, duplicates and keys evicted from that table are removed first.
+    /// Queues a rate limit key whose usage must be sent to the node that sums the usage of all nodes. Once the queue
+    /// reaches twice the capacity of the token bucket table, duplicates and keys evicted from that table are removed
+    /// first.
     fn list(&mut self, key: u64) {
         let Shard { table, changed, .. } = self;
         if changed.len() >= 2 * table.capacity() {
@@ -304,6 +331,7 @@ impl ReportedRate {
         let buckets = &self.buckets;
         let quota = reply.share.of_quota(buckets.quota);
         buckets.interval.store(quota.interval, Relaxed);
+        buckets.is_reduced.store(reply.is_reduced, Relaxed);
         buckets.nodes.store(reply.share.nodes, Relaxed);
         for ((key, request), reply) in self.keys.drain(..).zip(&reply.keys) {
             let wait = reply.debt.saturating_add(quota.interval).saturating_sub(quota.burst);

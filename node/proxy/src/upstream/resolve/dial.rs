@@ -76,7 +76,9 @@ fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
+/// Returns the addresses of a host, given as a name or an IP address, as [`connect`] resolves it. The caller must apply
+/// a timeout.
+pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
     }

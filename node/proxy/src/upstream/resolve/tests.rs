@@ -43,8 +43,8 @@ mod cache_entry {
             Self { cache: CacheEntry::default(), now: Instant::now() }
         }
 
-        /// Feeds the DNS cache entry an answer with this TTL, or a lookup failure. Checks the published state, and the
-        /// delay until the next lookup in milliseconds.
+        /// Passes a DNS answer with its TTL, or a lookup failure, to the cache entry under test. Asserts the resulting
+        /// addresses and resolution status, and the delay until the next lookup in milliseconds.
         #[track_caller]
         fn check(&mut self, answer: Result<(&str, u64), &str>, addresses: &str, wait_ms: u64) {
             let resolution = match answer {
@@ -55,7 +55,10 @@ mod cache_entry {
                 .map(|(text, ttl)| complete_answer(text, Duration::from_secs(ttl)))
                 .map_err(|message| LookupError::Failed(message.to_owned()));
             let (state, wait) = self.cache.update(answer, self.now, &query());
-            assert_eq!(state, NameState { resolution, addresses: resolved_addresses(addresses).into() });
+            assert_eq!(
+                state,
+                NameState { resolution, addresses: resolved_addresses(addresses).into(), zones: None }
+            );
             assert_eq!(wait, Duration::from_millis(wait_ms));
             self.now += wait;
         }
@@ -215,7 +218,7 @@ async fn wait_for_state(
         Ok(()) => Resolution::Resolved,
         Err(reason) => Resolution::Failed(reason.to_owned()),
     };
-    let expected = NameState { resolution, addresses: resolved_addresses(addresses).into() };
+    let expected = NameState { resolution, addresses: resolved_addresses(addresses).into(), zones: None };
     let settled = tokio::time::timeout(10 * SECOND, name.wait_for(|state| *state == expected)).await;
     assert!(settled.is_ok(), "timed out waiting for {expected:?}");
 }

@@ -3,11 +3,13 @@
 use crate::{
     AppSpec, Override, Route, RouteTimeouts, Timeouts,
     diagnostic::{CONTRADICTION, UNKNOWN_NAME},
-    validate::{Findings, cors, resilience, validate_buffer_size, validate_compression, validate_timeouts},
+    validate::{
+        Findings, cache, cors, resilience, validate_buffer_size, validate_compression, validate_timeouts,
+    },
 };
 
 pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
-    let Route { timeout, limits, timeouts, retry, cors, compression, filter, .. } = route;
+    let Route { timeout, limits, timeouts, retry, cors, cache, compression, filter, .. } = route;
     if timeout.is_some() && timeouts.request.is_some() {
         let message = "`timeout` and `timeouts.request` are the same setting";
         findings.add(&format!("{path}.timeout"), CONTRADICTION, message).help("remove `timeout`");
@@ -37,6 +39,9 @@ pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut
         }
         if let Override::Set(cors) = cors {
             cors::validate(cors, findings);
+        }
+        if let Override::Set(cache) = cache {
+            cache::validate_table(cache, findings);
         }
         if let Override::Set(compression) = compression {
             validate_compression(compression, findings);

@@ -20,7 +20,7 @@ use crate::{
     },
     error::status,
     raft::peer::channel::PeerChannel,
-    restrictions::{draining_activity, replication::members},
+    restrictions::draining_activity,
 };
 
 /// How long a node may take to report its counts of an app's requests and sessions. After that, its counts are reported
@@ -77,7 +77,8 @@ pub(super) async fn local(shared: &NodeContext, request: &PeerActivityRequest) -
     NodeActivity { paused, requests, sessions, held, unavailable_pools, ..NodeActivity::default() }
 }
 
-/// Returns the pools of the serving generations in which all endpoints are down or ejected.
+/// Returns the upstream pools in which all endpoints are down or ejected, considering only the config generations that
+/// are serving traffic.
 fn unavailable_pools(generations: &[GenerationStatus]) -> Vec<String> {
     let mut is_available = BTreeMap::new();
     for generation in generations.iter().filter(|generation| generation.phase == Phase::Serving) {
@@ -93,7 +94,9 @@ fn unavailable_pools(generations: &[GenerationStatus]) -> Vec<String> {
 }
 
 async fn query_all(call: &Call, request: PeerActivityRequest) -> Activity {
-    let nodes: Vec<_> = members(&call.fleet).map(|(node, member)| (node, member.name.clone())).collect();
+    let mut nodes: Vec<_> =
+        call.fleet.current_members().map(|(node, member)| (node, member.name.clone())).collect();
+    nodes.sort_by(|(_, one), (_, other)| one.cmp(other));
     let queries = nodes.into_iter().map(|(node, name)| query(call, node, name, request.clone()));
     Activity { nodes: join_all(queries).await }
 }

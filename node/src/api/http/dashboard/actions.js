@@ -15,17 +15,17 @@ export function setRole(role) {
 /** Whether the user has at least this role. */
 export const hasRole = (role) => ROLES.indexOf(userRole) >= ROLES.indexOf(role);
 
-export function showNotice(text) {
+function showNotice(text) {
   setText(byId("notice"), text).hidden = false;
   clearTimeout(noticeTimer);
   noticeTimer = setTimeout(() => (byId("notice").hidden = true), NOTICE_MS);
 }
 
 function confirmAction({ title, text, yes }) {
-  const dialog = byId("ask");
-  setText(byId("ask-title"), title);
-  setText(byId("ask-text"), text);
-  setText(byId("ask-yes"), yes);
+  const dialog = byId("confirm");
+  setText(byId("confirm-title"), title);
+  setText(byId("confirm-text"), text);
+  setText(byId("confirm-yes"), yes);
   dialog.returnValue = "no";
   dialog.showModal();
   return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes"), { once: true }));

@@ -2,6 +2,8 @@
 
 const KEY = "flotilla-token";
 const RETRY_MS = 1000;
+/** How long the node may be silent before the connection counts as lost. It sends traffic statistics every 5 s. */
+const IDLE_TIMEOUT_MS = 12_000;
 
 export const token = {
   get: () => sessionStorage.getItem(KEY),
@@ -34,7 +36,7 @@ async function send(method, path, options) {
 
 export async function request(method, path, body) {
   const options = body === undefined ? {} : { body: JSON.stringify(body), headers: { "content-type": "application/json" } };
-  return (await send(method, path, options)).json();
+  return (await send(method, path, { ...options, signal: method === "GET" ? AbortSignal.timeout(IDLE_TIMEOUT_MS) : null })).json();
 }
 
 /** Active subscriptions by unique key. All share one connection, because browsers limit connections per origin. */
@@ -69,12 +71,21 @@ async function listen(signal) {
   const all = [...subscriptions];
   const query = all.map(([key]) => `of=${encodeURIComponent(key)}`).join("&");
   while (!signal.aborted) {
+    const attempt = new AbortController();
+    signal.addEventListener("abort", () => attempt.abort(), { signal: attempt.signal });
+    let idleTimer = 0;
+    const restartIdleTimer = () => {
+      clearTimeout(idleTimer);
+      idleTimer = setTimeout(() => attempt.abort(), IDLE_TIMEOUT_MS);
+    };
     try {
+      restartIdleTimer();
       const cursors = all.map(([, { cursor }], index) => cursor && `${index}:${cursor}`).filter(Boolean);
       const headers = { accept: "text/event-stream" };
       if (cursors.length) headers["last-event-id"] = cursors.join(",");
-      const response = await send("GET", `/v1/watch?${query}`, { headers, signal });
+      const response = await send("GET", `/v1/watch?${query}`, { headers, signal: attempt.signal });
       for await (const { id, data } of parseEvents(response.body)) {
+        restartIdleTimer();
         for (const part of id.split(",").filter(Boolean)) {
           const [index, cursor] = part.split(":");
           all[index][1].cursor = cursor;
@@ -86,6 +97,9 @@ async function listen(signal) {
       if (signal.aborted) return;
       disconnectListener(error);
       if (error instanceof ApiError && error.needsToken) return;
+    } finally {
+      clearTimeout(idleTimer);
+      attempt.abort();
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -104,7 +118,7 @@ async function* parseEvents(body) {
     for (const text of events) {
       const event = { id: "", data: "" };
       for (const line of text.split("\n")) {
-        const [, name, fieldValue] = /^(\w+): ?(.*)$/.exec(line) ?? [];
+        const [, name, fieldValue] = /^(\w+): ?(.*)$/s.exec(line) ?? [];
         if (name === "data") event.data += fieldValue;
         else if (name === "id") event.id = fieldValue;
       }

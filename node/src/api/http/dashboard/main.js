@@ -1,169 +1,178 @@
-// Entry point of the dashboard: subscribes to the fleet's state and renders it.
+// Entry point of the dashboard: signs in, subscribes to the fleet's state, and shows the page that the URL selects.
+//
+// A page is a function that takes `{ segments, params, signal }`, starts the requests that it needs until `signal` aborts,
+// and returns its view: a function that builds the page's elements from the current state.
 
 import { setRole } from "./actions.js";
 import { ApiError, onDisconnect, request, subscribe, token } from "./api.js";
-import { openApp, startAppDetail } from "./app_detail.js";
-import { appRow, nodeCard, rolloutCard } from "./components.js";
-import { byId, h, renderList, setAttributes, setText, svg } from "./dom.js";
-import { startFeed } from "./feed.js";
-import { Traffic, filterApps, isActive, overallStatus, plural } from "./model.js";
-import { startReachability } from "./reachability.js";
-import { hasRegions, renderRegions, startRegions } from "./regions.js";
+import { appPage } from "./app.js";
+import { appsPage } from "./apps.js";
+import { balancersPage } from "./balancers.js";
+import { bansPage } from "./bans.js";
+import { certificatesPage } from "./certificates.js";
+import { button, empty, href, pageHeading, status } from "./components.js";
+import { byId, h, patch, setText } from "./dom.js";
+import { eventsPage, requestsPage } from "./events.js";
+import { capitalize } from "./format.js";
+import { banner, fleetState, headline } from "./health.js";
+import { nodePage, nodesPage } from "./nodes.js";
+import { overviewPage } from "./overview.js";
+import { rolloutsPage } from "./rollouts.js";
+import { SUBSCRIPTIONS, render, setRenderer, state } from "./state.js";
 
-const APPS_SHOWN = 50;
-/** More rollouts than this would push everything else off the screen. */
-const ROLLOUTS_SHOWN = 3;
-const ICONS = {
-  ok: ["M22 4a18 18 0 1 0 0 36 18 18 0 0 0 0-36Z", "m14 22 6 6 11-12"],
-  warning: ["M37 26A16 16 0 1 1 18 7a13 13 0 0 0 19 19Z"],
-  critical: ["M22 5 41 38H3Z", "M22 17v10", "M22 32v.5"],
-  lost: ["M22 4a18 18 0 1 0 0 36 18 18 0 0 0 0-36Z", "m15 15 14 14M29 15 15 29"],
-};
+const RETRY_MS = 1000;
+const REGIONS_REFRESH_MS = 5000;
 
-const state = { cluster: null, apps: [], rollouts: [], traffic: new Traffic() };
-let appsShown = APPS_SHOWN;
-let leaderlessSince = 0;
-let disconnectedSince = 0;
-let isRendered = true;
-let addEvents = () => {};
+/** The pages by the first segment of their URL. `detail` is the page for URLs with further segments. Members of a team have no access to a fleet-wide page. */
+const PAGES = new Map([
+  ["", { title: "Overview", page: overviewPage }],
+  ["apps", { title: "Apps", page: appsPage, detail: appPage }],
+  ["rollouts", { title: "Rollouts", page: rolloutsPage }],
+  ["nodes", { title: "Nodes", page: nodesPage, detail: nodePage }],
+  ["certificates", { title: "Certificates", page: certificatesPage }],
+  ["balancers", { title: "Balancers", page: balancersPage, isFleetWide: true }],
+  ["bans", { title: "Bans", page: bansPage }],
+  ["events", { title: "Events", page: eventsPage }],
+  ["requests", { title: "Requests", page: requestsPage }],
+]);
+const NOT_FOUND = { title: "Page not found", page: () => () => [pageHeading("Page not found"), empty(h("a", { href: href() }, "Go to the overview"))] };
 
-const HANDLERS = {
-  "/v1/cluster": (value) => {
-    state.cluster = value;
-    leaderlessSince = value.leader ? 0 : leaderlessSince || Date.now();
-  },
-  "/v1/apps": ({ apps }) => (state.apps = apps),
-  "/v1/rollouts": ({ rollouts }) => (state.rollouts = rollouts),
-  "/v1/traffic": (value) => state.traffic.add(value),
-  "/v1/events": ({ events }) => addEvents(events),
-};
+/** Aborts when the user is signed out; null while nobody is signed in. */
+let session = null;
+/** The page that is shown. */
+let current = null;
+let shouldFocusSearch = false;
+let isTeamMember = false;
 
-function handleMessage(path, value) {
-  disconnectedSince = 0;
-  if (value) HANDLERS[path](value);
+/** Splits the URL fragment into its segments and query parameters. `#app=NAME` is the older form of `#/apps/NAME`. */
+function parseLocation() {
+  const [, path, query] = /^#?([^?]*)\??(.*)$/s.exec(location.hash);
+  const app = new URLSearchParams(path).get("app");
+  const decode = (segment) => new URLSearchParams(`s=${segment}`).get("s");
+  return { segments: app ? ["apps", app] : path.split("/").filter(Boolean).map(decode), params: new URLSearchParams(query) };
+}
+
+function navigate() {
+  current?.controller.abort();
+  current = null;
+  if (!session) return;
+  const { segments: [name = "", ...segments], params } = parseLocation();
+  const { title, page, detail } = PAGES.get(name) ?? NOT_FOUND;
+  const isDetail = detail && segments.length > 0;
+  const controller = new AbortController();
+  const view = (isDetail ? detail : page)({ segments, params, signal: controller.signal });
+  current = { name, title: isDetail ? segments[0] : title, controller, view };
+  byId("page").replaceChildren();
+  scrollTo(0, 0);
+  render();
+}
+
+function renderPage() {
+  if (!byId("sign-in").hidden) return;
+  const { cluster, apps, rollouts } = state;
+  const level = fleetState();
+  document.body.classList.toggle("stale", state.isDisconnected);
+  document.title = [level !== "healthy" && headline(level), current?.name && current.title, cluster?.name ?? "Flotilla"].filter(Boolean).join(" · ");
+  patch(byId("cluster"), cluster && [cluster.name, status(level)]);
+  setText(byId("served-by"), cluster ? `Data from ${cluster.answeredBy}` : "");
+  const pages = [...PAGES].filter(([, { isFleetWide }]) => !(isFleetWide && isTeamMember));
+  patch(byId("navigation"), pages.map(([name, { title }]) => h("a", { href: href(name), "aria-current": name === current?.name && "page" }, title)));
+  const isLoaded = current && cluster && apps && rollouts;
+  patch(byId("banner"), (!isLoaded || current.name === "" || state.isDisconnected) && banner());
+  patch(byId("page"), isLoaded && current.view());
+  if (shouldFocusSearch && byId("search")) {
+    shouldFocusSearch = false;
+    byId("search").focus();
+  }
+}
+
+function handleMessage(path, value, problem) {
+  state.isDisconnected = false;
+  if (value) SUBSCRIPTIONS[path](value);
+  else if (path === "/v1/health") Object.assign(state, { health: null, healthError: problem.message });
   render();
 }
 
 function handleDisconnect(error) {
-  if (error instanceof ApiError && error.needsToken) return void showSignIn(error);
-  disconnectedSince ||= Date.now();
+  if (error instanceof ApiError && error.needsToken) return showSignIn(error);
+  Object.assign(state, { isDisconnected: true, health: null, healthError: error.message });
   render();
 }
 
-/** Coalesces updates into one render per animation frame. */
-function render() {
-  if (!isRendered) return;
-  isRendered = false;
-  requestAnimationFrame(() => {
-    isRendered = true;
-    renderStatus();
-    if (state.cluster) renderPanels();
-  });
-}
-
-function renderStatus() {
-  const status = currentStatus();
-  if (!status) return;
-  const { level, headline, summary, reasons } = status;
-  const banner = byId("verdict");
-  if (banner.dataset.level !== level) {
-    banner.dataset.level = level;
-    const paths = ICONS[level].map((d) => svg("path", { d, fill: "none", stroke: "currentColor", "stroke-width": 3, "stroke-linecap": "round", "stroke-linejoin": "round" }));
-    banner.querySelector(".sign").replaceChildren(svg("svg", { viewBox: "0 0 44 44" }, ...paths));
+/** Polls the other regions, unless there are none. */
+async function pollRegions(signal) {
+  try {
+    state.regions = (await request("GET", "/v1/regions")).regions;
+    if (!state.regions.length) return;
+  } catch (error) {
+    state.regions = state.regions.map(({ name, url }) => ({ name, url, problem: error.message }));
   }
-  document.body.classList.toggle("stale", level === "lost");
-  const name = state.cluster?.name ?? "Flotilla";
-  document.title = level === "ok" ? name : `${headline} · ${name}`;
-  setText(byId("headline"), hasRegions() ? `${name}: ${headline}` : headline);
-  setText(byId("summary"), summary);
-  renderList(byId("reasons"), reasons, (reason) => reason.text, reasonItem);
-  renderRegions({ name, traffic: state.traffic, ...status });
+  render();
+  setTimeout(() => signal.aborted || pollRegions(signal), REGIONS_REFRESH_MS);
 }
 
-function currentStatus() {
-  if (disconnectedSince) {
-    const others = state.cluster?.nodes.filter((node) => node.name !== state.cluster.answeredBy).map((node) => node.adminAddress) ?? [];
-    const hint = others.length ? ` The dashboard is also available at ${others.join(", ")}.` : "";
-    return { level: "lost", headline: "Node unreachable", summary: `Showing the last known state. Retrying every second.${hint}`, reasons: [] };
-  }
-  if (!state.cluster) return null;
-  return overallStatus({ ...state, leaderlessMs: leaderlessSince ? Date.now() - leaderlessSince : 0 });
-}
-
-function reasonItem({ level, text, app }) {
-  const content = app ? h("button.bare", { type: "button", onclick: () => openApp(app) }, text) : h("span", null, text);
-  return { node: h("li", { "data-level": level }, content), update: () => {} };
-}
-
-function renderPanels() {
-  const { cluster, apps, rollouts, traffic } = state;
-  byId("panels").hidden = false;
-  setText(byId("cluster"), cluster.name);
-  setText(byId("answered"), `Served by ${cluster.answeredBy}`);
-  renderList(byId("nodes"), cluster.nodes, (node) => node.name, nodeCard);
-
-  const active = rollouts.filter(isActive);
-  byId("rollouts-part").hidden = active.length === 0;
-  setText(byId("rollouts-count"), active.length > ROLLOUTS_SHOWN ? `${ROLLOUTS_SHOWN} of ${active.length}` : "");
-  renderList(byId("rollouts"), active.slice(0, ROLLOUTS_SHOWN), (rollout) => `${rollout.app} ${rollout.to}`, (rollout) => rolloutCard(rollout, openApp));
-
-  const found = filterApps(apps, byId("apps-find").value, traffic);
-  setText(byId("apps-count"), apps.length);
-  renderList(byId("apps"), found.slice(0, appsShown), (app) => app.name, (app) => appRow(app, { open: openApp, traffic }));
-  const more = byId("apps-more");
-  more.hidden = found.length <= appsShown;
-  setText(more, `${plural(found.length - appsShown, "more app")}`);
-  const emptyText = apps.length ? "No matching apps." : "No apps yet. Create one with: flotilla app apply -f web.toml";
-  setText(byId("apps-none"), emptyText).hidden = found.length > 0;
-  if (byId("app-names").childElementCount !== apps.length) {
-    byId("app-names").replaceChildren(...apps.map((app) => h("option", { value: app.name })));
-  }
-}
-
-/** Shows the fleet, or the sign-in form if the node requires a token. */
+/** Shows the page that the URL selects, or the sign-in form if the node requires a token. */
 async function start() {
   try {
-    const { who, role } = await request("GET", "/v1/me");
+    const { who, role, team } = await request("GET", "/v1/me");
+    // `/v1/me` also responds to callers without a role. Other routes reject them, with the reason.
+    if (role === "none") await request("GET", "/v1/cluster");
     setRole(role);
-    const signOut = token.get() && h("button.small", { type: "button", onclick: () => (token.forget(), location.reload()) }, "Sign out");
-    byId("who").replaceChildren(h("span", null, `${who}, ${role}`), ...(signOut ? [signOut] : []));
+    isTeamMember = Boolean(team);
+    patch(byId("user"), [h("span", null, `${who}, ${role}`), token.get() && button("Sign out", signOut)]);
   } catch (error) {
-    if (error instanceof ApiError) return showSignIn(error);
+    if (error instanceof ApiError && error.status < 500) return showSignIn(error);
     handleDisconnect(error);
-    return void setTimeout(start, 1000);
+    return void setTimeout(start, RETRY_MS);
   }
-  byId("enter").hidden = true;
-  byId("verdict").hidden = false;
-  onDisconnect(handleDisconnect);
-  for (const path of Object.keys(HANDLERS)) subscribe(path, null, (value) => handleMessage(path, value));
-  startReachability();
-  startRegions(render);
-  startAppDetail();
+  session = new AbortController();
+  byId("sign-in").hidden = true;
+  byId("navigation").hidden = false;
+  for (const path of Object.keys(SUBSCRIPTIONS)) subscribe(path, session.signal, (value, problem) => handleMessage(path, value, problem));
+  pollRegions(session.signal);
+  navigate();
 }
 
+function signOut() {
+  token.forget();
+  location.reload();
+}
+
+/** Replaces the page with the sign-in form. The URL stays, so that its page opens afterwards. */
 function showSignIn(error) {
   token.forget();
-  byId("verdict").hidden = byId("panels").hidden = true;
-  byId("enter").hidden = false;
-  setText(byId("who"), "");
-  setText(byId("enter-why"), error.code === "E0704" ? "A token is required to view this fleet." : error.message);
+  session?.abort();
+  session = null;
+  navigate();
+  for (const id of ["banner", "page", "user", "cluster", "served-by"]) byId(id).replaceChildren();
+  byId("navigation").hidden = true;
+  byId("sign-in").hidden = false;
+  byId("confirm").close();
+  document.title = "Sign in · Flotilla";
+  setText(byId("sign-in-reason"), error.code === "E0704" ? "A token is required to view this fleet." : `${capitalize(error.message)}.`);
   byId("token").focus();
 }
 
-byId("enter").addEventListener("submit", (event) => {
+byId("sign-in").addEventListener("submit", (event) => {
   event.preventDefault();
+  // A header cannot carry other characters, and no token has them.
+  if (!/^[ -~]+$/.test(byId("token").value.trim())) return void setText(byId("sign-in-reason"), "This is not a token. A token starts with flotilla-.");
   token.set(byId("token").value);
+  // Reloading discards what an earlier user of this tab was allowed to see.
+  if (state.cluster) return location.reload();
   byId("token").value = "";
   start();
 });
-byId("apps-find").addEventListener("input", () => ((appsShown = APPS_SHOWN), render()));
-byId("apps-more").addEventListener("click", () => ((appsShown += 4 * APPS_SHOWN), render()));
+byId("skip").addEventListener("click", () => byId("main").focus());
+addEventListener("hashchange", navigate);
 addEventListener("keydown", (event) => {
-  const isTyping = event.target.matches("input, select, textarea") || document.querySelector("dialog[open]");
-  if (event.key === "/" && !isTyping) {
-    event.preventDefault();
-    byId("apps-find").focus();
-  }
+  if (event.key !== "/" || !session || event.target.matches("input, select") || byId("confirm").open) return;
+  event.preventDefault();
+  if (!byId("search")) location.hash = href("apps");
+  shouldFocusSearch = true;
+  render();
 });
-addEvents = startFeed();
+setRenderer(renderPage);
+onDisconnect(handleDisconnect);
+render();
 start();

@@ -1,0 +1,203 @@
+//! Fetches and formats the health of the fleet, which the nodes compute.
+
+use flotilla_api::{
+    health::{Severity, from_older_leader},
+    is_unknown_method,
+    v1::{
+        App, AppHealth, ClusterStatusRequest, HealthProblem, HealthReply, HealthRequest, ListAppsRequest,
+        ListBalancersRequest, ListTargetsRequest, Node, NodeHealth, fleet_health_client::FleetHealthClient,
+    },
+};
+use serde_json::{Value, json};
+use tonic::{Response, Status, transport::Channel};
+
+use crate::{
+    client::{Client, fleet},
+    exit::Failure,
+    humanize::{plural, printable, rfc3339},
+    json,
+    output::{Format, Output, Style},
+};
+
+/// Maximum number of problems that a command prints without `-o wide`; the rest are only counted.
+const PROBLEMS_SHOWN_MAX: usize = 10;
+
+pub(crate) async fn fetch(client: &Client) -> Result<HealthReply, Failure> {
+    let call = async |channel: Channel| {
+        let mut node = FleetHealthClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        match node.get_health(HealthRequest::default()).await {
+            Err(status) if is_unknown_method(&status) => query_older_node(channel).await.map(Response::new),
+            result => result,
+        }
+    };
+    client.read(call).await
+}
+
+async fn query_older_node(channel: Channel) -> Result<HealthReply, Status> {
+    let mut node = fleet(channel);
+    let status = node.cluster_status(ClusterStatusRequest {}).await?.into_inner();
+    let apps = node.list_apps(ListAppsRequest {}).await?.into_inner().apps;
+    let balancers = node.list_balancers(ListBalancersRequest {}).await?.into_inner().balancers;
+    let targets = match node.list_targets(ListTargetsRequest::default()).await {
+        // Version 0.1 does not list targets.
+        Err(status) if is_unknown_method(&status) => Vec::new(),
+        result => result?.into_inner().targets,
+    };
+    Ok(from_older_leader(&status, &apps, &targets, &balancers))
+}
+
+/// Adds the health to apps that lack it because the leader is older than version 0.3, and returns the names of the
+/// nodes that are down in that case. If the health is not available, the apps stay as they are.
+pub(crate) async fn add_if_missing(client: &Client, apps: &mut [App]) -> Vec<String> {
+    if apps.iter().all(|app| app.health.is_some() || app.unreported) {
+        return Vec::new();
+    }
+    let health = fetch(client).await.unwrap_or_default();
+    for app in apps {
+        let found = health.apps.binary_search_by(|other| other.name.cmp(&app.name));
+        app.health = found.ok().map(|index| health.apps[index].clone());
+    }
+    health.nodes.into_iter().filter(|node| node.state == "down").map(|node| node.name).collect()
+}
+
+/// Renders problems, one line each, followed by a line for the hint.
+pub(crate) fn render_problems<'a>(
+    problems: impl IntoIterator<Item = &'a HealthProblem>,
+    output: &Output,
+) -> String {
+    let (style, mut problems) = (output.stdout, problems.into_iter());
+    let max = if output.format == Format::Wide { usize::MAX } else { PROBLEMS_SHOWN_MAX };
+    let mut text = String::new();
+    for problem in problems.by_ref().take(max) {
+        let mark = match problem.known_severity() {
+            Severity::Critical => style.red("✗"),
+            Severity::Warning => style.yellow("!"),
+            Severity::Info => style.dim("·"),
+        };
+        text += &format!("{mark} {}\n", printable(&problem.message));
+        if !problem.hint.is_empty() {
+            text += &format!("    {}\n", style.dim(&printable(&problem.hint)));
+        }
+    }
+    match problems.count() {
+        0 => text,
+        more => format!("{text}  and {}; `-o wide` shows all\n", plural(more, "more problem")),
+    }
+}
+
+/// Formats a cluster's health state for the terminal: green if healthy, yellow if degraded, and otherwise red.
+pub(crate) fn render_state(state: &str, style: Style) -> String {
+    match state {
+        "healthy" => style.green(state),
+        "degraded" => style.yellow(state),
+        _ => style.red(state),
+    }
+}
+
+/// Returns an app's state for a CLI table: its health, preceded by the state of its rollout if that has not completed.
+pub(crate) fn app_state(app: &App) -> String {
+    let health = match &app.health {
+        Some(health) => match health.state.as_str() {
+            "paused" | "maintenance" if health.nodes_serving == 0 => "down",
+            "healthy" | "paused" | "maintenance" => "serving",
+            other => other,
+        },
+        None if app.unreported => "unknown",
+        None => return app.state.clone(),
+    };
+    match (app.state.as_str(), health) {
+        ("serving" | "degraded" | "down", _) => health.to_owned(),
+        (rollout, "serving" | "pending" | "deleting") | (rollout @ "failed", "down") => rollout.to_owned(),
+        (rollout, _) => format!("{rollout}, {health}"),
+    }
+}
+
+/// Returns the number of nodes that are known to serve an app; `None` if no leader has reports from them.
+pub(crate) fn nodes_serving(app: &App) -> Option<u32> {
+    let is_unknown = app.unreported || app.health.as_ref().is_some_and(|health| health.state == "unknown");
+    (!is_unknown).then(|| app.health.as_ref().map_or(app.nodes_serving, |health| health.nodes_serving))
+}
+
+/// Returns a node's state for a CLI table. Its drain phase is shown only while it sends status reports to the leader.
+pub(crate) fn node_state(node: &Node) -> &str {
+    let health = node.health.as_ref().map_or("", |health| health.state.as_str());
+    match (node.state.as_str(), health, &node.drain) {
+        (_, "unknown", _) => "unknown",
+        ("unreachable", "drained", _) => "drained, not running",
+        ("ready", "degraded", _) => "degraded",
+        (state @ "unreachable", _, _) | (state, _, None) => state,
+        (_, _, Some(drain)) => &drain.phase,
+    }
+}
+
+/// Formats a measurement from a node's last status report to the leader, or a dash if that report is stale.
+pub(crate) fn if_current(node: &Node, value: String) -> String {
+    let is_stale = node.report_age_ms.is_none() || matches!(node.state.as_str(), "unreachable" | "unknown");
+    if is_stale { "-".to_owned() } else { value }
+}
+
+/// Converts the overall state and the problems of a fleet to JSON.
+pub(crate) fn fleet_json(health: &HealthReply) -> Value {
+    json!({
+        "state": health.state,
+        "summary": health.summary,
+        "source": health.source,
+        "problems": json::list(&health.problems, problem_json),
+    })
+}
+
+pub(crate) fn problem_json(problem: &HealthProblem) -> Value {
+    json!({
+        "kind": problem.kind,
+        "severity": problem.severity,
+        "subject": problem.subject,
+        "subjectType": problem.subject_type,
+        "message": problem.message,
+        "hint": problem.hint,
+        "apps": problem.apps,
+        "nodes": problem.nodes,
+        "since": (problem.since_ms > 0).then(|| rfc3339(problem.since_ms)),
+    })
+}
+
+pub(crate) fn app_json(app: &AppHealth) -> Value {
+    json!({
+        "name": app.name,
+        "state": app.state,
+        "reason": app.reason,
+        "nodesServing": app.nodes_serving,
+        "nodesUnknown": app.nodes_unknown,
+        "nodesDesired": app.nodes_desired,
+        "nodes": json::list(&app.nodes, |node| json!({ "node": node.node, "state": node.state, "reason": node.reason })),
+    })
+}
+
+pub(crate) fn node_json(node: &NodeHealth) -> Value {
+    json!({ "name": node.name, "state": node.state, "reason": node.reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_of_an_app_combines_its_rollout_and_its_health() {
+        for (state, health, unreported, expected) in [
+            ("degraded", Some("healthy"), false, "serving"),
+            ("serving", Some("degraded"), false, "degraded"),
+            ("serving", Some("unknown"), true, "unknown"),
+            ("rolled back", Some("healthy"), false, "rolled back"),
+            ("rolled back", Some("down"), false, "rolled back, down"),
+            ("rolling out", Some("pending"), false, "rolling out"),
+            ("failed", Some("down"), false, "failed"),
+            ("degraded", None, false, "degraded"),
+            ("serving", None, true, "unknown"),
+        ] {
+            let health = health.map(|state| AppHealth { state: state.into(), ..AppHealth::default() });
+            assert_eq!(
+                app_state(&App { state: state.into(), health, unreported, ..App::default() }),
+                expected
+            );
+        }
+    }
+}

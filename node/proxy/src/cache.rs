@@ -1,0 +1,303 @@
+//! The in-memory HTTP cache (RFC 9111), which all workers share. Performs no network I/O: `http::forward::cache` is the
+//! phase of a request that uses it.
+//!
+//! Each group of apps has a [`Partition`] of the memory, and the apps outside of groups share one, so that no group can
+//! evict another's responses.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{app_group::GroupConfig, config::CacheConfig, runtime::clock::millis};
+
+pub(crate) mod conditional;
+mod directives;
+pub(crate) mod fetch;
+pub(crate) mod fill;
+pub(crate) mod freshness;
+pub(crate) mod key;
+mod memory;
+pub(crate) mod partition;
+mod purge;
+pub(crate) mod response;
+pub(crate) mod vary;
+
+use partition::Partition;
+pub use purge::{Purge, UrlPattern};
+
+/// How long a proxy that may have missed a purge still uses a cached response without validating it; see
+/// [`Caches::set_synced`].
+pub const PURGE_LEASE: Duration = Duration::from_secs(5);
+/// The memory of all caches unless it is configured, or unless it is more than an eighth of the memory budget.
+const DEFAULT_CAPACITY: u64 = 256 << 20;
+/// Interval at which the caches' memory metrics are updated.
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How the cache handled a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CacheResult {
+    /// A fresh stored response was served.
+    Hit,
+    /// A stale response was served, while it is revalidated or because the targets fail.
+    Stale,
+    /// The response to a concurrent request was served.
+    Collapsed,
+    /// A stored response was served after a target had confirmed it with a 304.
+    Revalidated,
+    Miss,
+    /// The request cannot be served from a cache, for example because of its method.
+    Bypass,
+}
+
+impl CacheResult {
+    /// The name in metrics and in the access log.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Hit => "hit",
+            Self::Stale => "stale",
+            Self::Collapsed => "collapsed",
+            Self::Revalidated => "revalidated",
+            Self::Miss => "miss",
+            Self::Bypass => "bypass",
+        }
+    }
+
+    pub(crate) fn count(self, metrics: &crate::metrics::CacheMetrics) {
+        match self {
+            Self::Hit => metrics.hit.inc(),
+            Self::Stale => metrics.stale.inc(),
+            Self::Collapsed => metrics.collapsed.inc(),
+            Self::Revalidated => metrics.revalidated.inc(),
+            Self::Miss => metrics.miss.inc(),
+            Self::Bypass => metrics.bypass.inc(),
+        }
+    }
+
+    /// Whether the response did not come from a request of its own to a target.
+    pub(crate) fn is_hit(self) -> bool {
+        matches!(self, Self::Hit | Self::Stale | Self::Collapsed)
+    }
+}
+
+/// The HTTP caches of all apps of a proxy.
+pub struct Caches {
+    shared: Arc<Shared>,
+    /// The memory of all partitions together, in bytes.
+    capacity: u64,
+    state: Mutex<State>,
+}
+
+/// The state that the caches of all apps share, and that workers read without a lock.
+struct Shared {
+    /// The zero point of all times in the cache, which are in milliseconds.
+    epoch: Instant,
+    /// The time until which this proxy may use any stored response, because it has applied all recent purges.
+    synced_until: AtomicU64,
+    /// Signals that a [`CachePolicy`] was dropped, so that its responses can be removed.
+    has_retired: Notify,
+    has_apps: Notify,
+    last_id: AtomicU64,
+}
+
+#[derive(Default)]
+struct State {
+    apps: BTreeMap<Arc<str>, Weak<AppCache>>,
+    /// The name of each app's group, for the apps that are in one.
+    groups: BTreeMap<Arc<str>, Arc<str>>,
+    /// The most memory that each group may use, in bytes, for the groups that have such a limit.
+    quotas: BTreeMap<Arc<str>, u64>,
+    /// The partitions that apps use, by group; `None` = the apps outside of groups.
+    partitions: BTreeMap<Option<Arc<str>>, Arc<Partition>>,
+}
+
+/// The cache of one app, across its config generations.
+pub(crate) struct AppCache {
+    /// The prefix of the app's keys in its partition.
+    pub(crate) id: u64,
+    pub(crate) partition: ArcSwap<Partition>,
+    shared: Arc<Shared>,
+}
+
+/// The cache settings of an app or a route in one config generation. A response is served only under the policy that
+/// stored it, so a canary's responses never reach the clients of another version.
+pub(crate) struct CachePolicy {
+    pub(crate) id: u64,
+    pub(crate) config: CacheConfig,
+    pub(crate) app: Arc<AppCache>,
+}
+
+impl Caches {
+    /// Creates the caches. `capacity` is their memory in bytes; `None` derives it from `memory_budget`, if there is one.
+    pub(crate) fn new(capacity: Option<u64>, memory_budget: Option<u64>) -> Self {
+        let shared = Shared {
+            epoch: Instant::now(),
+            synced_until: AtomicU64::new(u64::MAX),
+            has_retired: Notify::new(),
+            has_apps: Notify::new(),
+            last_id: AtomicU64::new(0),
+        };
+        let default = memory_budget.map_or(DEFAULT_CAPACITY, |budget| DEFAULT_CAPACITY.min(budget / 8));
+        Self { shared: Arc::new(shared), capacity: capacity.unwrap_or(default), state: Mutex::default() }
+    }
+
+    /// Records that this proxy has applied every purge that was issued before `at`; `None` = it may have missed any.
+    ///
+    /// From the first call on, a response is served without validation only for [`PURGE_LEASE`] after the later of that
+    /// time and its own request to a target. So a proxy that is cut off cannot serve a purged response for longer.
+    pub fn set_synced(&self, at: Option<Instant>) {
+        let until = at.map_or(0, |at| self.shared.millis_at(at) + millis(PURGE_LEASE));
+        self.shared.synced_until.store(until, SeqCst);
+    }
+
+    /// Whether any app has a cache.
+    pub fn is_in_use(&self) -> bool {
+        self.state().apps.values().any(|app| app.strong_count() > 0)
+    }
+
+    /// The memory that responses take now, in bytes.
+    pub fn used_bytes(&self) -> u64 {
+        self.partitions().iter().map(|partition| partition.used_bytes()).sum()
+    }
+
+    /// Removes all stored responses. Blocks while it frees them.
+    pub fn clear(&self) {
+        self.partitions().iter().for_each(|partition| partition.clear());
+    }
+
+    /// Applies a purge whose paths are normalised. Blocks while it scans the stored responses.
+    pub(crate) fn purge(&self, app: &str, purge: &Purge) {
+        let app = self.state().apps.get(app).and_then(Weak::upgrade);
+        let Some(app) = app else { return };
+        // The app may have been in another group, and may return to it.
+        for partition in self.partitions() {
+            partition.purge(app.id, purge, app.millis_at(Instant::now()));
+        }
+    }
+
+    /// Returns the cache of an app, and creates it if the app has none.
+    pub(crate) fn of_app(&self, name: &Arc<str>) -> Arc<AppCache> {
+        let mut state = self.state();
+        if let Some(app) = state.apps.get(name).and_then(Weak::upgrade) {
+            return app;
+        }
+        let partition = ArcSwap::new(state.partition_of(name, self.capacity));
+        let app =
+            Arc::new(AppCache { id: self.shared.next_id(), partition, shared: Arc::clone(&self.shared) });
+        state.apps.insert(Arc::clone(name), Arc::downgrade(&app));
+        state.resize(self.capacity);
+        self.shared.has_apps.notify_one();
+        app
+    }
+
+    pub(crate) fn set_groups(&self, groups: &BTreeMap<String, GroupConfig>) {
+        let mut state = self.state();
+        (state.groups, state.quotas) = Default::default();
+        for (name, group) in groups {
+            let name: Arc<str> = name.as_str().into();
+            state.groups.extend(group.apps.iter().map(|app| (Arc::clone(app), Arc::clone(&name))));
+            state.quotas.extend((group.max_cache_bytes > 0).then_some((name, group.max_cache_bytes)));
+        }
+        state.reassign(self.capacity);
+    }
+
+    /// Removes the responses of retired config generations and updates the metrics, until the future is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        self.shared.has_apps.notified().await;
+        loop {
+            if tokio::time::timeout(METRICS_INTERVAL, self.shared.has_retired.notified()).await.is_ok() {
+                let this = Arc::clone(&self);
+                drop(tokio::task::spawn_blocking(move || this.remove_retired()).await);
+                // Many generations may retire in a row, and each scan visits every response.
+                tokio::time::sleep(METRICS_INTERVAL).await;
+            }
+            crate::metrics::set_cache_memory(self.used_bytes(), self.capacity);
+            if self.partitions().is_empty() {
+                self.shared.has_apps.notified().await;
+            }
+        }
+    }
+
+    fn remove_retired(&self) {
+        self.state().reassign(self.capacity);
+        self.partitions().iter().for_each(|partition| partition.remove_retired());
+    }
+
+    fn partitions(&self) -> Vec<Arc<Partition>> {
+        self.state().partitions.values().cloned().collect()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn partition_of(&mut self, app: &str, capacity: u64) -> Arc<Partition> {
+        let group = self.groups.get(app).cloned();
+        let quota = group.as_ref().and_then(|group| self.quotas.get(group)).copied();
+        let create = || Arc::new(Partition::new(capacity.min(quota.unwrap_or(u64::MAX))));
+        Arc::clone(self.partitions.entry(group).or_insert_with(create))
+    }
+
+    /// Moves each app to the partition of its group, and drops the partitions that no app uses.
+    fn reassign(&mut self, capacity: u64) {
+        self.apps.retain(|_, app| app.strong_count() > 0);
+        let apps: Vec<_> =
+            self.apps.iter().filter_map(|(name, app)| Some((Arc::clone(name), app.upgrade()?))).collect();
+        for (name, app) in &apps {
+            app.partition.store(self.partition_of(name, capacity));
+        }
+        let groups = &self.groups;
+        self.partitions.retain(|group, _| apps.iter().any(|(name, _)| groups.get(name) == group.as_ref()));
+        self.resize(capacity);
+    }
+
+    fn resize(&self, capacity: u64) {
+        let quota = |group: &Option<Arc<str>>| self.quotas.get(group.as_ref()?).copied();
+        let quotas: Vec<u64> = self.partitions.keys().map(|group| quota(group).unwrap_or(u64::MAX)).collect();
+        for (partition, share) in self.partitions.values().zip(memory::divide(capacity, &quotas)) {
+            partition.set_capacity(share);
+        }
+    }
+}
+
+impl Shared {
+    fn millis_at(&self, instant: Instant) -> u64 {
+        millis(instant.saturating_duration_since(self.epoch))
+    }
+
+    fn next_id(&self) -> u64 {
+        self.last_id.fetch_add(1, Relaxed) + 1
+    }
+}
+
+impl AppCache {
+    /// Converts an instant to the cache's time, in milliseconds.
+    pub(crate) fn millis_at(&self, instant: Instant) -> u64 {
+        self.shared.millis_at(instant)
+    }
+
+    /// Whether a response that was requested from a target at `requested_at` may still be served at `now`, although this
+    /// proxy may have missed a purge since.
+    pub(crate) fn is_within_lease(&self, requested_at: u64, now: u64) -> bool {
+        now < self.shared.synced_until.load(SeqCst).max(requested_at + millis(PURGE_LEASE))
+    }
+
+    pub(crate) fn policy(self: &Arc<Self>, config: &CacheConfig) -> Arc<CachePolicy> {
+        Arc::new(CachePolicy { id: self.shared.next_id(), config: config.clone(), app: Arc::clone(self) })
+    }
+}
+
+impl Drop for CachePolicy {
+    fn drop(&mut self) {
+        self.app.shared.has_retired.notify_one();
+    }
+}

@@ -1,0 +1,165 @@
+//! Evaluates a client's preconditions and byte range against a stored response (RFC 9111 §4.3.2, RFC 9110 §13 and §14).
+
+use std::ops::Range;
+
+use flotilla_http::head::Head;
+
+use super::{
+    directives::split_list,
+    freshness::{first_date, parse_date},
+};
+
+/// The headers that a 304 repeats (RFC 9110 §15.4.5).
+const NOT_MODIFIED_HEADERS: [&[u8]; 8] = [
+    b"cache-control",
+    b"cdn-cache-control",
+    b"content-location",
+    b"date",
+    b"etag",
+    b"expires",
+    b"last-modified",
+    b"vary",
+];
+
+/// The preconditions and the range of a client's request. They are kept apart from it, because the cache replaces them
+/// with its own.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Conditions {
+    if_none_match: Option<Vec<u8>>,
+    if_modified_since: Option<u64>,
+    if_range: Option<Vec<u8>>,
+    range: Option<Vec<u8>>,
+}
+
+/// The part of a stored response that a request gets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Selection {
+    Whole,
+    NotModified,
+    Part { range: Range<u64>, length: u64 },
+    Unsatisfiable { length: u64 },
+}
+
+impl Conditions {
+    pub(crate) fn of(request: &Head) -> Conditions {
+        let joined = |name: &[u8]| {
+            let lines: Vec<_> = request.get_all_named(name).collect();
+            (!lines.is_empty()).then(|| lines.join(&b','))
+        };
+        Conditions {
+            if_none_match: joined(b"if-none-match"),
+            if_modified_since: first_date(request, b"if-modified-since"),
+            if_range: joined(b"if-range"),
+            // RFC 9110 §14.2: ranges are defined only for GET.
+            range: joined(b"range").filter(|_| request.method() == b"GET"),
+        }
+    }
+
+    pub(crate) fn has_range(&self) -> bool {
+        self.range.is_some()
+    }
+
+    /// Selects what to send of a response whose body has `length` bytes; `None` = that is not known yet.
+    pub(crate) fn select(&self, response: &Head, length: Option<u64>) -> Selection {
+        if matches!(response.status(), 200..300) && self.is_not_modified(response) {
+            return Selection::NotModified;
+        }
+        let range = self.range.as_deref().filter(|_| response.status() == 200 && self.allows_range(response));
+        range.zip(length).and_then(|(range, length)| select_range(range, length)).unwrap_or(Selection::Whole)
+    }
+
+    fn is_not_modified(&self, response: &Head) -> bool {
+        let opaque = |tag: &[u8]| tag.strip_prefix(b"W/").unwrap_or(tag).to_vec();
+        match (&self.if_none_match, self.if_modified_since) {
+            (Some(tags), _) => {
+                let stored = response.get_all_named(b"etag").next().map(opaque);
+                split_list(tags).any(|tag| tag == b"*" || Some(opaque(tag)) == stored)
+            }
+            (None, Some(since)) => {
+                let modified =
+                    first_date(response, b"last-modified").or_else(|| first_date(response, b"date"));
+                modified.is_some_and(|modified| modified <= since)
+            }
+            (None, None) => false,
+        }
+    }
+
+    /// Evaluates `If-Range`, which requires a strong validator (RFC 9110 §13.1.5).
+    fn allows_range(&self, response: &Head) -> bool {
+        match self.if_range.as_deref() {
+            None => true,
+            Some(tag @ [b'"', ..]) => response.get_all_named(b"etag").next() == Some(tag),
+            Some(date) => {
+                parse_date(date).is_some_and(|date| first_date(response, b"last-modified") == Some(date))
+            }
+        }
+    }
+}
+
+impl Selection {
+    /// Turns a copy of the stored response's head into the head for this selection. Returns the bytes of the body that
+    /// follow it.
+    pub(crate) fn apply(self, head: &mut Head) -> Range<u64> {
+        match self {
+            Selection::Whole => 0..u64::MAX,
+            Selection::NotModified => {
+                head.set_status(304);
+                head.retain(|header| {
+                    NOT_MODIFIED_HEADERS.iter().any(|name| header.name.eq_ignore_ascii_case(name))
+                });
+                0..0
+            }
+            Selection::Part { range, length } => {
+                head.set_status(206);
+                head.remove_named(b"content-range");
+                // It covers the whole content (RFC 9530 §2).
+                head.remove_named(b"content-digest");
+                head.add(
+                    "Content-Range",
+                    &[format!("bytes {}-{}/{length}", range.start, range.end - 1).as_bytes()],
+                );
+                head.set_content_length(range.end - range.start);
+                range
+            }
+            Selection::Unsatisfiable { length } => {
+                head.set_status(416);
+                head.retain(|header| header.name.eq_ignore_ascii_case(b"date"));
+                head.add("Content-Range", &[format!("bytes */{length}").as_bytes()]);
+                head.set_content_length(0);
+                0..0
+            }
+        }
+    }
+}
+
+/// Selects a single byte range. Returns `None` for several ranges or an invalid one, which get the whole response.
+fn select_range(header: &[u8], length: u64) -> Option<Selection> {
+    let (unit, range) = std::str::from_utf8(header).ok()?.split_once('=')?;
+    let (first, last) = range.trim().split_once('-').filter(|_| unit.eq_ignore_ascii_case("bytes"))?;
+    let number = |digits: &str| {
+        let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        is_number.then(|| digits.parse().unwrap_or(u64::MAX))
+    };
+    let range = match (first, last) {
+        // A suffix of an empty body is satisfiable, but `Content-Range` cannot express it.
+        ("", _) if length == 0 => return None,
+        ("", suffix) => length.saturating_sub(number(suffix)?)..length,
+        (first, "") => number(first)?..length,
+        (first, last) => {
+            let (first, last) = (number(first)?, number(last)?);
+            (first <= last).then_some(first..last.saturating_add(1).min(length))?
+        }
+    };
+    Some(if range.is_empty() {
+        Selection::Unsatisfiable { length }
+    } else {
+        Selection::Part { range, length }
+    })
+}
+
+/// Whether a 206 contains the whole representation, as it does for the `Range: bytes=0-` of media players.
+pub(crate) fn is_whole_range(response: &Head) -> bool {
+    let length = response.framing().content_length.filter(|length| *length > 0);
+    let whole = length.map(|length| format!("bytes 0-{}/{length}", length - 1));
+    whole.is_some_and(|whole| response.get_all_named(b"content-range").next() == Some(whole.as_bytes()))
+}

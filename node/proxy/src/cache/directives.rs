@@ -1,0 +1,101 @@
+//! Parses the response directives of `Cache-Control` (RFC 9111 §5.2) and `CDN-Cache-Control` (RFC 9213).
+
+use flotilla_http::head::Head;
+
+/// The value of a number of seconds that is too large to represent (RFC 9111 §1.2.2).
+const SECONDS_MAX: u64 = 1 << 31;
+
+/// The cache directives of a response that apply to a shared cache. Durations are in seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Directives {
+    /// Whether the directives are from `CDN-Cache-Control`, which replaces both `Cache-Control` and `Expires`.
+    pub(super) is_targeted: bool,
+    pub(super) max_age: Option<u64>,
+    pub(super) s_maxage: Option<u64>,
+    pub(super) stale_while_revalidate: Option<u64>,
+    pub(super) stale_if_error: Option<u64>,
+    pub(super) public: bool,
+    /// Also set by the form that names headers, as RFC 9111 §5.2.2.7 allows; the same holds for `no_cache`.
+    pub(super) private: bool,
+    pub(super) no_cache: bool,
+    pub(super) no_store: bool,
+    /// Also set by `proxy-revalidate`.
+    pub(super) must_revalidate: bool,
+    pub(super) must_understand: bool,
+}
+
+impl Directives {
+    pub(super) fn of(response: &Head) -> Directives {
+        let targeted = || list(response, b"cdn-cache-control");
+        // RFC 9213 §2.2: an invalid header is ignored as a whole.
+        let is_targeted = targeted().next().is_some() && targeted().all(is_structured_member);
+        let mut directives = Directives { is_targeted, ..Directives::default() };
+        let header: &[u8] = if is_targeted { b"cdn-cache-control" } else { b"cache-control" };
+        list(response, header).map(split_directive).for_each(|(name, value)| directives.add(name, value));
+        directives
+    }
+
+    fn add(&mut self, name: &[u8], value: &[u8]) {
+        // In a structured field, `?0` is the Boolean false.
+        if self.is_targeted && value == b"?0" {
+            return;
+        }
+        // RFC 9111 §4.2.1: the first of several values is used, and an invalid one makes the response stale.
+        let unquoted = value.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(value);
+        let set = |seconds: &mut Option<u64>| *seconds = seconds.or(parse_seconds(unquoted).or(Some(0)));
+        match &name.to_ascii_lowercase()[..] {
+            b"max-age" => set(&mut self.max_age),
+            b"s-maxage" => set(&mut self.s_maxage),
+            b"stale-while-revalidate" => set(&mut self.stale_while_revalidate),
+            b"stale-if-error" => set(&mut self.stale_if_error),
+            b"public" => self.public = true,
+            b"private" => self.private = true,
+            b"no-cache" => self.no_cache = true,
+            b"no-store" => self.no_store = true,
+            b"must-revalidate" | b"proxy-revalidate" => self.must_revalidate = true,
+            b"must-understand" => self.must_understand = true,
+            _ => {}
+        }
+    }
+}
+
+/// Returns the members of a comma-separated header across all its lines. Commas in quoted strings do not separate.
+pub(super) fn list<'a>(head: &'a Head, name: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    head.get_all_named(name).flat_map(split_list)
+}
+
+pub(super) fn split_list(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let is_separator = move |byte: &u8| {
+        match (*byte, std::mem::take(&mut is_escaped)) {
+            (b'"', false) => is_quoted = !is_quoted,
+            (b'\\', false) => is_escaped = is_quoted,
+            (_, _) => {}
+        }
+        *byte == b',' && !is_quoted
+    };
+    line.split(is_separator).map(<[u8]>::trim_ascii).filter(|member| !member.is_empty())
+}
+
+/// Parses `delta-seconds` (RFC 9111 §1.2.2).
+pub(super) fn parse_seconds(digits: &[u8]) -> Option<u64> {
+    let add = |sum: u64, digit: &u8| {
+        Some((sum * 10 + u64::from(char::from(*digit).to_digit(10)?)).min(SECONDS_MAX))
+    };
+    digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
+}
+
+/// Splits a directive into its name and its value, without any parameters after a semicolon.
+fn split_directive(directive: &[u8]) -> (&[u8], &[u8]) {
+    let directive = &directive[..memchr::memchr(b';', directive).unwrap_or(directive.len())];
+    let end = memchr::memchr(b'=', directive).unwrap_or(directive.len());
+    (directive[..end].trim_ascii(), directive.get(end + 1..).unwrap_or_default().trim_ascii())
+}
+
+/// Whether a directive is a member of a structured dictionary (RFC 9651 §3.2), with an integer where one is required.
+fn is_structured_member(directive: &[u8]) -> bool {
+    let (name, value) = split_directive(directive);
+    let is_key = name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"_-.*".contains(byte));
+    let needs_integer = [&b"max-age"[..], b"s-maxage"].iter().any(|known| known.eq_ignore_ascii_case(name));
+    is_key && !name.is_empty() && (!needs_integer || parse_seconds(value).is_some())
+}

@@ -1,0 +1,281 @@
+//! A request to a target whose response may be stored, and which concurrent requests for the same URL wait for
+//! (collapsed requests, RFC 9111 §4).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_http::head::Head;
+use tokio::sync::watch;
+
+use super::{
+    CachePolicy,
+    fill::FillWriter,
+    freshness::{Credentials, Freshness},
+    partition::{Key, Partition},
+    purge::has_tag,
+    response::{Body, CachedResponse, Metadata},
+    vary::Vary,
+};
+use crate::runtime::clock::millis;
+
+/// How long requests for a URL do not wait for each other after it had an uncacheable response, in milliseconds. A
+/// cacheable response ends this at once.
+const UNCACHEABLE_MILLIS: u64 = 60_000;
+/// Maximum number of purged tags that a fetch remembers until its response shows whether it has one. Beyond that, the
+/// response is not stored.
+const PURGED_TAGS_MAX: usize = 256;
+
+/// What the requests that wait for a fetch learn about it.
+#[derive(Clone)]
+pub(crate) enum Outcome {
+    Pending,
+    /// The response is fresh, and may be served to the waiting requests that it is for.
+    Shared(Arc<CachedResponse>),
+    /// The response cannot be served to other requests.
+    Private,
+    /// The target responded with a server error that may be replaced by a stale response.
+    ServerError,
+    Unreachable,
+    /// The fetch ended without a result, because its client disconnected.
+    Abandoned,
+}
+
+/// A request as the cache sees it.
+#[derive(Clone, Copy)]
+pub(crate) struct Lookup<'a> {
+    pub(crate) policy: &'a Arc<CachePolicy>,
+    pub(crate) key: &'a [u8],
+    pub(crate) selector: &'a [u8],
+    pub(crate) request: &'a Head,
+    pub(crate) credentials: Credentials,
+    pub(crate) now: u64,
+}
+
+/// Whether a request that misses the cache shares its request to a target with others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Collapse {
+    Never,
+    /// The request waits for an existing fetch, but no other request waits for its own, which asks for a range.
+    OnlyJoin,
+    /// Requests wait for each other if they agree in these headers, by which the responses are known to vary.
+    By(Vary),
+}
+
+/// How a request that has missed the cache gets its response.
+pub(crate) enum Start {
+    /// A fresh response has been stored since the lookup.
+    Stored(Arc<CachedResponse>),
+    Join(watch::Receiver<Outcome>),
+    Fetch(Fetch),
+}
+
+/// A partition's record of a [`Fetch`].
+pub(super) struct Registration {
+    outcome: watch::Receiver<Outcome>,
+    selector: Arc<[u8]>,
+    requested_at: u64,
+    /// The request headers that another request must agree in to wait for this fetch; `None` = none may wait.
+    joinable_by: Option<Vary>,
+    /// The tags that were purged since the fetch began; `None` if its response must not be stored at all.
+    purged_tags: Option<Vec<String>>,
+}
+
+/// A request to a target that is in progress, until its response has been stored or discarded.
+pub(crate) struct Fetch {
+    partition: Arc<Partition>,
+    policy: Arc<CachePolicy>,
+    key: Key,
+    selector: Arc<[u8]>,
+    credentials: Credentials,
+    requested_at: u64,
+    outcome: watch::Sender<Outcome>,
+}
+
+impl Registration {
+    /// Prevents the response from being stored, and from being served to requests that arrive from now on.
+    pub(super) fn cancel(&mut self) {
+        (self.joinable_by, self.purged_tags) = (None, None);
+    }
+
+    pub(super) fn purge_tags(&mut self, tags: &[String]) {
+        let has_no_such_tag = match &*self.outcome.borrow() {
+            Outcome::Shared(response) => !has_tag(&response.head, tags),
+            _ => tags.is_empty(),
+        };
+        if !has_no_such_tag {
+            self.joinable_by = None;
+            self.purged_tags.iter_mut().for_each(|purged| purged.extend_from_slice(tags));
+            self.purged_tags.take_if(|purged| purged.len() > PURGED_TAGS_MAX);
+        }
+    }
+
+    fn accepts(&self, lookup: &Lookup<'_>) -> bool {
+        let Some(vary) = self.joinable_by.as_ref().filter(|_| *self.selector == *lookup.selector) else {
+            return false;
+        };
+        let is_for_request = match &*self.outcome.borrow() {
+            Outcome::Pending => vary.matches(lookup.request),
+            Outcome::Shared(response) => {
+                response.staleness(lookup.now).is_none()
+                    && response.is_for(lookup.selector, lookup.request, lookup.credentials)
+            }
+            Outcome::Private | Outcome::ServerError | Outcome::Unreachable | Outcome::Abandoned => false,
+        };
+        // An old fetch may be stuck, while the target would respond to a new one.
+        let is_recent = lookup.now < self.requested_at + millis(lookup.policy.config.lock_timeout);
+        is_for_request && is_recent && lookup.policy.app.is_within_lease(self.requested_at, lookup.now)
+    }
+}
+
+impl Lookup<'_> {
+    /// Returns for how many milliseconds a stored response has been stale, `None` while it is fresh, and `u64::MAX` if
+    /// it may have been purged without this proxy's knowledge.
+    pub(crate) fn staleness(&self, response: &CachedResponse) -> Option<u64> {
+        match self.policy.app.is_within_lease(response.metadata.requested_at, self.now) {
+            true => response.staleness(self.now),
+            false => Some(u64::MAX),
+        }
+    }
+
+    /// Joins a fetch that is in progress, or begins one. Sets `known` to the response that is stored for the request at
+    /// that moment: an earlier lookup may have found one that has been purged since.
+    pub(crate) fn start(&self, collapse: Collapse, known: &mut Option<Arc<CachedResponse>>) -> Start {
+        let partition = self.policy.app.partition.load_full();
+        let mut fetches = partition.fetches();
+        let resource = partition.peek(self.key);
+        *known = resource.and_then(|all| all.select(self.selector, self.request, self.credentials).cloned());
+        if let Some(fresh) = known.clone().filter(|response| self.staleness(response).is_none()) {
+            return Start::Stored(fresh);
+        }
+        let mut others = fetches.get(self.key).filter(|_| collapse != Collapse::Never).into_iter().flatten();
+        if let Some(other) = others.find(|other| other.accepts(self)) {
+            return Start::Join(other.outcome.clone());
+        }
+        let (outcome, receiver) = watch::channel(Outcome::Pending);
+        let (key, selector): (Key, Arc<[u8]>) = (self.key.into(), self.selector.into());
+        fetches.entry(Arc::clone(&key)).or_default().push(Registration {
+            outcome: receiver,
+            selector: Arc::clone(&selector),
+            requested_at: self.now,
+            joinable_by: match collapse {
+                Collapse::By(vary) => Some(vary),
+                Collapse::Never | Collapse::OnlyJoin => None,
+            },
+            purged_tags: Some(Vec::new()),
+        });
+        drop(fetches);
+        let (policy, credentials) = (Arc::clone(self.policy), self.credentials);
+        Start::Fetch(Fetch { partition, policy, key, selector, credentials, requested_at: self.now, outcome })
+    }
+}
+
+impl Fetch {
+    pub(crate) fn policy(&self) -> &CachePolicy {
+        &self.policy
+    }
+
+    pub(crate) fn requested_at(&self) -> u64 {
+        self.requested_at
+    }
+
+    /// The size of the largest body that this fetch can store, in bytes.
+    pub(crate) fn body_bytes_max(&self) -> u64 {
+        self.policy.config.max_object_size.min(self.partition.body_bytes_max())
+    }
+
+    /// Starts a body of `length` bytes, or of unknown length. Returns `None` if the partition has no memory for it.
+    pub(crate) fn start_body(&self, length: Option<u64>) -> Option<(FillWriter, Body)> {
+        let mut memory = self.partition.budget.reserve(0);
+        let writer =
+            memory.grow_to(length.unwrap_or(1)).then(|| FillWriter::new(memory, self.body_bytes_max()))?;
+        let body = writer.body();
+        Some((writer, body))
+    }
+
+    /// Creates the response of this fetch, which was received at `now`. `head` must have no hop-by-hop headers.
+    pub(crate) fn response(
+        &self,
+        (request, head): (&Head, &Head),
+        body: Body,
+        freshness: Freshness,
+        now: u64,
+    ) -> Arc<CachedResponse> {
+        let metadata = Metadata {
+            policy: Arc::downgrade(&self.policy),
+            selector: Arc::clone(&self.selector),
+            vary: Vary::new(head, request),
+            freshness,
+            requested_at: self.requested_at,
+            received_at: now,
+        };
+        Arc::new(CachedResponse::new(head, body, metadata))
+    }
+
+    /// Wakes the requests that wait for this fetch.
+    pub(crate) fn publish(&self, outcome: Outcome) {
+        self.outcome.send_replace(outcome);
+    }
+
+    /// Stores a response with its complete body, unless it has been purged since the fetch began.
+    pub(crate) fn store(self, response: &CachedResponse, body: Bytes) {
+        let mut stored = CachedResponse::new(&response.head, Body::Complete(body), response.metadata.clone());
+        stored.memory = Some(self.partition.budget.reserve(stored.overhead()));
+        let fetches = self.partition.fetches();
+        let own = fetches.get(&self.key).into_iter().flatten().find(|other| self.is(other));
+        if own.and_then(|own| own.purged_tags.as_ref()).is_none_or(|tags| has_tag(&stored.head, tags)) {
+            return;
+        }
+        self.partition.update(&fetches, &self.key, |resource| {
+            let is_replaced = |old: &Arc<CachedResponse>| {
+                old.metadata.selector == stored.metadata.selector && old.metadata.vary == stored.metadata.vary
+            };
+            // A slow response must not replace one that was requested after it.
+            if resource
+                .variants
+                .iter()
+                .all(|old| !is_replaced(old) || old.metadata.requested_at <= self.requested_at)
+            {
+                resource.variants.retain(|old| !is_replaced(old));
+                resource.variants.push(Arc::new(stored));
+            }
+            resource.uncacheable_until[self.credentials as usize] = 0;
+        });
+    }
+
+    /// Records that the response cannot be stored, and removes the stale one that it supersedes.
+    pub(crate) fn mark_uncacheable(self, superseded: Option<&Arc<CachedResponse>>, now: u64) {
+        self.publish(Outcome::Private);
+        let resource = self.partition.peek(&self.key);
+        if superseded.is_none()
+            && resource
+                .is_some_and(|known| known.is_uncacheable(self.credentials, now + UNCACHEABLE_MILLIS / 2))
+        {
+            return;
+        }
+        self.partition.update(&self.partition.fetches(), &self.key, |resource| {
+            resource.variants.retain(|stored| superseded.is_none_or(|old| !Arc::ptr_eq(old, stored)));
+            resource.uncacheable_until[self.credentials as usize] = now + UNCACHEABLE_MILLIS;
+        });
+    }
+
+    fn is(&self, registration: &Registration) -> bool {
+        registration.outcome.same_channel(&self.outcome.subscribe())
+    }
+}
+
+impl Drop for Fetch {
+    fn drop(&mut self) {
+        let mut fetches = self.partition.fetches();
+        let own = self.outcome.subscribe();
+        if let Some(registrations) = fetches.get_mut(&self.key) {
+            registrations.retain(|other| !other.outcome.same_channel(&own));
+            if registrations.is_empty() {
+                fetches.remove(&self.key);
+            }
+        }
+        drop(fetches);
+        if matches!(*own.borrow(), Outcome::Pending) {
+            self.publish(Outcome::Abandoned);
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! A response body that one task receives from a target while any number of clients read it, each at its own pace.
+//!
+//! A body is kept whole so that it can be stored. If it turns out to be too large for that, only the part between its
+//! slowest reader and its end is kept, and the task waits for that reader unless it has stalled.
+
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker},
+};
+
+use bytes::{Buf as _, Bytes};
+use flotilla_http::h1::BodyError;
+use slab::Slab;
+
+use super::{memory::Reservation, response::Body};
+
+/// How many bytes of a body that is too large to store may be received ahead of its slowest reader.
+const WINDOW_BYTES: u64 = 256 * 1024;
+/// The memory that a part of a body takes besides its bytes. It limits a body that arrives in very small parts.
+const CHUNK_OVERHEAD_BYTES: u64 = 96;
+/// The offset of a reader that gets no more of the body, because it has stalled the others.
+const DETACHED: u64 = u64::MAX;
+
+pub(crate) struct Fill(Mutex<State>);
+
+struct State {
+    /// The received parts of the body that are still needed, each with its offset in the body.
+    chunks: VecDeque<(u64, Bytes)>,
+    received: u64,
+    /// The largest body that can be stored, in bytes; `None` once it is known that this one cannot.
+    bytes_max: Option<u64>,
+    /// The trailers of a complete body, or the error that ended it; `None` until it ends.
+    end: Option<Result<Bytes, BodyError>>,
+    /// The offset that each reader needs next, and its waker if it waits.
+    readers: Slab<(u64, Option<Waker>)>,
+    writer: Option<Waker>,
+    memory: Reservation,
+}
+
+/// The receiving side of a [`Fill`]. If it is dropped before the body has ended, the readers get an error.
+pub(crate) struct FillWriter(Arc<Fill>);
+
+/// Who needs the rest of a body that is being received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Demand {
+    Readers,
+    /// No client reads the body, but it can be stored.
+    OnlyCache,
+    /// No more can be buffered until the slowest reader has passed `offset`.
+    Blocked {
+        offset: u64,
+    },
+    None,
+}
+
+/// A complete body, whose memory is accounted for as long as anything refers to it.
+struct StoredBody {
+    bytes: Vec<u8>,
+    _memory: Reservation,
+}
+
+/// Reads a range of a cached response's body, which may still be arriving.
+#[derive(Default)]
+pub(crate) struct BodyCursor {
+    /// The bytes that are available now.
+    bytes: Bytes,
+    /// Where further bytes come from; `None` = `bytes` are the last ones.
+    rest: Option<FillReader>,
+    trailers: Bytes,
+}
+
+struct FillReader {
+    fill: Arc<Fill>,
+    slot: usize,
+    range: Range<u64>,
+}
+
+impl Fill {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn wake_readers(&mut self) {
+        self.readers.iter_mut().filter_map(|(_, (_, waker))| waker.take()).for_each(Waker::wake);
+    }
+
+    fn buffered(&self) -> u64 {
+        self.chunks.front().map_or(0, |(offset, _)| self.received - offset)
+    }
+
+    fn memory_needed(&self) -> u64 {
+        self.buffered() + self.chunks.len() as u64 * CHUNK_OVERHEAD_BYTES
+    }
+
+    /// Drops the parts of a body that cannot be stored once all readers have passed them.
+    fn trim(&mut self) {
+        if self.bytes_max.is_some() {
+            return;
+        }
+        let needed = self.readers.iter().map(|(_, (offset, _))| *offset).min().unwrap_or(u64::MAX);
+        while self.chunks.front().is_some_and(|(offset, bytes)| offset + bytes.len() as u64 <= needed) {
+            self.chunks.pop_front();
+        }
+        self.memory.resize(self.memory_needed());
+        self.writer.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+impl FillWriter {
+    /// Starts a body that is stored if it has at most `bytes_max` bytes, and if `memory` can grow to hold it.
+    pub(super) fn new(memory: Reservation, bytes_max: u64) -> FillWriter {
+        FillWriter(Arc::new(Fill(Mutex::new(State {
+            chunks: VecDeque::new(),
+            received: 0,
+            bytes_max: Some(bytes_max),
+            end: None,
+            readers: Slab::new(),
+            writer: None,
+            memory,
+        }))))
+    }
+
+    pub(super) fn body(&self) -> Body {
+        Body::Streaming(Arc::clone(&self.0))
+    }
+
+    /// Whether the body received so far can be stored.
+    pub(crate) fn is_storable(&self) -> bool {
+        self.0.state().bytes_max.is_some()
+    }
+
+    /// Returns who needs the rest of the body. The task is woken when that may have changed.
+    pub(crate) fn demand(&self, cx: &Context<'_>) -> Demand {
+        let mut state = self.0.state();
+        state.writer = Some(cx.waker().clone());
+        let has_readers = state.readers.iter().any(|(_, (offset, _))| *offset != DETACHED);
+        match (state.bytes_max, has_readers) {
+            (Some(_), false) => Demand::OnlyCache,
+            (None, false) => Demand::None,
+            (None, true) if state.memory_needed() >= WINDOW_BYTES => {
+                Demand::Blocked { offset: state.received - state.buffered() }
+            }
+            (_, true) => Demand::Readers,
+        }
+    }
+
+    /// Fails the slowest readers of a blocked body if another one waits for more. A single reader is left to its timeout.
+    pub(crate) fn detach_stalled_readers(&self) {
+        let state = &mut *self.0.state();
+        let Some(first_end) = state.chunks.front().map(|(offset, bytes)| offset + bytes.len() as u64) else {
+            return;
+        };
+        if state.readers.iter().any(|(_, (_, waker))| waker.is_some()) {
+            let offsets = state.readers.iter_mut().map(|(_, (offset, _))| offset);
+            offsets.filter(|offset| **offset < first_end).for_each(|offset| *offset = DETACHED);
+            state.trim();
+        }
+    }
+
+    pub(crate) fn append(&self, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
+        let state = &mut *self.0.state();
+        state.chunks.push_back((state.received, Bytes::copy_from_slice(bytes)));
+        state.received += bytes.len() as u64;
+        let (received, needed) = (state.received, state.memory_needed());
+        state.bytes_max = state.bytes_max.filter(|max| received <= *max && state.memory.grow_to(needed));
+        state.trim();
+        state.wake_readers();
+    }
+
+    /// Joins the parts of a completely received body, and returns it if it can be stored. The readers see its end only
+    /// after [`FillWriter::finish`], so that a client's next request finds it in the cache.
+    pub(crate) fn join(&self, last: &[u8]) -> Option<Bytes> {
+        let state = &mut *self.0.state();
+        let length = state.received + last.len() as u64;
+        state.bytes_max.filter(|max| length <= *max && state.memory.grow_to(length))?;
+        let mut bytes = Vec::with_capacity(usize::try_from(length).ok()?);
+        state.chunks.iter().for_each(|(_, chunk)| bytes.extend_from_slice(chunk));
+        bytes.extend_from_slice(last);
+        state.memory.resize(length);
+        Some(Bytes::from_owner(StoredBody { bytes, _memory: state.memory.take() }))
+    }
+
+    /// Ends the body. `whole` is the result of [`FillWriter::join`], which then replaces the parts.
+    pub(crate) fn finish(self, whole: Option<Bytes>, trailers: &[u8]) {
+        let mut state = self.0.state();
+        if let Some(whole) = whole {
+            (state.received, state.chunks) = (whole.len() as u64, [(0, whole)].into());
+        }
+        state.end = Some(Ok(Bytes::copy_from_slice(trailers)));
+    }
+}
+
+impl Drop for FillWriter {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.end.get_or_insert(Err(BodyError::Incomplete));
+        state.wake_readers();
+    }
+}
+
+impl AsRef<[u8]> for StoredBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl BodyCursor {
+    /// Starts reading the bytes of `body` in `range`, which may reach beyond its end. Returns `None` if the body has
+    /// failed, or if it cannot be stored, so that its start may be gone.
+    pub(crate) fn new(body: &Body, range: Range<u64>) -> Option<BodyCursor> {
+        match body {
+            _ if range.is_empty() => Some(BodyCursor::default()),
+            Body::Complete(bytes) => Some(BodyCursor { bytes: slice(bytes, range), ..BodyCursor::default() }),
+            Body::Streaming(fill) => {
+                let mut state = fill.state();
+                state.bytes_max.filter(|_| !matches!(state.end, Some(Err(_))))?;
+                let reader = FillReader {
+                    fill: Arc::clone(fill),
+                    slot: state.readers.insert((range.start, None)),
+                    range,
+                };
+                Some(BodyCursor { rest: Some(reader), ..BodyCursor::default() })
+            }
+        }
+    }
+
+    /// Waits until bytes are available or the body has ended.
+    pub(crate) fn poll_bytes(&mut self, cx: &Context<'_>) -> Poll<Result<(), BodyError>> {
+        let Some(FillReader { fill, slot, range }) = self.rest.as_mut().filter(|_| self.bytes.is_empty())
+        else {
+            return Poll::Ready(Ok(()));
+        };
+        let mut state = fill.state();
+        if state.readers[*slot].0 == DETACHED {
+            return Poll::Ready(Err(BodyError::Incomplete));
+        }
+        if range.start < state.received {
+            let (offset, chunk) =
+                &state.chunks[state.chunks.partition_point(|(at, _)| *at <= range.start) - 1];
+            self.bytes = slice(chunk, range.start - offset..range.end - offset);
+            range.start += self.bytes.len() as u64;
+            state.readers[*slot].0 = range.start;
+            state.trim();
+        }
+        let is_end = match &state.end {
+            _ if range.is_empty() => true,
+            _ if range.start < state.received => false,
+            Some(Ok(trailers)) => {
+                self.trailers = trailers.clone();
+                true
+            }
+            Some(Err(_)) | None if !self.bytes.is_empty() => false,
+            Some(Err(error)) => return Poll::Ready(Err(*error)),
+            None => {
+                state.readers[*slot].1 = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+        };
+        drop(state);
+        if is_end {
+            self.rest = None;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(crate) fn consume(&mut self, n: usize) {
+        self.bytes.advance(n);
+    }
+
+    /// Whether [`BodyCursor::bytes`] are the last ones.
+    pub(crate) fn is_end(&self) -> bool {
+        self.rest.is_none()
+    }
+
+    pub(crate) fn trailers(&self) -> &[u8] {
+        &self.trailers
+    }
+}
+
+impl Drop for FillReader {
+    fn drop(&mut self) {
+        let mut state = self.fill.state();
+        state.readers.remove(self.slot);
+        state.trim();
+        state.writer.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+/// Returns the part of `bytes` that lies in `range`.
+fn slice(bytes: &Bytes, range: Range<u64>) -> Bytes {
+    let clamp = |offset: u64| usize::try_from(offset).map_or(bytes.len(), |offset| offset.min(bytes.len()));
+    bytes.slice(clamp(range.start)..clamp(range.end))
+}

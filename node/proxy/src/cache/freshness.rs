@@ -1,0 +1,285 @@
+//! Decides whether a response may be stored, and for how long it may be served (RFC 9111 §3 and §4.2).
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use flotilla_http::head::Head;
+
+use super::directives::{self, Directives};
+use crate::{config::CacheConfig, runtime::clock::millis};
+
+/// A response without an explicit lifetime stays fresh for the time since its last modification divided by this number
+/// (RFC 9111 §4.2.2).
+const HEURISTIC_DIVISOR: u64 = 10;
+
+/// The media types of responses that have no end, and whose start is of no use to a later client.
+const STREAM_TYPES: [&[u8]; 3] = [b"text/event-stream", b"multipart/x-mixed-replace", b"application/grpc"];
+
+/// How much a request reveals about its client. The more it does, the more explicit a response must be to be shared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Credentials {
+    #[default]
+    None,
+    Cookie,
+    /// The request has `Authorization`, or has passed a check that may have identified its client.
+    Authenticated,
+}
+
+/// The properties of a request that limit whether its response is stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RequestTraits {
+    pub(crate) credentials: Credentials,
+    /// Whether the request has `Cache-Control: no-store`.
+    pub(crate) forbids_storing: bool,
+}
+
+/// For how long a stored response may be served. All times are in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Freshness {
+    pub(crate) lifetime: u64,
+    /// The response's age when it was received (RFC 9111 §4.2.3).
+    pub(crate) initial_age: u64,
+    /// How long the response is served stale while it is revalidated (RFC 5861 §3).
+    pub(crate) while_revalidating: u64,
+    /// How long the response is served stale if a target responds with an error (RFC 5861 §4).
+    pub(crate) if_error: u64,
+    /// How long the response is served stale if no target responds (RFC 9111 §4.2.4).
+    pub(crate) if_unreachable: u64,
+    /// The most that a request may reveal about its client in order to store the response, or to be served it.
+    pub(crate) credentials_max: Credentials,
+}
+
+/// When a response was received.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    /// Wall-clock time, in seconds since the Unix epoch.
+    pub(crate) unix_seconds: u64,
+    /// Time since the request was sent, in milliseconds.
+    pub(crate) delay: u64,
+}
+
+impl RequestTraits {
+    pub(crate) fn of(request: &Head, credentials: Credentials) -> RequestTraits {
+        let forbids_storing =
+            directives::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"));
+        RequestTraits { credentials, forbids_storing }
+    }
+}
+
+/// Returns the freshness of a complete response to a GET request, or `None` if it must not be stored or could never be
+/// used.
+pub(crate) fn evaluate(
+    config: &CacheConfig,
+    request: RequestTraits,
+    response: &Head,
+    arrival: Arrival,
+) -> Option<Freshness> {
+    let directives = Directives::of(response);
+    let is_public = directives.public
+        || directives.s_maxage.is_some()
+        || directives.is_targeted && directives.max_age.is_some();
+    if request.forbids_storing
+        || is_forbidden(&directives, response)
+        || has(response, b"set-cookie") && !is_public
+    {
+        return None;
+    }
+    let date = first_date(response, b"date").unwrap_or(arrival.unix_seconds);
+    let explicit = if directives.no_cache { Some(0) } else { explicit_lifetime(&directives, response, date) };
+    let lifetime = match explicit {
+        Some(seconds) => seconds * 1000,
+        None => implicit_lifetime(config, &directives, response, date)?,
+    };
+    let credentials_max = match explicit {
+        _ if is_public => Credentials::Authenticated,
+        // Two clients' pages may have the same modification time, but not the same entity tag.
+        Some(seconds) if seconds > 0 || has(response, b"etag") => Credentials::Cookie,
+        // A page that depends on a cookie often has no cache headers at all.
+        Some(_) | None => Credentials::None,
+    };
+    if request.credentials > credentials_max {
+        return None;
+    }
+    let stated_age =
+        directives::list(response, b"age").next().and_then(directives::parse_seconds).unwrap_or(0);
+    let initial_age =
+        (arrival.unix_seconds.saturating_sub(date) * 1000).max(stated_age * 1000 + arrival.delay);
+    // `s-maxage` forbids stale responses too, but it is commonly combined with the directives that allow them.
+    let allows_stale = !directives.no_cache && !directives.must_revalidate;
+    let window = |seconds: Option<u64>| seconds.filter(|_| allows_stale).unwrap_or(0) * 1000;
+    let (while_revalidating, if_error) =
+        (window(directives.stale_while_revalidate), window(directives.stale_if_error));
+    let has_default_window =
+        allows_stale && lifetime > 0 && directives.s_maxage.or(directives.stale_if_error).is_none();
+    let if_unreachable = if has_default_window { millis(config.stale_if_unreachable) } else { if_error };
+    let can_validate = has(response, b"etag") || has(response, b"last-modified");
+    (can_validate || lifetime + while_revalidating.max(if_error) > initial_age).then_some(Freshness {
+        lifetime,
+        initial_age,
+        while_revalidating,
+        if_error,
+        if_unreachable,
+        credentials_max,
+    })
+}
+
+fn is_forbidden(directives: &Directives, response: &Head) -> bool {
+    let status = response.status();
+    // RFC 9111 §5.2.2.3: `must-understand` replaces `no-store` for a cache that knows the status.
+    let is_known = http::StatusCode::from_u16(status).is_ok_and(|status| status.canonical_reason().is_some());
+    let forbids_storing = if directives.must_understand { !is_known } else { directives.no_store };
+    let is_stream = |media_type: &[u8]| {
+        STREAM_TYPES.iter().any(|known| media_type.to_ascii_lowercase().starts_with(known))
+    };
+    forbids_storing
+        || response.get_all_named(b"content-type").any(is_stream)
+        || directives.private
+        || matches!(status, ..200 | 206 | 304 | 412 | 416)
+        || directives::list(response, b"vary").any(|name| name == b"*")
+}
+
+/// Returns the lifetime that a response states, in seconds (RFC 9111 §4.2.1).
+fn explicit_lifetime(directives: &Directives, response: &Head, date: u64) -> Option<u64> {
+    let expires = response.get_all_named(b"expires").next().filter(|_| !directives.is_targeted);
+    // RFC 9111 §5.3: an invalid date is in the past.
+    let until_expiry = |expires| parse_date(expires).map_or(0, |expires| expires.saturating_sub(date));
+    directives.s_maxage.or(directives.max_age).or_else(|| expires.map(until_expiry))
+}
+
+/// Returns the lifetime of a response that states none, in milliseconds; `None` if it gets none.
+fn implicit_lifetime(
+    config: &CacheConfig,
+    directives: &Directives,
+    response: &Head,
+    date: u64,
+) -> Option<u64> {
+    // RFC 9110 §15.1.
+    let is_cacheable_by_default =
+        matches!(response.status(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 405 | 410 | 414 | 501);
+    let unchanged_for = date.saturating_sub(first_date(response, b"last-modified").unwrap_or(date));
+    let lifetime = match config.default_ttl {
+        Duration::ZERO => (unchanged_for * 1000 / HEURISTIC_DIVISOR).min(millis(config.heuristic_max)),
+        ttl => millis(ttl),
+    };
+    (directives.public || is_cacheable_by_default && lifetime > 0).then_some(lifetime)
+}
+
+fn has(head: &Head, name: &[u8]) -> bool {
+    head.get_all_named(name).next().is_some()
+}
+
+/// Returns the date in the first header of this name, in seconds since the Unix epoch.
+pub(super) fn first_date(head: &Head, name: &[u8]) -> Option<u64> {
+    parse_date(head.get_all_named(name).next()?)
+}
+
+/// Parses an HTTP date, case-insensitively as RFC 9111 §4.2 recommends. Returns seconds since the Unix epoch.
+pub(crate) fn parse_date(text: &[u8]) -> Option<u64> {
+    let mut is_in_word = false;
+    let capitalize = |byte: &u8| match std::mem::replace(&mut is_in_word, byte.is_ascii_alphabetic()) {
+        true => char::from(byte.to_ascii_lowercase()),
+        false => char::from(byte.to_ascii_uppercase()),
+    };
+    let text = text.iter().map(capitalize).collect::<String>().replace("Gmt", "GMT");
+    Some(httpdate::parse_http_date(&text).ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
+    const ANONYMOUS: RequestTraits = RequestTraits { credentials: Credentials::None, forbids_storing: false };
+
+    /// Evaluates a response that arrives at [`DATE`]. Its status and its headers are separated by `|`.
+    fn freshness(request: RequestTraits, response: &str) -> Option<Freshness> {
+        let (mut head, text) =
+            (Head::default(), format!("HTTP/1.1 {}\r\n\r\n", response.replace('|', "\r\n")));
+        head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
+        let arrival = Arrival { unix_seconds: parse_date(DATE.as_bytes()).unwrap(), delay: 0 };
+        evaluate(&CacheConfig::default(), request, &head, arrival)
+    }
+
+    #[track_caller]
+    fn check(request: RequestTraits, cases: &[(&str, Option<u64>)]) {
+        for (response, seconds) in cases {
+            let lifetime = freshness(request, response).map(|freshness| freshness.lifetime / 1000);
+            assert_eq!(lifetime, *seconds, "{response}");
+        }
+    }
+
+    #[test]
+    fn the_most_specific_header_gives_the_lifetime() {
+        check(
+            ANONYMOUS,
+            &[
+                ("200|cache-control: max-age=5, s-maxage=7", Some(7)),
+                ("200|cache-control: MAX-AGE=\"5\"|expires: 0", Some(5)),
+                ("200|cache-control: x=\"a, max-age=9\", max-age=5", Some(5)),
+                ("200|cache-control: max-age=99999999999999999999999", Some(1 << 31)),
+                ("200|cache-control: no-store|cdn-cache-control: max-age=9", Some(9)),
+                ("200|cache-control: max-age=5|cdn-cache-control: max-age=x", Some(5)),
+                ("200|expires: sun, 06 nov 1994 08:50:37 gmt", Some(60)),
+                ("200|last-modified: Sun, 06 Nov 1994 08:39:37 GMT", Some(60)),
+                ("200|last-modified: Sat, 06 Nov 1993 08:39:37 GMT", Some(600)),
+                ("200|cache-control: no-cache, max-age=5|etag: \"a\"", Some(0)),
+                ("500|cache-control: max-age=5", Some(5)),
+            ],
+        );
+    }
+
+    #[test]
+    fn responses_that_forbid_it_or_could_never_be_used_are_not_stored() {
+        let responses = [
+            "200",
+            "200|cache-control: max-age=-1",
+            "200|cache-control: max-age=5|age: 6",
+            "200|cache-control: max-age=5, private=\"x\"",
+            "200|cache-control: max-age=5|cache-control: No-Store",
+            "200|cache-control: max-age=5|cdn-cache-control: no-store",
+            "200|cache-control: max-age=5|vary: a, *",
+            "200|cache-control: max-age=5|content-type: text/event-stream; charset=utf-8",
+            "206|cache-control: max-age=5",
+            "302|last-modified: Sat, 06 Nov 1993 08:39:37 GMT",
+            "599|cache-control: max-age=5, must-understand",
+        ];
+        check(ANONYMOUS, &responses.map(|response| (response, None)));
+    }
+
+    #[test]
+    fn a_response_that_may_be_personal_is_stored_only_if_it_says_so() {
+        check(
+            ANONYMOUS,
+            &[
+                ("200|cache-control: max-age=5|set-cookie: a=b", None),
+                ("200|cache-control: max-age=5, public|set-cookie: a=b", Some(5)),
+            ],
+        );
+        check(
+            RequestTraits { credentials: Credentials::Authenticated, ..ANONYMOUS },
+            &[
+                ("200|cache-control: max-age=5, must-revalidate", None),
+                ("200|cache-control: s-maxage=5", Some(5)),
+            ],
+        );
+        check(
+            RequestTraits { credentials: Credentials::Cookie, ..ANONYMOUS },
+            &[
+                ("200|last-modified: Sat, 06 Nov 1993 08:39:37 GMT", None),
+                ("200|cache-control: no-cache|last-modified: Sat, 06 Nov 1993 08:39:37 GMT", None),
+                ("200|cache-control: max-age=5", Some(5)),
+            ],
+        );
+    }
+
+    #[test]
+    fn a_stale_response_is_served_only_as_its_directives_allow() {
+        let windows = |directives: &str| {
+            let it = freshness(ANONYMOUS, &format!("200|cache-control: {directives}")).unwrap();
+            [it.while_revalidating, it.if_error, it.if_unreachable].map(|millis| millis / 1000)
+        };
+        assert_eq!(windows("max-age=5"), [0, 0, 60]);
+        assert_eq!(windows("s-maxage=5"), [0, 0, 0]);
+        assert_eq!(windows("s-maxage=5, stale-while-revalidate=7, stale-if-error=9"), [7, 9, 9]);
+        assert_eq!(windows("max-age=5, stale-while-revalidate=7, proxy-revalidate"), [0, 0, 0]);
+    }
+}

@@ -1,0 +1,65 @@
+//! Identifies cached responses. All responses for one URL are stored under one key, so that a purge or an unsafe request
+//! finds them, and are told apart by a selector and by `Vary`.
+
+use flotilla_http::head::{Head, KnownHeader};
+
+/// Number of bytes at the start of a key that identify the app.
+const APP_BYTES: usize = size_of::<u64>();
+
+/// Everything besides the URL and `Vary` that must be equal for two requests to get the same response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Selector {
+    /// The id of the cache policy, which differs between config generations.
+    pub(crate) policy: u64,
+    pub(crate) route: Option<usize>,
+    pub(crate) pool: usize,
+    pub(crate) is_secure: bool,
+}
+
+/// Appends the key of a URL: the app, the host without its port, the normalised path, and the query with its `?`.
+pub(crate) fn write_key(app: u64, authority: &str, [path, query]: [&str; 2], out: &mut Vec<u8>) {
+    out.extend_from_slice(&app.to_le_bytes());
+    out.extend(host_of(authority).bytes().map(|byte| byte.to_ascii_lowercase()));
+    // No host contains a space.
+    out.push(b' ');
+    out.extend_from_slice(path.as_bytes());
+    out.extend_from_slice(query.as_bytes());
+}
+
+/// Returns the host, and the path with the query, of a key of the app `app`; `None` for a key of another app.
+pub(crate) fn split_key(key: &[u8], app: u64) -> Option<(&[u8], &[u8])> {
+    let url = key.get(APP_BYTES..).filter(|_| key.starts_with(&app.to_le_bytes()))?;
+    let end = memchr::memchr(b' ', url)?;
+    Some((&url[..end], &url[end + 1..]))
+}
+
+/// Removes the port and a trailing dot from the value of a `Host` header.
+pub(crate) fn host_of(authority: &str) -> &str {
+    let has_port = !authority.ends_with(']');
+    let host = authority.rsplit_once(':').filter(|_| has_port).map_or(authority, |(host, _)| host);
+    host.strip_suffix('.').unwrap_or(host)
+}
+
+impl Selector {
+    /// Appends the selector of `request`, which must be as the target receives it. A target may treat two spellings of a
+    /// path or a host differently, and builds links from the forwarded headers, so a client must not be able to store a
+    /// response for others by changing any of them.
+    pub(crate) fn write(self, request: &Head, out: &mut Vec<u8>) {
+        for number in [self.policy, self.route.map_or(0, |route| route as u64 + 1), self.pool as u64] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        out.push(self.is_secure.into());
+        out.extend_from_slice(request.path_and_query_bytes());
+        for header in request.iter() {
+            let is_part_of_url = header.kind == KnownHeader::Host
+                || header.kind == KnownHeader::XForwarded
+                    && !header.name.eq_ignore_ascii_case(b"x-forwarded-for");
+            if is_part_of_url {
+                out.push(b'\n');
+                out.extend(header.name.iter().map(u8::to_ascii_lowercase));
+                out.push(b':');
+                out.extend_from_slice(header.value);
+            }
+        }
+    }
+}

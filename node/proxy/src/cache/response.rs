@@ -1,0 +1,160 @@
+//! A response in the cache: its head, its body, and what decides whether it may be served.
+
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use bytes::Bytes;
+use flotilla_http::head::{Head, HeaderField, KnownHeader};
+
+use super::{
+    CachePolicy,
+    fill::Fill,
+    freshness::{Credentials, Freshness},
+    memory::Reservation,
+    vary::Vary,
+};
+
+/// An estimate of the memory that a stored response takes besides its text: the structures here and in the partition,
+/// and the allocator's overhead.
+const OVERHEAD_BYTES: usize = 768;
+/// The headers that are never stored: those for one client or one proxy (RFC 9111 §3.1), and `Age`, which is computed.
+const UNSTORED_HEADERS: [&[u8]; 4] =
+    [b"set-cookie", b"age", b"proxy-authenticate", b"proxy-authentication-info"];
+/// The headers that describe the stored bytes, and that a 304 therefore does not update (RFC 9111 §3.2).
+const FIXED_HEADERS: [&[u8]; 4] = [b"content-length", b"content-encoding", b"content-range", b"etag"];
+
+/// A response that may be served to other requests than the one that it was sent for.
+pub(crate) struct CachedResponse {
+    /// The head, without hop-by-hop headers. It has a `Content-Length` if the body's length is known.
+    pub(crate) head: Head,
+    pub(crate) body: Body,
+    pub(crate) metadata: Metadata,
+    /// When a soft purge marked the response stale; `u64::MAX` = never.
+    expired_at: AtomicU64,
+    /// The memory of everything but the body, once the response is in a partition.
+    pub(super) memory: Option<Reservation>,
+}
+
+#[derive(Clone)]
+pub(crate) enum Body {
+    Complete(Bytes),
+    /// The body is still being received from the target.
+    Streaming(Arc<Fill>),
+}
+
+/// Which requests a cached response is for, and for how long. Times are those of [`super::AppCache::millis_at`].
+#[derive(Clone)]
+pub(crate) struct Metadata {
+    /// The policy that stored the response. It is dropped when its config generation is retired.
+    pub(super) policy: Weak<CachePolicy>,
+    pub(super) selector: Arc<[u8]>,
+    pub(crate) vary: Vary,
+    pub(crate) freshness: Freshness,
+    pub(crate) requested_at: u64,
+    pub(super) received_at: u64,
+}
+
+impl CachedResponse {
+    /// Creates a response from a head that has no hop-by-hop headers.
+    pub(super) fn new(head: &Head, body: Body, metadata: Metadata) -> CachedResponse {
+        let mut stored = head.clone();
+        stored.retain(|header| !is_one_of(&header, &UNSTORED_HEADERS));
+        if let (Body::Complete(bytes), false) = (&body, stored.status() == 204) {
+            stored.set_content_length(bytes.len() as u64);
+        }
+        CachedResponse {
+            head: compact(&stored),
+            body,
+            metadata,
+            expired_at: AtomicU64::new(u64::MAX),
+            memory: None,
+        }
+    }
+
+    /// Whether the response is for this request, which has the selector `selector`. A client with credentials gets only
+    /// responses that could have been stored for it, because it may be entitled to another one.
+    pub(crate) fn is_for(&self, selector: &[u8], request: &Head, credentials: Credentials) -> bool {
+        let Metadata { selector: own, vary, freshness, .. } = &self.metadata;
+        **own == *selector && credentials <= freshness.credentials_max && vary.matches(request)
+    }
+
+    /// Returns the response's age in milliseconds (RFC 9111 §4.2.3).
+    pub(crate) fn age(&self, now: u64) -> u64 {
+        self.metadata.freshness.initial_age + now.saturating_sub(self.metadata.received_at)
+    }
+
+    /// Returns for how many milliseconds the response has been stale; `None` while it is fresh.
+    pub(crate) fn staleness(&self, now: u64) -> Option<u64> {
+        let expired_at = Some(self.expired_at.load(Relaxed)).filter(|at| *at != u64::MAX);
+        let by_age = self.age(now).checked_sub(self.metadata.freshness.lifetime);
+        by_age.max(expired_at.map(|at| now.saturating_sub(at)))
+    }
+
+    pub(super) fn expire(&self, now: u64) {
+        self.expired_at.fetch_min(now, Relaxed);
+    }
+
+    /// The length of the body in bytes, if it is known.
+    pub(crate) fn length(&self) -> Option<u64> {
+        match &self.body {
+            Body::Complete(bytes) => Some(bytes.len() as u64),
+            Body::Streaming(_) => self.head.framing().content_length,
+        }
+    }
+
+    /// Makes a request conditional on this response's validators (RFC 9111 §4.3.1). Returns false if it has none.
+    pub(crate) fn add_validators(&self, request: &mut Head) -> bool {
+        let pairs = [(&b"etag"[..], "If-None-Match"), (b"last-modified", "If-Modified-Since")];
+        let mut validators =
+            pairs.map(|(name, condition)| Some((condition, self.head.get_all_named(name).next()?)));
+        if validators[0].is_some() {
+            // A server that evaluates only the date would confirm a response whose entity tag has changed.
+            validators[1] = None;
+        }
+        validators.iter().flatten().for_each(|(condition, value)| request.add(condition, &[value]));
+        validators.iter().any(Option::is_some)
+    }
+
+    /// Returns the head with the headers of a 304 that has confirmed the response (RFC 9111 §4.3.4).
+    pub(crate) fn updated_head(&self, not_modified: &Head) -> Head {
+        let updates = || not_modified.iter().filter(|header| !is_one_of(header, &FIXED_HEADERS));
+        let mut head = self.head.clone();
+        head.retain(|header| updates().all(|update| !update.name.eq_ignore_ascii_case(header.name)));
+        updates().for_each(|header| head.add(&String::from_utf8_lossy(header.name), &[header.value]));
+        head
+    }
+
+    /// Estimates the memory of everything but the body, in bytes.
+    pub(super) fn overhead(&self) -> u64 {
+        (OVERHEAD_BYTES
+            + self.head.allocated_bytes()
+            + self.metadata.selector.len()
+            + self.metadata.vary.size()) as u64
+    }
+}
+
+fn is_one_of(header: &HeaderField<'_>, names: &[&[u8]]) -> bool {
+    names.iter().any(|name| header.name.eq_ignore_ascii_case(name))
+}
+
+/// Returns a copy of a head without the bytes of removed headers, and without the framing of the connection that it
+/// arrived on.
+fn compact(head: &Head) -> Head {
+    let (mut text, mut compact) = (Vec::new(), Head::default());
+    head.write_status_line(&mut text);
+    head.write_headers(&mut text);
+    text.extend_from_slice(b"\r\n");
+    if matches!(compact.parse_response(&text, usize::MAX), Ok(Some(_))) {
+        return compact;
+    }
+    // HTTP/2 allows more headers than the HTTP/1 parser.
+    compact = Head::default();
+    compact.set_status(head.status());
+    for header in head.iter().filter(|header| header.kind != KnownHeader::ContentLength) {
+        compact.add(&String::from_utf8_lossy(header.name), &[header.value]);
+    }
+    head.framing().content_length.into_iter().for_each(|length| compact.set_content_length(length));
+    compact
+}

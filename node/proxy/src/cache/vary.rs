@@ -1,0 +1,59 @@
+//! Selects among the stored responses for one URL by the request headers that their `Vary` names (RFC 9111 §4.1).
+
+use flotilla_http::head::Head;
+
+use super::directives;
+
+/// The request headers that a response depends on, each with its value in the request that it was sent for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Vary(Vec<Selecting>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Selecting {
+    /// The header's name, in lower case.
+    name: Vec<u8>,
+    /// The header's normalised value; `None` if the request does not have the header.
+    value: Option<Vec<u8>>,
+}
+
+impl Vary {
+    pub(crate) fn new(response: &Head, request: &Head) -> Vary {
+        Vary::with_names(directives::list(response, b"vary"), request)
+    }
+
+    /// Returns the values that the same headers have in another request.
+    pub(crate) fn for_request(&self, request: &Head) -> Vary {
+        Vary::with_names(self.0.iter().map(|header| &header.name[..]), request)
+    }
+
+    pub(crate) fn matches(&self, request: &Head) -> bool {
+        self.0.iter().all(|Selecting { name, value }| normalized(request, name) == *value)
+    }
+
+    pub(super) fn size(&self) -> usize {
+        let size = |header: &Selecting| header.name.len() + header.value.as_ref().map_or(0, Vec::capacity);
+        self.0.iter().map(size).sum::<usize>() + self.0.capacity() * size_of::<Selecting>()
+    }
+
+    fn with_names<'a>(names: impl Iterator<Item = &'a [u8]>, request: &Head) -> Vary {
+        let mut names: Vec<_> = names.map(<[u8]>::to_ascii_lowercase).collect();
+        names.sort();
+        names.dedup();
+        Vary(names.into_iter().map(|name| Selecting { value: normalized(request, &name), name }).collect())
+    }
+}
+
+/// Combines the lines of a request header. Case and spaces are dropped only where they are known to mean nothing.
+fn normalized(request: &Head, name: &[u8]) -> Option<Vec<u8>> {
+    let mut lines = request.get_all_named(name);
+    let mut value = lines.next()?.to_vec();
+    for line in lines {
+        value.extend_from_slice(b", ");
+        value.extend_from_slice(line);
+    }
+    if matches!(name, b"accept-encoding" | b"accept-language") {
+        value.retain(|byte| !byte.is_ascii_whitespace());
+        value.make_ascii_lowercase();
+    }
+    Some(value)
+}

@@ -1,0 +1,69 @@
+//! The control state of a proxy that is shutting down: its ports close, but open connections are still served.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::{
+    Compiled, Compiler, ControlState, Effect, Phase, PrepareError, port_keys, port_owners::PortStage,
+    update_closing_set,
+};
+use crate::generation::state::ActiveConfig;
+
+impl ControlState {
+    /// Closes every port immediately, even those that an app still uses.
+    pub(crate) fn close_all(&mut self, now: Instant) -> Vec<Effect> {
+        self.ports.retain(|_, port| port.stage != PortStage::Bound);
+        self.ports
+            .iter_mut()
+            .filter(|(_, port)| port.stage != PortStage::Releasing)
+            .map(|(key, port)| {
+                for (app, owner) in &port.owners {
+                    self.closed_ports
+                        .entry(Arc::clone(app))
+                        .or_default()
+                        .push((*key, Arc::clone(&owner.binding)));
+                }
+                port.close_now(now);
+                update_closing_set(&mut self.closing, *key, port);
+                Effect::Close { key: *key, listener_id: port.listener.id }
+            })
+            .collect()
+    }
+
+    /// During the proxy's shutdown, makes an app's open connections use a new config generation, without opening a
+    /// port. Does nothing if the app had no open port.
+    pub(crate) fn serve_remaining(
+        &mut self,
+        compiled: &Compiled,
+        compiler: &Compiler<'_>,
+    ) -> Result<(), PrepareError> {
+        let config = &compiled.config;
+        if !self.closed_ports.contains_key(&config.app) {
+            return Ok(());
+        }
+        if self.entry(&config.app, config.generation).is_none_or(|entry| entry.pools.is_empty()) {
+            self.load_generation(compiled, compiler)?;
+        }
+        let app = self.apps.get_mut(&config.app).expect("a generation of the app is loaded");
+        app.shares = None;
+        for (number, entry) in &mut app.generations {
+            if *number == config.generation {
+                (entry.phase, entry.is_superseded) = (Phase::Serving, false);
+            } else if entry.phase == Phase::Serving {
+                (entry.phase, entry.is_superseded) = (Phase::Prepared, true);
+            }
+        }
+        let generation = &app.generations[&config.generation].generation;
+        for (key, binding) in &self.closed_ports[&config.app] {
+            let Some(current) = binding.active.load_full() else { continue };
+            let same_port = port_keys(config).position(|other| other == *key);
+            let active = match same_port.filter(|at| config.ports[*at].protocol == current.protocol) {
+                Some(at) => ActiveConfig::new(generation, at).with_closing(true),
+                None => current.following(generation, *key),
+            };
+            binding.active.store(Some(Arc::new(active)));
+        }
+        Ok(())
+    }
+}

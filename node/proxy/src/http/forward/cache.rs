@@ -1,0 +1,445 @@
+//! The cache phase of a request. It runs after the access checks and all changes to the request, and serves a stored
+//! response, waits for a concurrent request, or lets the request go upstream.
+
+use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, task::Poll};
+
+use flotilla_http::{
+    h1::Framing,
+    head::{Head, KnownHeader},
+};
+use tokio::{sync::watch, time::Instant};
+
+use self::{
+    status::ForwardReason,
+    store::{FetchContext, Fetched, OwnFetch},
+};
+use super::{Exchange, RequestBuffers, admit::RoutedRequest};
+use crate::{
+    cache::{
+        CachePolicy, CacheResult,
+        conditional::Conditions,
+        fetch::{Collapse, Lookup, Outcome, Start},
+        fill::BodyCursor,
+        freshness::{Credentials, Freshness, RequestTraits},
+        key::{self, Selector},
+        partition::Resource,
+        response::CachedResponse,
+        vary::Vary,
+    },
+    http::{
+        body::BodyReader,
+        connection::{Connection, Downstream},
+        deadline::TimeoutKind,
+        error::ProxyError,
+        headers, path,
+        upstream::{ConnectionOwner, UpstreamResponse},
+    },
+    net::address::Address,
+    runtime::clock::Expiry,
+};
+
+mod invalidate;
+mod revalidate;
+mod send;
+mod status;
+mod store;
+
+pub(super) use send::send_cached_body;
+
+/// How often a request waits for a concurrent one before it goes upstream itself. It waits again if that request was
+/// abandoned, or if the response was for other values of the headers in `Vary`.
+const WAITS_MAX: usize = 3;
+/// The request headers that bypass the cache: the preconditions that only a target can evaluate, and the headers with which
+/// some frameworks let a client replace the method or the path, and thereby store another response for everybody.
+const BYPASS_HEADERS: [&[u8]; 7] = [
+    b"if-match",
+    b"if-unmodified-since",
+    b"x-http-method-override",
+    b"x-http-method",
+    b"x-method-override",
+    b"x-original-url",
+    b"x-rewrite-url",
+];
+
+/// The state of a request to an app that has a cache.
+#[derive(Default)]
+pub(super) struct CacheExchange {
+    /// The key of the request's URL, followed by its selector once that is known.
+    identity: Vec<u8>,
+    key_len: usize,
+    /// Whether the request's method is not known to be safe (RFC 9110 §9.2.1).
+    is_unsafe: bool,
+    credentials: Credentials,
+    conditions: Conditions,
+    /// The stale response that is stored for the request.
+    stale: Option<Arc<CachedResponse>>,
+    /// Why the request goes upstream; `None` if it does not, or if its route has no cache.
+    reason: Option<ForwardReason>,
+    fetch: Option<OwnFetch>,
+    /// The body to send, if the response comes from the cache.
+    body: BodyCursor,
+    /// The endpoint that has responded to the request, if one has.
+    pub(super) endpoint: Option<Address>,
+    /// How the cache has handled the request; `None` if it has not.
+    pub(super) result: Option<CacheResult>,
+}
+
+/// What a request does after a lookup.
+pub(super) enum Next {
+    /// The response head is ready, and its body comes from the cache.
+    Respond,
+    Forward,
+    Wait(watch::Receiver<Outcome>),
+}
+
+/// Records the request's URL as the client sees it, before filters and rewrites change it.
+pub(super) fn record_url(exchange: &mut Exchange, request: &Head) {
+    let generation = &exchange.worker_config.local.generation;
+    let Some(app) = &generation.policies.app_cache else { return };
+    let (mut identity, path) = (Vec::with_capacity(256), request.path());
+    let query = &request.path_and_query()[path.len()..];
+    let path = if generation.config.raw_paths { path::normalize(path) } else { path.into() };
+    key::write_key(app.id, headers::host_of(request), [&path, query], &mut identity);
+    exchange.cache = Some(Box::new(CacheExchange {
+        key_len: identity.len(),
+        identity,
+        is_unsafe: !matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"),
+        // The headers may be gone after the access checks.
+        credentials: request
+            .get_all_named(b"authorization")
+            .next()
+            .map_or(Credentials::None, |_| Credentials::Authenticated),
+        ..CacheExchange::default()
+    }));
+}
+
+/// Looks the request up in the cache. It must be as the target would receive it, except for its signature.
+pub(super) fn look_up<C: Downstream>(
+    connection: &Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+    routed: &RoutedRequest,
+) -> Next {
+    let worker_config = Rc::clone(&exchange.worker_config);
+    let generation = &worker_config.local.generation;
+    let Some(policy) = &generation.policies.of(exchange.route).cache else { return Next::Forward };
+    let (client_info, request) = (&connection.client_info, &bufs.request);
+    let owner = ConnectionOwner { connections: &connection.private_conns, address: &client_info.ip };
+    // NTLM authenticates the connection, so its later requests have no credentials. A stopping process gets no purges.
+    let is_excluded = exchange.is_upgrade
+        || connection.worker.is_stopping()
+        || owner.has_connection(generation, routed.pool);
+    let is_authenticated = exchange.checks_credentials() || request.has(KnownHeader::ClientCert);
+    let (route, start, is_head) = (exchange.route, exchange.start, exchange.is_head);
+    let Some(cache) = exchange.cache.as_deref_mut() else { return Next::Forward };
+    let is_get = matches!(request.method(), b"GET" | b"HEAD") && !cache.is_unsafe;
+    if !is_get || is_excluded || routed.body != Framing::Length(0) || !cache.read_headers(request) {
+        cache.forward(if is_get { ForwardReason::Bypass } else { ForwardReason::Method });
+        return Next::Forward;
+    }
+    if is_authenticated {
+        cache.credentials = Credentials::Authenticated;
+    }
+    let selector =
+        Selector { policy: policy.id, route, pool: routed.pool, is_secure: client_info.is_secure() };
+    selector.write(request, &mut cache.identity);
+
+    // A request may have waited for an access check, and a purge may have been missed meanwhile.
+    let now = policy.app.millis_at(if is_authenticated || exchange.held.was_held() {
+        Instant::now()
+    } else {
+        start
+    });
+    let lookup = cache.lookup(policy, request, now);
+    let resource = policy.app.partition.load().get(lookup.key);
+    let stored = resource.as_ref().and_then(|all| all.select(lookup.selector, request, lookup.credentials));
+    match stored.map(|stored| (stored, lookup.staleness(stored))) {
+        Some((stored, None)) => return cache.respond(stored, CacheResult::Hit, now, bufs),
+        Some((stored, Some(staleness))) if staleness < stored.metadata.freshness.while_revalidating => {
+            let context = FetchContext::new(connection, &worker_config, route);
+            revalidate::start(context, &lookup, stored, routed, *client_info);
+            return cache.respond(stored, CacheResult::Stale, now, bufs);
+        }
+        Some(_) | None => {}
+    }
+    let variant = resource.as_ref().and_then(|all| all.any_variant(lookup.selector));
+    let collapse = cache.collapse(resource.as_deref(), variant, request, now);
+    cache.forward(match (stored, variant) {
+        (Some(_), _) => ForwardReason::Stale,
+        (None, Some(_)) => ForwardReason::VaryMiss,
+        (None, None) => ForwardReason::UriMiss,
+    });
+    // The response to HEAD has no body to store.
+    if is_head || bufs.request.method() == b"HEAD" {
+        cache.stale = stored.cloned();
+        Next::Forward
+    } else {
+        cache.start(policy, collapse, now, bufs)
+    }
+}
+
+/// Waits up to the lock timeout for the response to a concurrent request. Returns whether the request is served from it or from the cache.
+pub(super) async fn wait<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+    mut outcome: watch::Receiver<Outcome>,
+) -> Result<bool, ProxyError> {
+    let worker_config = Rc::clone(&exchange.worker_config);
+    let settings = worker_config.local.generation.policies.of(exchange.route);
+    let (Some(policy), Some(cache)) = (&settings.cache, exchange.cache.as_deref_mut()) else {
+        return Ok(false);
+    };
+    let Connection { io, read_buf, worker, deadline, .. } = connection;
+    deadline.start(&worker.clock, TimeoutKind::Upstream, policy.config.lock_timeout);
+    for waits in 1.. {
+        let received = &worker_config.local.metrics.received_client;
+        let mut client =
+            BodyReader { io, read_buf, decoder: &mut bufs.upload, buffers: &worker.buffers, received };
+        let mut published = pin!(async move {
+            let published = outcome.wait_for(|outcome| !matches!(outcome, Outcome::Pending)).await;
+            published.map_or(Outcome::Abandoned, |outcome| outcome.clone())
+        });
+        let result = poll_fn(|cx| match published.as_mut().poll(cx) {
+            Poll::Ready(outcome) => Poll::Ready(Ok(outcome)),
+            Poll::Pending if client.poll_disconnected(cx).is_ready() => {
+                Poll::Ready(Err(ProxyError::ClientDisconnected))
+            }
+            Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expiry| match expiry {
+                Expiry::Deadline if worker.clock.now() < deadline.hard_deadline() => Ok(Outcome::Private),
+                Expiry::Deadline => Err(ProxyError::ResponseTimeout),
+                Expiry::Aborted => Err(ProxyError::Aborted),
+            }),
+        })
+        .await;
+        let now = policy.app.millis_at(Instant::now());
+        let collapse = match result {
+            Err(error) => return cache.recover(policy, error, now, bufs).map(|()| true),
+            Ok(outcome) => match cache.use_outcome(policy, outcome, now, bufs) {
+                None => return Ok(true),
+                Some(collapse) if waits < WAITS_MAX => collapse,
+                Some(_) => Collapse::Never,
+            },
+        };
+        outcome = match cache.start(policy, collapse, now, bufs) {
+            Next::Respond => return Ok(true),
+            Next::Forward => break,
+            Next::Wait(next) => next,
+        };
+    }
+    Ok(false)
+}
+
+/// Passes the result of an upstream request through the cache. Returns `None` if the response now comes from the cache.
+pub(super) fn handle_response<C: Downstream>(
+    connection: &Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+    result: Result<UpstreamResponse, ProxyError>,
+) -> Result<Option<UpstreamResponse>, ProxyError> {
+    let worker_config = Rc::clone(&exchange.worker_config);
+    let policies = &worker_config.local.generation.policies;
+    let Some(cache) = exchange.cache.as_deref_mut() else { return result.map(Some) };
+    if let (Some(app), true, Ok(_)) = (&policies.app_cache, cache.is_unsafe, &result) {
+        invalidate::after_unsafe_request(
+            app,
+            &cache.identity[..cache.key_len],
+            &bufs.request,
+            &bufs.response,
+        );
+    }
+    let Some(policy) = &policies.of(exchange.route).cache else { return result.map(Some) };
+    let now = policy.app.millis_at(Instant::now());
+    let upstream = match result {
+        Ok(upstream) => upstream,
+        Err(error) => {
+            cache.fetch.take().into_iter().for_each(|fetch| fetch.fail(&error));
+            return cache.recover(policy, error, now, bufs).map(|()| None);
+        }
+    };
+    cache.endpoint = Some(upstream.in_flight.0.address.clone());
+    let status = bufs.response.status();
+    let context = FetchContext::new(connection, &worker_config, exchange.route);
+    let fetched = match cache.fetch.take() {
+        Some(fetch) => {
+            fetch.complete(context, (&bufs.request, &mut bufs.response), upstream, &mut exchange.permit, now)
+        }
+        None => Fetched::Unstored(upstream),
+    };
+    let (response, result, keep_readable) = match fetched {
+        Fetched::Stored(response, cursor) => (response, CacheResult::Miss, Some(cursor)),
+        Fetched::Revalidated(response) => (response, CacheResult::Revalidated, None),
+        Fetched::Unstored(_)
+            if store::is_server_error(status) && cache.serve_stale(policy, |it| it.if_error, now, bufs) =>
+        {
+            return Ok(None);
+        }
+        Fetched::Unstored(upstream) => {
+            status::add_forwarded(cache.reason, status, &mut bufs.response);
+            return Ok(Some(upstream));
+        }
+    };
+    // Cookies are not stored, and go only to the client that they were sent for.
+    let cookies: Vec<_> = bufs.response.get_all_named(b"set-cookie").map(<[u8]>::to_vec).collect();
+    cache.respond(&response, result, now, bufs);
+    cookies.iter().for_each(|cookie| bufs.response.add("Set-Cookie", &[cookie]));
+    drop(keep_readable);
+    Ok(None)
+}
+
+impl CacheExchange {
+    /// Records the request's credentials, preconditions and range. Returns false if only a target can evaluate it.
+    fn read_headers(&mut self, request: &Head) -> bool {
+        let mut has_conditions = false;
+        for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
+            let is = |name: &[u8]| header.name.eq_ignore_ascii_case(name);
+            if BYPASS_HEADERS.into_iter().any(is) {
+                return false;
+            }
+            if is(b"authorization") {
+                self.credentials = Credentials::Authenticated;
+            } else if is(b"cookie") {
+                self.credentials = self.credentials.max(Credentials::Cookie);
+            }
+            has_conditions |= is(b"if-none-match") || is(b"if-modified-since") || is(b"range");
+        }
+        if has_conditions {
+            self.conditions = Conditions::of(request);
+        }
+        true
+    }
+
+    fn lookup<'a>(&'a self, policy: &'a Arc<CachePolicy>, request: &'a Head, now: u64) -> Lookup<'a> {
+        let (key, selector) = self.identity.split_at(self.key_len);
+        Lookup { policy, key, selector, request, credentials: self.credentials, now }
+    }
+
+    fn forward(&mut self, reason: ForwardReason) {
+        let is_bypass = matches!(reason, ForwardReason::Bypass | ForwardReason::Method);
+        self.result = Some(if is_bypass { CacheResult::Bypass } else { CacheResult::Miss });
+        self.reason = Some(reason);
+    }
+
+    /// Decides whether a request that has missed waits for others. `variant` is a stored response for the same URL.
+    fn collapse(
+        &self,
+        resource: Option<&Resource>,
+        variant: Option<&Arc<CachedResponse>>,
+        request: &Head,
+        now: u64,
+    ) -> Collapse {
+        let is_never_fresh = |stored: &Arc<CachedResponse>| stored.metadata.freshness.lifetime == 0;
+        if resource.is_some_and(|known| known.is_uncacheable(self.credentials, now))
+            || variant.is_some_and(is_never_fresh)
+        {
+            return Collapse::Never;
+        }
+        self.collapse_by(variant.map(|stored| stored.metadata.vary.for_request(request)).unwrap_or_default())
+    }
+
+    fn collapse_by(&self, vary: Vary) -> Collapse {
+        if self.conditions.has_range() { Collapse::OnlyJoin } else { Collapse::By(vary) }
+    }
+
+    /// Joins a concurrent request, or prepares the request to go upstream.
+    fn start(
+        &mut self,
+        policy: &Arc<CachePolicy>,
+        collapse: Collapse,
+        now: u64,
+        bufs: &mut RequestBuffers,
+    ) -> Next {
+        let (expects_storable, mut stale) = (collapse != Collapse::Never, None);
+        let start = self.lookup(policy, &bufs.request, now).start(collapse, &mut stale);
+        self.stale = stale;
+        match start {
+            Start::Stored(response) => self.respond(&response, CacheResult::Hit, now, bufs),
+            Start::Join(outcome) => Next::Wait(outcome),
+            Start::Fetch(fetch) => {
+                let traits = RequestTraits::of(&bufs.request, self.credentials);
+                let mut fetch = OwnFetch::new(fetch, traits, self.stale.clone());
+                // A 304 for the client's own copy could not be stored.
+                if expects_storable || self.stale.is_some() {
+                    fetch.replace_conditions(&mut bufs.request);
+                }
+                self.fetch = Some(fetch);
+                Next::Forward
+            }
+        }
+    }
+
+    /// Serves the request from the outcome of a concurrent one. If that is not possible, returns whether it may wait for
+    /// another.
+    fn use_outcome(
+        &mut self,
+        policy: &Arc<CachePolicy>,
+        outcome: Outcome,
+        now: u64,
+        bufs: &mut RequestBuffers,
+    ) -> Option<Collapse> {
+        let is_served = match outcome {
+            Outcome::Shared(response) if !response.metadata.vary.matches(&bufs.request) => {
+                return Some(self.collapse_by(response.metadata.vary.for_request(&bufs.request)));
+            }
+            Outcome::Shared(response) => {
+                response.is_for(&self.identity[self.key_len..], &bufs.request, self.credentials)
+                    && matches!(self.respond(&response, CacheResult::Collapsed, now, bufs), Next::Respond)
+            }
+            Outcome::ServerError => self.serve_stale(policy, |it| it.if_error, now, bufs),
+            Outcome::Unreachable => self.serve_stale(policy, |it| it.if_unreachable, now, bufs),
+            Outcome::Private => false,
+            Outcome::Pending | Outcome::Abandoned => return Some(self.collapse_by(Vary::default())),
+        };
+        (!is_served).then_some(Collapse::Never)
+    }
+
+    /// Serves a stale response in place of an error, if it allows that.
+    fn recover(
+        &mut self,
+        policy: &Arc<CachePolicy>,
+        error: ProxyError,
+        now: u64,
+        bufs: &mut RequestBuffers,
+    ) -> Result<(), ProxyError> {
+        let is_served =
+            store::is_unreachable(&error) && self.serve_stale(policy, |it| it.if_unreachable, now, bufs);
+        if is_served { Ok(()) } else { Err(error) }
+    }
+
+    /// Serves the stored response if it has been stale for less than its `window`. Returns whether it has.
+    fn serve_stale(
+        &mut self,
+        policy: &Arc<CachePolicy>,
+        window: fn(&Freshness) -> u64,
+        now: u64,
+        bufs: &mut RequestBuffers,
+    ) -> bool {
+        let Some(stale) = self.stale.take() else { return false };
+        let lookup = self.lookup(policy, &bufs.request, now);
+        let is_in_window = lookup.staleness(&stale).unwrap_or(0) < window(&stale.metadata.freshness);
+        // It may have been purged while the request was upstream.
+        let is_stored = policy.app.partition.load().get(lookup.key).is_some_and(|all| all.contains(&stale));
+        is_in_window
+            && is_stored
+            && matches!(self.respond(&stale, CacheResult::Stale, now, bufs), Next::Respond)
+    }
+
+    /// Makes a cached response the response to this request. Returns [`Next::Forward`] if its body cannot be read any
+    /// more, which happens only to one that is still arriving.
+    fn respond(
+        &mut self,
+        cached: &CachedResponse,
+        result: CacheResult,
+        now: u64,
+        bufs: &mut RequestBuffers,
+    ) -> Next {
+        let (upstream_status, head) = (bufs.response.status(), &mut bufs.response);
+        head.copy_from(&cached.head);
+        let range = self.conditions.select(&cached.head, cached.length()).apply(head);
+        let range = if bufs.request.method() == b"HEAD" { 0..0 } else { range };
+        let Some(body) = BodyCursor::new(&cached.body, range) else { return Next::Forward };
+        status::add_served(cached, (result, self.reason), upstream_status, now, head);
+        (self.body, self.result) = (body, Some(result));
+        Next::Respond
+    }
+}

@@ -1,0 +1,31 @@
+//! Removes the cached responses that an unsafe request may have changed (RFC 9111 §4.4).
+
+use flotilla_http::head::Head;
+
+use crate::{
+    cache::{AppCache, UrlPattern, key},
+    http::{headers, path},
+};
+
+/// Invalidates the URL of a successful unsafe request, whose key is `key`, and the URLs on the same host that its response
+/// names.
+pub(super) fn after_unsafe_request(app: &AppCache, key: &[u8], request: &Head, response: &Head) {
+    if !matches!(response.status(), 200..400) {
+        return;
+    }
+    let partition = app.partition.load();
+    partition.invalidate(key);
+    let Some(host) = key::split_key(key, app.id).and_then(|(host, _)| std::str::from_utf8(host).ok()) else {
+        return;
+    };
+    let is_own =
+        |other: &String| other == host || other.eq_ignore_ascii_case(key::host_of(headers::host_of(request)));
+    let locations = response.get_all_named(b"location").chain(response.get_all_named(b"content-location"));
+    for url in locations.filter_map(|url| UrlPattern::parse(std::str::from_utf8(url).ok()?)) {
+        if url.host.as_ref().is_none_or(is_own) {
+            let ([path, query], mut key) = (url.path_and_query(), Vec::new());
+            key::write_key(app.id, host, [&path::normalize(path), query], &mut key);
+            partition.invalidate(&key);
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! Stores the response to a request that has missed the cache, or refreshes a stale one.
+//!
+//! A task of its own receives the body, so that a slow or disconnected client delays neither the target nor the other
+//! clients that read it.
+
+use std::{
+    future::poll_fn,
+    rc::Rc,
+    sync::Arc,
+    task::{Poll, ready},
+};
+
+use flotilla_http::{h1::Framing, head::Head};
+use tokio::time::Instant;
+
+use crate::{
+    cache::{
+        conditional::is_whole_range,
+        fetch::{Fetch, Outcome},
+        fill::{BodyCursor, Demand, FillWriter},
+        freshness::{self, Arrival, Freshness, RequestTraits},
+        response::{Body, CachedResponse},
+    },
+    generation::state::WorkerConfig,
+    http::{
+        body::{BodyDecoder, BodyReader, BodySource as _},
+        connection::Connection,
+        deadline::{Deadline, TimeoutKind},
+        error::ProxyError,
+        headers::{self, ResponseOptions},
+        upstream::UpstreamResponse,
+    },
+    runtime::clock::Expiry,
+    upstream::concurrency_limit::Permit,
+    worker::Worker,
+};
+
+/// What a fetch needs of its request in order to continue without it.
+pub(super) struct FetchContext {
+    pub(super) worker: Rc<Worker>,
+    pub(super) worker_config: Rc<WorkerConfig>,
+    pub(super) route: Option<usize>,
+    is_secure: bool,
+    /// The absolute deadline of the request, in milliseconds of the worker's clock.
+    hard_deadline: u64,
+}
+
+/// A request that goes upstream, and whose response may be stored.
+pub(super) struct OwnFetch {
+    fetch: Fetch,
+    traits: RequestTraits,
+    /// The stored response that the request is to replace.
+    stale: Option<Arc<CachedResponse>>,
+    /// Whether the request carries the validators of the stale response.
+    is_validating: bool,
+}
+
+/// What became of an upstream response.
+pub(super) enum Fetched {
+    /// The response is being stored. The cursor keeps its body readable from the start.
+    Stored(Arc<CachedResponse>, BodyCursor),
+    /// The response was a 304, which has confirmed the stale response.
+    Revalidated(Arc<CachedResponse>),
+    Unstored(UpstreamResponse),
+}
+
+impl FetchContext {
+    pub(super) fn new<C>(
+        connection: &Connection<C>,
+        worker_config: &Rc<WorkerConfig>,
+        route: Option<usize>,
+    ) -> Self {
+        FetchContext {
+            worker: Rc::clone(&connection.worker),
+            worker_config: Rc::clone(worker_config),
+            route,
+            is_secure: connection.client_info.is_secure(),
+            hard_deadline: connection.deadline.hard_deadline(),
+        }
+    }
+
+    /// Returns a deadline that ends with the request's, and when its config generation is aborted.
+    pub(super) fn deadline(&self) -> Deadline {
+        let mut deadline = Deadline::new(&self.worker.clock);
+        deadline.timer.set_generation(self.worker_config.local.users.generation);
+        deadline.set_hard_deadline(self.hard_deadline);
+        deadline
+    }
+
+    /// Removes the hop-by-hop headers of a response, and maps its URLs to those of the client if the route does that.
+    fn prepare(&self, request: &Head, response: &mut Head, upstream: &UpstreamResponse) {
+        let date = self.worker.date.at(self.worker.clock.now());
+        let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date: &date };
+        headers::sanitize_response(response, &options);
+        let route_filters =
+            self.route.and_then(|route| self.worker_config.local.generation.router.route_filters(route));
+        if let Some(route_filters) = route_filters.filter(|route_filters| route_filters.rewrite.is_reversed) {
+            route_filters.rewrite.reverse(request, &upstream.in_flight.0, self.is_secure, response);
+        }
+    }
+}
+
+impl OwnFetch {
+    pub(super) fn new(fetch: Fetch, traits: RequestTraits, stale: Option<Arc<CachedResponse>>) -> OwnFetch {
+        OwnFetch { fetch, traits, stale, is_validating: false }
+    }
+
+    /// Replaces the client's preconditions with the validators of the stale response, if there is one.
+    pub(super) fn replace_conditions(&mut self, request: &mut Head) {
+        request.remove_named(b"if-none-match");
+        request.remove_named(b"if-modified-since");
+        self.is_validating = self.stale.as_ref().is_some_and(|stale| stale.add_validators(request));
+    }
+
+    /// Ends the fetch without a response.
+    pub(super) fn fail(self, error: &ProxyError) {
+        if is_unreachable(error) {
+            self.fetch.publish(Outcome::Unreachable);
+        }
+    }
+
+    /// Decides what becomes of the response, which arrived at `now`. If it is stored, its task takes the request's
+    /// `permit` of the app's concurrency limit.
+    pub(super) fn complete(
+        self,
+        context: FetchContext,
+        (request, response): (&Head, &mut Head),
+        upstream: UpstreamResponse,
+        permit: &mut Option<Permit>,
+        now: u64,
+    ) -> Fetched {
+        let status = response.status();
+        let Ok(framing) = headers::check_response(response, matches!(status, 204 | 304)) else {
+            self.fetch.publish(Outcome::ServerError);
+            return Fetched::Unstored(upstream);
+        };
+        let keeps_alive = !headers::closes_connection(response) && framing != Framing::UntilClose;
+        if let Some(stale) = self.stale.clone().filter(|_| status == 304 && self.is_validating) {
+            context.prepare(request, response, &upstream);
+            upstream.release(&context.worker, keeps_alive);
+            return Fetched::Revalidated(self.refresh(&stale, request, response, now));
+        }
+        let mut head = response.clone();
+        if status == 206 && is_whole_range(&head) {
+            head.set_status(200);
+            head.remove_named(b"content-range");
+        }
+        let length = match framing {
+            Framing::Length(length) => Some(length),
+            Framing::Chunked | Framing::UntilClose => None,
+        };
+        let hides_error = self.stale.as_ref().is_some_and(|stale| {
+            is_server_error(status) && stale.staleness(now).unwrap_or(0) < stale.metadata.freshness.if_error
+        });
+        let fits = length.is_none_or(|length| length <= self.fetch.body_bytes_max());
+        let Some(freshness) = self.freshness(&head, now).filter(|_| fits && !hides_error) else {
+            self.discard(status, now);
+            return Fetched::Unstored(upstream);
+        };
+        let Some((writer, body)) = self.fetch.start_body(length) else {
+            self.fetch.publish(Outcome::Private);
+            return Fetched::Unstored(upstream);
+        };
+        context.prepare(request, &mut head, &upstream);
+        let cursor = BodyCursor::new(&body, 0..u64::MAX).unwrap_or_default();
+        let cached = self.fetch.response((request, &head), body, freshness, now);
+        self.share(&cached, now);
+        // The caller takes the cookies from this head.
+        head.set_status(status);
+        *response = head;
+        let download =
+            Download { fetch: Some(self.fetch), stale: self.stale, response: Arc::clone(&cached), writer };
+        let generation_guard = context.worker_config.local.users.acquire();
+        let permit = permit.take();
+        tokio::task::spawn_local(async move {
+            download.run(context, upstream, (framing, keeps_alive)).await;
+            drop((permit, generation_guard));
+        });
+        Fetched::Stored(cached, cursor)
+    }
+
+    /// Updates the stale response with the headers of a 304. The result is stored only if it still may be.
+    fn refresh(
+        self,
+        stale: &Arc<CachedResponse>,
+        request: &Head,
+        not_modified: &Head,
+        now: u64,
+    ) -> Arc<CachedResponse> {
+        let head = stale.updated_head(not_modified);
+        let freshness = self.freshness(&head, now);
+        let response =
+            self.fetch.response((request, &head), stale.body.clone(), freshness.unwrap_or_default(), now);
+        match (freshness, &stale.body) {
+            (Some(_), Body::Complete(body)) => {
+                self.share(&response, now);
+                self.fetch.store(&response, body.clone());
+            }
+            (None, _) if self.traits.forbids_storing => self.fetch.publish(Outcome::Private),
+            (None, _) | (_, Body::Streaming(_)) => self.fetch.mark_uncacheable(Some(stale), now),
+        }
+        response
+    }
+
+    fn freshness(&self, response: &Head, now: u64) -> Option<Freshness> {
+        #[allow(clippy::disallowed_methods, reason = "`Date` and `Expires` are wall-clock times")]
+        let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let delay = now.saturating_sub(self.fetch.requested_at());
+        let arrival = Arrival { unix_seconds: since_epoch.as_secs(), delay };
+        freshness::evaluate(&self.fetch.policy().config, self.traits, response, arrival)
+    }
+
+    /// Lets the waiting requests have the response, unless each of them has to validate it.
+    fn share(&self, response: &Arc<CachedResponse>, now: u64) {
+        let is_usable = response
+            .staleness(now)
+            .is_none_or(|stale| stale < response.metadata.freshness.while_revalidating);
+        self.fetch.publish(if is_usable { Outcome::Shared(Arc::clone(response)) } else { Outcome::Private });
+    }
+
+    /// Ends the fetch with a response that is not stored.
+    fn discard(self, status: u16, now: u64) {
+        match status {
+            _ if is_server_error(status) && self.stale.is_some() => self.fetch.publish(Outcome::ServerError),
+            _ if self.traits.forbids_storing => self.fetch.publish(Outcome::Private),
+            // These depend on the request, and say nothing about the responses that others get.
+            206 | 304 | 400 | 406 | 408 | 412 | 416 | 431 => self.fetch.publish(Outcome::Private),
+            // One client's rejection does not supersede the response that is stored for all.
+            401 | 403 | 429 => self.fetch.mark_uncacheable(None, now),
+            _ => self.fetch.mark_uncacheable(self.stale.as_ref(), now),
+        }
+    }
+}
+
+/// A response body that is being received into the cache.
+struct Download {
+    /// The fetch that stores the response; `None` once the body has turned out to be too large.
+    fetch: Option<Fetch>,
+    stale: Option<Arc<CachedResponse>>,
+    response: Arc<CachedResponse>,
+    writer: FillWriter,
+}
+
+impl Download {
+    async fn run(
+        mut self,
+        context: FetchContext,
+        mut upstream: UpstreamResponse,
+        (framing, keeps_alive): (Framing, bool),
+    ) {
+        let (worker, local, mut deadline) =
+            (&context.worker, &context.worker_config.local, context.deadline());
+        let policy = local.generation.policies.of(context.route);
+        let lock_timeout = policy.cache.as_ref().map(|cache| cache.config.lock_timeout).unwrap_or_default();
+        let mut decoder = BodyDecoder::default();
+        decoder.begin_response(framing, 0);
+        let mut reader = BodyReader {
+            io: &mut upstream.conn.stream,
+            read_buf: &mut upstream.conn.read_buf,
+            decoder: &mut decoder,
+            buffers: &worker.buffers,
+            received: &local.metrics.received_upstream,
+        };
+        let mut last_demand = Demand::None;
+        let has_ended = poll_fn(|cx| {
+            loop {
+                let demand = self.writer.demand(cx);
+                let timeout = match demand {
+                    Demand::None => return Poll::Ready(false),
+                    Demand::Readers => policy.timeouts.stream_idle,
+                    Demand::OnlyCache | Demand::Blocked { .. } => lock_timeout,
+                };
+                if std::mem::replace(&mut last_demand, demand) != demand {
+                    deadline.start(&worker.clock, TimeoutKind::Body, timeout);
+                }
+                let is_blocked = matches!(demand, Demand::Blocked { .. });
+                if !is_blocked && let Poll::Ready(result) = reader.poll_bytes(cx) {
+                    if result.is_err() || reader.is_end() {
+                        return Poll::Ready(result.is_ok());
+                    }
+                    self.append(reader.bytes());
+                    reader.consume(reader.bytes().len());
+                    // A body without a length may be endless, so it gets no more time once nobody reads it.
+                    if demand == Demand::Readers || matches!(framing, Framing::Length(_)) {
+                        deadline.extend(&worker.clock);
+                    }
+                    continue;
+                }
+                let expiry = ready!(deadline.poll_expired(&worker.clock, cx));
+                if !is_blocked || expiry == Expiry::Aborted || worker.clock.now() >= deadline.hard_deadline()
+                {
+                    return Poll::Ready(false);
+                }
+                self.writer.detach_stalled_readers();
+                deadline.extend(&worker.clock);
+            }
+        })
+        .await;
+        if has_ended {
+            self.finish(reader.bytes(), reader.trailers());
+            reader.consume(reader.bytes().len());
+        }
+        upstream.release(worker, has_ended && keeps_alive);
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        self.writer.append(bytes);
+        if let Some(fetch) = self.fetch.take_if(|_| !self.writer.is_storable()) {
+            let now = fetch.policy().app.millis_at(Instant::now());
+            fetch.mark_uncacheable(self.stale.as_ref(), now);
+        }
+    }
+
+    /// Stores the response, and then lets its readers have the `last` bytes of its body.
+    fn finish(mut self, last: &[u8], trailers: &[u8]) {
+        // A stored response has a length, after which HTTP/1.1 cannot send trailers.
+        let whole = trailers.is_empty().then(|| self.writer.join(last)).flatten();
+        match &whole {
+            Some(body) => {
+                self.fetch.take().into_iter().for_each(|fetch| fetch.store(&self.response, body.clone()))
+            }
+            None => self.append(last),
+        }
+        self.writer.finish(whole, trailers);
+    }
+}
+
+/// Whether a status counts as an error for `stale-if-error` (RFC 5861 §4).
+pub(super) fn is_server_error(status: u16) -> bool {
+    matches!(status, 500 | 502 | 503 | 504)
+}
+
+/// Whether a request failed because no target has produced a response.
+pub(super) fn is_unreachable(error: &ProxyError) -> bool {
+    matches!(
+        error,
+        ProxyError::NoTarget
+            | ProxyError::ConcurrencyLimited
+            | ProxyError::Unreachable
+            | ProxyError::ConnectTimeout
+            | ProxyError::UpstreamRefused
+            | ProxyError::Upstream(_)
+            | ProxyError::ResponseTimeout
+    )
+}

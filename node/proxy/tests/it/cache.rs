@@ -1,0 +1,535 @@
+//! The HTTP cache: what it stores and for whom, collapsed requests, stale responses, purges and its memory bound.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_proxy::{
+    AppConfig, GroupConfig, Networks, PURGE_LEASE, Proxy, Purge, UrlPattern,
+    config::{BasicConfig, CacheConfig, Protocol, StickyCookieConfig, StickyKey},
+};
+use tokio::{
+    io::AsyncWriteExt as _,
+    net::{TcpSocket, TcpStream},
+    sync::{Mutex, mpsc},
+    time::{Instant, timeout},
+};
+
+use crate::{
+    any_client::{Site, VERSIONS},
+    support::*,
+};
+
+const CHUNKED_HEAD: &str = "HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n";
+const FRESH: &str = "x-respond: cache-control: max-age=600\r\n";
+/// Makes the target hand the request to the test, see [`Target::next_request`].
+const MANUAL: &str = "x-manual: 1\r\n";
+
+/// A target that responds with the headers in the request's `x-respond` headers. Its body is the number of the request,
+/// padded to the length in `x-length`.
+struct Target {
+    origin: Origin,
+    manual: Mutex<mpsc::Receiver<(String, TcpStream)>>,
+}
+
+impl Target {
+    async fn new() -> Target {
+        let (requests, (sender, manual)) = (Arc::new(AtomicUsize::new(0)), mpsc::channel(8));
+        let origin = Origin::new(move |mut stream| {
+            let (requests, sender) = (Arc::clone(&requests), sender.clone());
+            Box::pin(async move {
+                while let Ok(head) = read_head(&mut stream).await {
+                    if header_value(&head, "x-manual").is_some() {
+                        return drop(sender.send((head, stream)).await);
+                    }
+                    let length = header_value(&head, "x-length").map_or(0, |length| length.parse().unwrap());
+                    let body = format!("{:length$}", requests.fetch_add(1, SeqCst) + 1);
+                    let headers =
+                        head.split_inclusive('\n').filter_map(|line| line.strip_prefix("x-respond: "));
+                    let headers: String = headers.collect();
+                    let length = body.len();
+                    send(
+                        &mut stream,
+                        format!("HTTP/1.1 200 OK\r\n{headers}content-length: {length}\r\n\r\n{body}"),
+                    )
+                    .await;
+                }
+            })
+        })
+        .await;
+        Target { origin, manual: Mutex::new(manual) }
+    }
+
+    /// Returns the head and the connection of the next request that has [`MANUAL`].
+    async fn next_request(&self) -> (String, TcpStream) {
+        timeout(TIMEOUT, self.manual.lock().await.recv()).await.expect("a request in time").unwrap()
+    }
+
+    /// Responds to the next request that has [`MANUAL`], and returns its head.
+    async fn respond(&self, status_and_headers: &str, body: &str) -> String {
+        let (request, mut stream) = self.next_request().await;
+        send(&mut stream, response(status_and_headers, body)).await;
+        request
+    }
+}
+
+fn response(status_and_headers: &str, body: &str) -> String {
+    let length = body.len();
+    format!("HTTP/1.1 {status_and_headers}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}")
+}
+
+struct Cached {
+    proxy: Proxy,
+    app: AppConfig,
+    listen: SocketAddr,
+    target: Target,
+}
+
+impl Cached {
+    async fn new(change: impl FnOnce(&mut AppConfig)) -> Cached {
+        Cached::on(proxy(), change).await
+    }
+
+    async fn on(proxy: Proxy, change: impl FnOnce(&mut AppConfig)) -> Cached {
+        let target = Target::new().await;
+        let (mut app, listen) = app(Protocol::Http, &[target.origin.address]);
+        app.cache = Some(CacheConfig::default());
+        change(&mut app);
+        serve(&proxy, &app).await;
+        Cached { proxy, app, listen, target }
+    }
+
+    /// Sends a request such as `GET /a`, without waiting for its response.
+    async fn begin(&self, request: &str, headers: &str) -> TcpStream {
+        let mut stream = connect(self.listen).await;
+        let host = if headers.contains("host: ") { "" } else { "host: web.test\r\n" };
+        send(&mut stream, format!("{request} HTTP/1.1\r\n{host}{headers}\r\n")).await;
+        stream
+    }
+
+    /// Returns the body of the response to a GET request, without its padding.
+    async fn get(&self, path: &str, headers: &str) -> String {
+        read_response(&mut self.begin(&format!("GET {path}"), headers).await).await.1.trim().to_owned()
+    }
+
+    async fn is_hit(&self, path: &str, headers: &str) -> bool {
+        let head = read_response(&mut self.begin(&format!("GET {path}"), headers).await).await.0;
+        cache_status(&head).starts_with("Flotilla; hit")
+    }
+
+    /// Stores a response for `/` that has been stale for ten seconds, with further cache directives.
+    async fn store_stale(&self, directives: &str) {
+        let headers = format!("200 OK\r\netag: \"a\"\r\nage: 20\r\ncache-control: max-age=10, {directives}");
+        assert_eq!(tokio::join!(self.get("/", MANUAL), self.target.respond(&headers, "old")).0, "old");
+    }
+
+    async fn wait_for_requests(&self, count: u64) {
+        let deadline = Instant::now() + TIMEOUT;
+        while self.proxy.activity("web").await.requests != count {
+            assert!(Instant::now() < deadline, "timed out waiting for {count} requests");
+        }
+    }
+}
+
+fn cache_status(head: &str) -> &str {
+    header_value(head, "cache-status").unwrap_or_default()
+}
+
+fn patterns(urls: &[&str]) -> Vec<UrlPattern> {
+    urls.iter().map(|url| UrlPattern::parse(url).unwrap()).collect()
+}
+
+#[tokio::test]
+async fn clients_of_all_versions_get_a_stored_response_its_ranges_and_304() {
+    let target = Target::new().await;
+    let site = Site::new(&[target.origin.address], |app| app.cache = Some(CacheConfig::default())).await;
+    let fresh =
+        [("x-respond", "cache-control: max-age=600"), ("x-respond", "etag: \"a\""), ("x-length", "20000")];
+    let first = site.client(VERSIONS[0]).await.get("/a", &fresh).await;
+    assert!(first.headers["cache-status"].to_str().unwrap().starts_with("Flotilla; fwd=uri-miss; stored"));
+    for version in VERSIONS {
+        let client = site.client(version).await;
+        let hit = client.get("/a", &[]).await;
+        assert!(hit.body == first.body && hit.headers.contains_key("age"), "{version:?}: {:?}", hit.headers);
+        let part = client.get("/a", &[("range", "bytes=-2")]).await;
+        assert_eq!((part.status, &*part.body), (206, " 1"), "{version:?}");
+        assert_eq!(part.headers["content-range"], "bytes 19998-19999/20000");
+        assert_eq!(client.get("/a", &[("range", "bytes=20000-")]).await.status, 416);
+        assert_eq!(client.get("/a", &[("range", "bytes=0-0"), ("if-range", "\"b\"")]).await.status, 200);
+        assert_eq!(client.get("/a", &[("if-none-match", "\"b\", W/\"a\"")]).await.status, 304);
+    }
+}
+
+#[tokio::test]
+async fn a_response_is_served_only_for_its_own_url_and_varying_headers() {
+    let site = Cached::new(|_| ()).await;
+    let varies = format!("{FRESH}x-respond: vary: accept-language\r\n");
+    let requests = [
+        ("/a", ""),
+        ("/a?b", ""),
+        ("/%61", ""),
+        ("/a", "host: other.test\r\n"),
+        ("/a", "host: web.test:81\r\n"),
+        ("/a", "accept-language: de\r\n"),
+    ];
+    for _round in 0..2 {
+        for (number, (path, header)) in (1..).zip(requests) {
+            assert_eq!(
+                site.get(path, &format!("{varies}{header}")).await,
+                number.to_string(),
+                "{path} {header}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn personal_responses_are_stored_only_if_they_are_public_and_never_with_their_cookie() {
+    let site = Cached::new(|_| ()).await;
+    let (cookie, public) = ("x-respond: set-cookie: id=ann\r\n", "x-respond: cache-control: public\r\n");
+    let bearer = "authorization: Bearer ann\r\n";
+    for (path, personal) in [("/cookie", cookie), ("/bearer", bearer)] {
+        site.get(path, &format!("{FRESH}{personal}")).await;
+        assert!(!site.is_hit(path, "").await, "{path}");
+        let first =
+            read_response(&mut site.begin(&format!("GET {path}"), &[FRESH, public, personal].concat()).await)
+                .await;
+        assert_eq!(first.0.contains("id=ann"), personal == cookie, "{}", first.0);
+        let second = read_response(&mut site.begin(&format!("GET {path}"), "").await).await;
+        assert!(second.1 == first.1 && !second.0.contains("id=ann"), "{second:?}");
+    }
+    site.get("/anonymous", FRESH).await;
+    assert!(!site.is_hit("/anonymous", bearer).await);
+}
+
+#[tokio::test]
+async fn access_checks_run_before_the_cache() {
+    let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
+    let site =
+        Cached::new(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
+    let ann = format!("authorization: Basic {}\r\n", STANDARD.encode("ann:secret"));
+    site.get("/", &format!("{ann}{FRESH}")).await;
+    assert!(!site.is_hit("/", &format!("{ann}x-respond: cache-control: s-maxage=600\r\n")).await);
+    assert!(site.is_hit("/", &ann).await);
+    assert_eq!(status(&read_response(&mut site.begin("GET /", "").await).await.0), 401);
+}
+
+#[tokio::test]
+async fn concurrent_misses_stream_one_response_even_if_its_own_client_disconnects() {
+    let site = Cached::new(|_| ()).await;
+    let first = site.begin("GET /", MANUAL).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    let mut others = vec![site.begin("GET /", "").await, site.begin("GET /", "").await];
+    site.wait_for_requests(3).await;
+    send(&mut upstream, "HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\ncontent-length: 6\r\n\r\nabc")
+        .await;
+    others.push(site.begin("GET /", "").await);
+    for other in &mut others {
+        assert!(cache_status(&read_head(other).await.unwrap()).contains("collapsed"));
+        assert_eq!(receive(other, 3).await, b"abc");
+    }
+    reset(first);
+    site.wait_for_requests(3).await;
+    send(&mut upstream, "def").await;
+    for other in &mut others {
+        assert_eq!(receive(other, 3).await, b"def");
+    }
+    assert_eq!(site.get("/", "").await, "abcdef");
+}
+
+#[tokio::test]
+async fn a_private_response_is_not_shared_and_later_requests_do_not_queue() {
+    let site = Cached::new(|_| ()).await;
+    let mut first = site.begin("GET /", MANUAL).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    let mut second = site.begin("GET /", "").await;
+    site.wait_for_requests(2).await;
+    send(&mut upstream, response("200 OK\r\ncache-control: private, max-age=600", "ann")).await;
+    assert_eq!((&*read_response(&mut first).await.1, &*read_response(&mut second).await.1), ("ann", "1"));
+
+    let _slow = (site.begin("GET /", MANUAL).await, site.target.next_request().await);
+    assert_eq!(site.get("/", "").await, "2");
+}
+
+#[tokio::test]
+async fn a_truncated_body_is_not_stored_and_one_that_is_too_large_arrives_whole() {
+    let site = Cached::new(|app| app.cache.as_mut().unwrap().max_object_size = 1000).await;
+    let mut client = site.begin("GET /cut", MANUAL).await;
+    send(&mut site.target.next_request().await.1, format!("{CHUNKED_HEAD}3\r\nabc\r\n")).await;
+    assert_reset(&mut client).await;
+    assert!(!site.is_hit("/cut", "").await);
+
+    let mut client = site.begin("GET /large", &format!("{MANUAL}connection: close\r\n")).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    let large =
+        format!("{CHUNKED_HEAD}{}0\r\n\r\n", format!("1000\r\n{}\r\n", "~".repeat(4096)).repeat(2000));
+    let (sent, received) = tokio::join!(upstream.write_all(large.as_bytes()), read_to_end(&mut client));
+    let received = sent.and(received).unwrap();
+    assert_eq!(memchr::memchr_iter(b'~', &received).count(), 2000 * 4096);
+    assert!(received.ends_with(b"0\r\n\r\n") && !site.is_hit("/large", "").await);
+}
+
+/// Sets a lock timeout that a test can wait for, and that a busy machine does not reach by chance.
+fn short_lock_timeout(app: &mut AppConfig) {
+    app.cache.as_mut().unwrap().lock_timeout = Duration::from_secs(2);
+}
+
+#[tokio::test]
+async fn a_stuck_request_delays_others_only_for_the_lock_timeout() {
+    let site = Cached::new(short_lock_timeout).await;
+    let _stuck = (site.begin("GET /", MANUAL).await, site.target.next_request().await);
+    assert_eq!([site.get("/", FRESH).await, site.get("/", "").await], ["1", "1"]);
+}
+
+#[tokio::test]
+async fn an_endless_response_is_closed_after_its_last_client_has_left() {
+    let site = Cached::new(short_lock_timeout).await;
+    let mut client = site.begin("GET /", MANUAL).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    send(&mut upstream, CHUNKED_HEAD).await;
+    read_head(&mut client).await.unwrap();
+    reset(client);
+    let (mut interval, deadline) =
+        (tokio::time::interval(Duration::from_millis(50)), Instant::now() + TIMEOUT);
+    while upstream.write_all(b"1\r\n~\r\n").await.is_ok() {
+        assert!(interval.tick().await < deadline, "the response is still being received");
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_stops_reading_a_response_that_is_too_large_does_not_stall_the_others() {
+    let site = Cached::new(short_lock_timeout).await;
+    let _stalled = site.begin("GET /", MANUAL).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    send(&mut upstream, CHUNKED_HEAD).await;
+    let mut client = site.begin("GET /", "connection: close\r\n").await;
+    assert!(cache_status(&read_head(&mut client).await.unwrap()).contains("collapsed"));
+    let large = format!("{}0\r\n\r\n", format!("10000\r\n{}\r\n", "~".repeat(1 << 16)).repeat(400));
+    let (sent, received) = tokio::join!(upstream.write_all(large.as_bytes()), read_to_end(&mut client));
+    assert_eq!(memchr::memchr_iter(b'~', &sent.and(received).unwrap()).count(), 400 << 16);
+}
+
+#[tokio::test]
+async fn the_default_lifetime_does_not_apply_to_requests_with_a_cookie() {
+    let site = Cached::new(|app| app.cache.as_mut().unwrap().default_ttl = Duration::from_secs(600)).await;
+    for (headers, body) in [("cookie: id=ann\r\n", "1"), ("", "2"), ("cookie: id=ann\r\n", "3"), ("", "2")] {
+        assert_eq!(site.get("/", headers).await, body);
+    }
+    assert!(!site.is_hit("/", "x-original-url: /admin\r\n").await);
+}
+
+#[tokio::test]
+async fn a_response_that_is_stored_gets_the_sticky_cookie_but_does_not_keep_it() {
+    let cookie =
+        flotilla_spec::StickyCookie { name: "srv".to_owned(), max_age: Duration::ZERO, same_site: None };
+    let cookie = StickyCookieConfig { cookie, key: StickyKey::default() };
+    let site = Cached::new(|app| app.pools.get_mut("default").unwrap().sticky_cookie = Some(cookie)).await;
+    for has_cookie in [true, false] {
+        let head = read_response(&mut site.begin("GET /", FRESH).await).await.0;
+        assert_eq!(head.contains("srv="), has_cookie, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn a_stale_response_outlasts_no_store_requests_and_rejections_and_is_served_to_head() {
+    let site = Cached::new(|_| ()).await;
+    site.store_stale("stale-if-error=600").await;
+    for (request, header, upstream, expected) in [
+        ("GET /", "cache-control: no-store\r\n", "304 Not Modified", 200),
+        ("GET /", "", "429 Too Many Requests", 429),
+        ("HEAD /", "", "500 Internal Server Error", 200),
+    ] {
+        let mut client = site.begin(request, &[MANUAL, header].concat()).await;
+        site.target.respond(upstream, "").await;
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), expected, "{upstream}");
+    }
+}
+
+#[tokio::test]
+async fn a_stale_response_is_validated_and_a_304_refreshes_it() {
+    let site = Cached::new(|_| ()).await;
+    site.store_stale("must-revalidate").await;
+    let mut client = site.begin("GET /", &format!("{MANUAL}if-none-match: \"mine\"\r\n")).await;
+    let request = site.target.respond("304 Not Modified\r\ncache-control: max-age=600\r\nx-new: 1", "").await;
+    assert_eq!(header_value(&request, "if-none-match"), Some("\"a\""));
+    let (head, body) = read_response(&mut client).await;
+    assert!(cache_status(&head).starts_with("Flotilla; fwd=stale; fwd-status=304"), "{head}");
+    assert_eq!((status(&head), header_value(&head, "x-new"), &*body), (200, Some("1"), "old"));
+    assert!(site.is_hit("/", "").await);
+}
+
+#[tokio::test]
+async fn a_stale_response_is_served_while_a_slow_target_revalidates_it() {
+    let site = Cached::new(|_| ()).await;
+    site.store_stale("stale-while-revalidate=600").await;
+    assert_eq!(site.get("/", MANUAL).await, "old");
+    let (_, mut upstream) = site.target.next_request().await;
+    assert_eq!(site.get("/", "").await, "old");
+    send(&mut upstream, response("200 OK\r\ncache-control: max-age=600", "new")).await;
+    hold(upstream).await;
+    assert_eq!(site.get("/", "").await, "new");
+}
+
+#[tokio::test]
+async fn a_stale_response_replaces_an_error_only_if_it_allows_that() {
+    for (directives, after_503, after_close) in
+        [("stale-if-error=600", 200, 200), ("public", 503, 200), ("must-revalidate", 503, 502)]
+    {
+        let site = Cached::new(|_| ()).await;
+        site.store_stale(directives).await;
+        let mut client = site.begin("GET /", MANUAL).await;
+        site.target.respond("503 Service Unavailable", "").await;
+        assert_eq!(status(&read_response(&mut client).await.0), after_503, "{directives}");
+        let mut client = site.begin("GET /", MANUAL).await;
+        let close_all = async { while site.target.manual.lock().await.recv().await.is_some() {} };
+        // Reading a response is not cancel-safe, but closing the connections never ends.
+        tokio::select! {
+            (head, _) = read_response(&mut client) => assert_eq!(status(&head), after_close, "{directives}"),
+            () = close_all => unreachable!("the target has stopped"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_unsafe_request_invalidates_its_url_and_the_location_on_its_host() {
+    let site = Cached::new(|_| ()).await;
+    for path in ["/a", "/b", "/c"] {
+        site.get(path, FRESH).await;
+    }
+    let locations = "x-respond: location: /b\r\nx-respond: content-location: http://other.test/c\r\n";
+    read_response(&mut site.begin("DELETE /%61", locations).await).await;
+    let hits = [site.is_hit("/a", "").await, site.is_hit("/b", "").await, site.is_hit("/c", "").await];
+    assert_eq!(hits, [false, false, true]);
+}
+
+#[tokio::test]
+async fn a_purge_removes_exactly_the_responses_that_it_names() {
+    let site = Cached::new(|_| ()).await;
+    let paths = ["/a", "/a?x", "/b/1", "/c"];
+    let cases = [
+        (
+            Purge { urls: patterns(&["https://WEB.test:443/%61"]), ..Purge::default() },
+            [false, true, true, true],
+        ),
+        (
+            Purge { urls: patterns(&["/a?x", "http://other.test/c"]), ..Purge::default() },
+            [true, false, true, true],
+        ),
+        (Purge { prefixes: patterns(&["/b/"]), ..Purge::default() }, [true, true, false, true]),
+        (Purge { tags: vec!["of/c".into()], ..Purge::default() }, [true, true, true, false]),
+        (Purge::default(), [false; 4]),
+    ];
+    for (purge, expected) in cases {
+        for path in paths {
+            site.get(path, &format!("{FRESH}x-respond: cache-tag: all, of{path}\r\n")).await;
+        }
+        site.proxy.purge_cache("other", Purge::default());
+        site.proxy.purge_cache("web", purge.clone());
+        for (path, is_kept) in paths.into_iter().zip(expected) {
+            assert_eq!(site.is_hit(path, "").await, is_kept, "{path} after {purge:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_softly_purged_response_is_validated() {
+    let site = Cached::new(|_| ()).await;
+    site.get("/", &format!("{FRESH}x-respond: etag: \"a\"\r\n")).await;
+    site.proxy.purge_cache("web", Purge { is_soft: true, ..Purge::default() });
+    let (body, _) = tokio::join!(site.get("/", MANUAL), site.target.respond("304 Not Modified", ""));
+    assert!(body == "1" && site.is_hit("/", "").await);
+}
+
+#[tokio::test]
+async fn a_response_that_was_requested_before_a_purge_is_neither_stored_nor_shared_after_it() {
+    let by_tag = Purge { tags: vec!["t".into()], ..Purge::default() };
+    for purge in [Purge::default(), by_tag, Purge { is_soft: true, ..Purge::default() }] {
+        let site = Cached::new(|_| ()).await;
+        let mut early = site.begin("GET /", MANUAL).await;
+        let (_, mut upstream) = site.target.next_request().await;
+        site.proxy.purge_cache("web", purge);
+        assert_eq!(site.get("/", "").await, "1");
+        send(&mut upstream, response("200 OK\r\ncache-control: max-age=600\r\nsurrogate-key: s t", "old"))
+            .await;
+        assert_eq!(read_response(&mut early).await.1, "old");
+        assert_eq!(site.get("/", "").await, "2");
+    }
+}
+
+#[tokio::test]
+async fn a_proxy_that_may_have_missed_a_purge_stops_serving_from_its_cache() {
+    let site = Cached::new(|_| ()).await;
+    let requested_at = Instant::now();
+    site.get("/", FRESH).await;
+    site.proxy.caches().set_synced(None);
+    // An uncacheable response would replace the stored one, and a server error does not.
+    let mut client = loop {
+        let mut client = site.begin("GET /", MANUAL).await;
+        tokio::select! {
+            biased;
+            _ = site.target.respond("503 Service Unavailable", "") => break client,
+            _ = client.readable() => assert_eq!(read_response(&mut client).await.1, "1"),
+        }
+        assert!(requested_at.elapsed() < PURGE_LEASE + TIMEOUT, "the response is still served");
+        tokio::time::sleep(PURGE_LEASE / 20).await;
+    };
+    assert_eq!(status(&read_response(&mut client).await.0), 503);
+    site.proxy.caches().set_synced(Some(Instant::now()));
+    assert_eq!(site.get("/", "").await, "1");
+}
+
+#[tokio::test]
+async fn each_version_of_an_app_is_served_only_its_own_responses() {
+    let mut site = Cached::new(|_| ()).await;
+    let (stable, canary) = (site.app.generation, site.app.generation + 1);
+    assert_eq!(site.get("/", FRESH).await, "1");
+    site.app.generation = canary;
+    site.proxy.prepare(site.app.clone()).await.unwrap();
+    site.proxy.share("web", canary, 50, stable).unwrap();
+    let mut bodies = BTreeSet::new();
+    for host in 10..50 {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, host], 0).into()).unwrap();
+        let mut client = socket.connect(site.listen).await.unwrap();
+        send(&mut client, format!("GET / HTTP/1.1\r\nhost: web.test\r\n{FRESH}\r\n")).await;
+        bodies.insert(read_response(&mut client).await.1);
+    }
+    assert_eq!(Vec::from_iter(bodies), ["1", "2"]);
+    site.proxy.serve("web", stable).unwrap();
+    assert_eq!(site.get("/", FRESH).await, "1");
+}
+
+#[tokio::test]
+async fn a_scan_stays_within_the_memory_and_evicts_neither_the_hot_set_nor_another_group() {
+    const CAPACITY: u64 = 2 << 20;
+    let scanned = Cached::on(proxy_with(|config| config.cache_bytes = Some(CAPACITY)), |_| ()).await;
+    let group = GroupConfig {
+        apps: ["shop".into()].into(),
+        networks: Networks(vec!["127.0.0.0/8".parse().unwrap()]),
+        ..GroupConfig::default()
+    };
+    scanned.proxy.set_groups(BTreeMap::from([("team".to_owned(), group)]));
+    let other = Cached::on(scanned.proxy.clone(), |app| app.app = "shop".into()).await;
+    let page = format!("{FRESH}x-length: 16000\r\n");
+    other.get("/", &page).await;
+    let hot: Vec<_> = (0..20).map(|number| format!("/hot/{number}")).collect();
+    for path in hot.iter().cycle().take(hot.len() * 3) {
+        scanned.get(path, &page).await;
+    }
+    for number in 0..10 * CAPACITY / 16_000 {
+        scanned.get(&format!("/scan/{number}"), &page).await;
+        assert!(scanned.proxy.caches().used_bytes() <= CAPACITY);
+    }
+    assert!(scanned.proxy.caches().used_bytes() > CAPACITY / 4);
+    for path in &hot {
+        assert!(scanned.is_hit(path, "").await, "{path}");
+    }
+    assert!(other.is_hit("/", "").await);
+}

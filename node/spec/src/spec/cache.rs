@@ -1,0 +1,40 @@
+//! The HTTP cache (RFC 9111).
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use crate::units;
+
+/// The cache settings of an app or a route. A response's own cache headers take precedence over the durations.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Cache {
+    /// Size of the largest response body that is stored, in bytes.
+    #[serde(deserialize_with = "units::size")]
+    pub max_object_size: u64,
+    /// Lifetime of a response that states none; zero = it is estimated from `Last-Modified`.
+    #[serde(deserialize_with = "units::duration")]
+    pub default_ttl: Duration,
+    /// Longest lifetime that is estimated from `Last-Modified`; zero = such responses are not stored.
+    #[serde(deserialize_with = "units::duration")]
+    pub heuristic_max: Duration,
+    /// How long a stale response is served while no target responds, unless it forbids that.
+    #[serde(deserialize_with = "units::duration")]
+    pub stale_if_unreachable: Duration,
+    /// How long a request waits for a concurrent one with the same URL, before it goes to a target itself.
+    #[serde(deserialize_with = "units::duration")]
+    pub lock_timeout: Duration,
+}
+
+impl Default for Cache {
+    fn default() -> Self {
+        Self {
+            max_object_size: 8 << 20,
+            default_ttl: Duration::ZERO,
+            heuristic_max: Duration::from_secs(600),
+            stale_if_unreachable: Duration::from_secs(60),
+            lock_timeout: Duration::from_secs(5),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Applies new versions of paused apps where no rollout does: in a process that is draining after a stop signal or a
+//! binary upgrade, and on a node that the app is leaving.
+//!
+//! Sessions there finish with the configuration that they have. But the requests that are held for a paused app have not
+//! begun, and must not reach the old targets after a failover.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use flotilla_proxy::{AppConfig, Phase, Proxy};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_spec::{AppName, AppSpec};
+use tokio::time::{Instant, sleep};
+use tracing::{error, info};
+
+use super::{
+    GenerationKey,
+    translate::{NodeSettings, translate},
+    wasm_modules::ModuleCache,
+};
+use crate::{config::Config, security::DecryptedSecrets};
+
+/// How long a draining process waits for the targets of a paused app's new version to be resolved and health-checked,
+/// before it goes on and possibly releases the app's queued requests.
+const WARM_UP_MAX: Duration = Duration::from_secs(2);
+/// Interval at which a draining process checks whether the targets of a paused app's new version are available.
+const WARM_UP_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Switches the paused apps of a draining proxy process to the versions that the cluster has rolled out since the drain
+/// began.
+pub(crate) struct PausedAppUpdater {
+    proxy: Proxy,
+    settings: NodeSettings,
+    secrets: Arc<DecryptedSecrets>,
+    /// The config generations that this process has tried to switch to; none is tried twice.
+    attempted: Vec<GenerationKey>,
+}
+
+impl PausedAppUpdater {
+    pub(crate) fn new(proxy: Proxy, config: &Config, secrets: Arc<DecryptedSecrets>) -> Self {
+        Self { proxy, settings: NodeSettings::new(config, &secrets), secrets, attempted: Vec::new() }
+    }
+
+    /// Switches each paused app to the config generation that the cluster state marks as serving. `me` is the id of
+    /// this node.
+    pub(crate) async fn update(&mut self, fleet: &Fleet, me: NodeId, paused: &[AppName]) {
+        for app in paused {
+            let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { continue };
+            let key = (app.clone(), generation);
+            let loaded = self.proxy.status_of([app.as_str()]);
+            if loaded.iter().all(|loaded| loaded.generation != generation.0 || loaded.percent < 100)
+                && !self.attempted.contains(&key)
+            {
+                self.attempted.push(key);
+                match self.switch(fleet, me, app, generation).await {
+                    Ok(()) => info!(%app, %generation, "held requests will use the new generation"),
+                    Err(error) => {
+                        error!(%app, %generation, error = format!("{error:#}"), "failed to update a paused app")
+                    }
+                }
+            }
+        }
+    }
+
+    /// Switches a paused app that is no longer assigned to this node, but whose ports are still open, to the config
+    /// generation that serves on the other nodes. Returns whether it has tried; the caller then drains that generation.
+    pub(super) async fn update_leaving(&mut self, fleet: &Fleet, me: NodeId, app: &AppName) -> bool {
+        let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { return false };
+        let (key, loaded) = ((app.clone(), generation), self.proxy.status_of([app.as_str()]));
+        let is_outdated = |loaded: &flotilla_proxy::GenerationStatus| {
+            loaded.generation < generation.0 && loaded.phase != Phase::Prepared
+        };
+        let open: Vec<u16> = loaded.iter().flat_map(|loaded| &loaded.ports).map(|port| port.port).collect();
+        if open.is_empty()
+            || !loaded.iter().all(is_outdated)
+            || fleet.assignment(me, app, generation).is_some()
+            || self.attempted.contains(&key)
+        {
+            return false;
+        }
+        self.attempted.push(key);
+        let switch = async {
+            let ports = same_ports(&fleet.generation(app, generation)?.spec, &open)
+                .context("its ports have changed")?;
+            let started = Instant::now();
+            self.proxy.prepare(self.config(fleet, app, generation, &ports).await?).await?;
+            self.proxy.serve(app.as_str(), generation.0)?;
+            self.warm_up(app, generation, started).await;
+            anyhow::Ok(())
+        };
+        match switch.await {
+            Ok(()) => info!(%app, %generation, "held requests will use the new generation"),
+            Err(error) => {
+                error!(%app, %generation, error = format!("{error:#}"), "failed to update a paused app")
+            }
+        }
+        true
+    }
+
+    async fn switch(
+        &self,
+        fleet: &Fleet,
+        me: NodeId,
+        app: &AppName,
+        generation: GenerationId,
+    ) -> anyhow::Result<()> {
+        let assignment = fleet.assignment(me, app, generation);
+        let ports = &assignment.context("the generation is not assigned to this node")?.ports;
+        let (config, proxy) = (self.config(fleet, app, generation, ports).await?, self.proxy.clone());
+        let started = Instant::now();
+        tokio::task::spawn_blocking(move || proxy.serve_remaining(&proxy.compile(config)?)).await??;
+        self.warm_up(app, generation, started).await;
+        Ok(())
+    }
+
+    async fn config(
+        &self,
+        fleet: &Fleet,
+        app: &AppName,
+        generation: GenerationId,
+        ports: &[u16],
+    ) -> anyhow::Result<AppConfig> {
+        let spec = &fleet.generation(app, generation)?.spec;
+        self.secrets.update(fleet);
+        let code = ModuleCache::default().load(fleet, spec).await.map_err(anyhow::Error::msg)?;
+        Ok(translate(spec, generation, ports, &code, &self.settings))
+    }
+
+    async fn warm_up(&self, app: &AppName, generation: GenerationId, started: Instant) {
+        while !self.is_warm(app, generation, started) && started.elapsed() < WARM_UP_MAX {
+            sleep(WARM_UP_INTERVAL).await;
+        }
+    }
+
+    /// Whether all targets of a config generation are resolved, and each pool has passed a health check since `since`.
+    fn is_warm(&self, app: &AppName, generation: GenerationId, since: Instant) -> bool {
+        let loaded = self.proxy.status_of([app.as_str()]);
+        let mut targets = loaded
+            .iter()
+            .filter(|loaded| loaded.generation == generation.0)
+            .flat_map(|loaded| &loaded.targets);
+        targets.all(|target| !target.endpoints.is_empty())
+            && self.proxy.recheck_pools(app.as_str(), generation.0, since).is_empty()
+    }
+}
+
+/// Returns a port for each listener of `spec` from among the `open` ones; `None` if one would have to be opened.
+fn same_ports(spec: &AppSpec, open: &[u16]) -> Option<Vec<u16>> {
+    let mut allocated =
+        open.iter().copied().filter(|port| spec.listen.iter().all(|listen| listen.port != *port));
+    let port = |listen: &flotilla_spec::Listen| match listen.port {
+        0 => allocated.next(),
+        port => open.contains(&port).then_some(port),
+    };
+    spec.listen.iter().map(port).collect()
+}

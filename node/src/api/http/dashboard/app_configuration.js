@@ -1,0 +1,73 @@
+// The tab with an app's listeners, routes, pools and policies, from its spec. The spec omits settings at their default.
+
+import { code, detail, empty, lines, section, table } from "./components.js";
+import { capitalize, formatPercent } from "./format.js";
+import { assignments, inline, sortedEntries } from "./toml.js";
+
+/** Labels of spec fields. Other fields are labelled with their name. */
+const LABELS = {
+  access: "Access control", balance: "Load balancing", breaker: "Circuit breaker", cache: "Cache", check: "Health check", cors: "CORS",
+  error_page: "Error pages", filter: "Filters", log: "Access log", outlier: "Outlier detection", probe: "Readiness probes",
+  redirect_https: "Redirect to HTTPS", resolve: "DNS resolution", retry: "Retries", tls: "TLS", trace: "Tracing",
+  upstream: "Upstream connections",
+};
+
+const label = (field) => LABELS[field] ?? capitalize(field.replaceAll("_", " "));
+const settings = (fields) => (Object.keys(fields).length ? lines(assignments(fields).map(code)) : "–");
+const asList = (value) => [value ?? []].flat();
+
+export function configurationTab() {
+  return ({ spec }) => {
+    const { name, description, labels, hosts, listen, route, targets, pool, ...policies } = spec;
+    const pools = [...(targets ? [["default", { targets }]] : []), ...Object.entries(pool ?? {})];
+    const policyRows = sortedEntries(policies).map(([field, value]) => ({ key: field, cells: [label(field), policyValue(value)] }));
+    return [
+      section("Listeners", table(["Listener", "Hosts", "Settings"], asList(listen).map(listenerRow))),
+      section("Routes", route ? table(["Route", "Match", "Action", "Policies"], route.map(routeRow)) : empty("No routes. All traffic goes to the app's targets."), route && detail("The first matching route handles a request.")),
+      pools.length > 0 && section("Pools", table(["Pool", "Targets", "Settings"], pools.map(poolRow))),
+      section("Policies", policyRows.length ? table(["Policy", "Settings"], policyRows) : empty("All policies have their defaults."), policyRows.length > 0 && detail("Other settings have their defaults.")),
+    ];
+  };
+}
+
+function policyValue(value) {
+  if (typeof value !== "object") return code(String(value));
+  if (Array.isArray(value)) return lines(value.map((item) => code(inline(item))));
+  return Object.keys(value).length ? settings(value) : "enabled";
+}
+
+function listenerRow(listener, index) {
+  if (typeof listener !== "object") return { key: index, cells: [typeof listener === "number" ? `tcp:${listener}` : listener, "any", "–"] };
+  const { port, protocol = "tcp", hosts, ...rest } = listener;
+  const scheme = (rest.tls && { http: "https", tcp: "tls" }[protocol]) || protocol;
+  return { key: index, cells: [`${scheme}:${port ?? 0}`, lines(hosts ?? ["any"]), settings(rest)] };
+}
+
+function routeRow({ name, match = {}, pool, split, respond, redirect, ...policies }, index) {
+  const conditions = sortedEntries(match).flatMap(condition);
+  return { key: index, cells: [name ?? `route-${index + 1}`, conditions.length ? lines(conditions) : "any request", action({ pool, split, respond, redirect }), settings(policies)] };
+}
+
+function condition([field, value]) {
+  if (field === "headers" || field === "query") return assignments(value).map((text) => [field === "query" ? "query " : "header ", code(text)]);
+  return [[`${{ methods: "method", expr: "expression" }[field] ?? field.replaceAll("_", " ")} `, asList(value).map((item, index) => [index > 0 && " or ", code(item)])]];
+}
+
+function action({ pool, split, respond, redirect }) {
+  if (respond) return `Respond with ${respond.status}`;
+  if (redirect) {
+    const { status = 302, ...location } = redirect;
+    return [`Redirect with ${status}`, settings(location)];
+  }
+  if (!split) return `Forward to pool ${pool ?? "default"}`;
+  const total = Object.values(split).reduce((sum, weight) => sum + weight, 0);
+  return lines(Object.entries(split).map(([name, weight]) => `${formatPercent(weight / total)} to pool ${name}`));
+}
+
+function poolRow([name, { targets, ...rest }]) {
+  const target = (value) => {
+    const { address, ...options } = typeof value === "string" ? { address: value } : value;
+    return [address, Object.keys(options).length > 0 && [" ", code(assignments(options).join(", "))]];
+  };
+  return { key: name, cells: [name, lines(asList(targets).map(target)), settings(rest)] };
+}

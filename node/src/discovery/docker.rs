@@ -1,0 +1,152 @@
+//! Container discovery: the target `docker:app=web` resolves to the running containers with that label. Their addresses
+//! and health come from the local container engine through the Docker API, which Podman also implements.
+
+use std::{collections::BTreeMap, env, net::SocketAddr, path::PathBuf, time::Duration};
+
+use flotilla_proxy::DiscoveredEndpoint;
+use futures_util::{StreamExt as _, stream};
+use tokio::time::sleep;
+
+use super::{
+    Transport,
+    follow::{Snapshot, Watcher},
+};
+
+mod endpoints;
+mod engine;
+mod interfaces;
+
+use endpoints::{Host, Query, endpoint};
+use engine::{Engine, EventStream};
+
+/// How often containers are polled when the Docker engine sends no events.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before subscribing to the Docker engine's events again, after the stream has ended or was refused.
+const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(2);
+/// Debounce delay after a Docker event, because containers often start and stop together.
+const DEBOUNCE: Duration = Duration::from_millis(100);
+/// Default Unix socket paths of Docker and Podman.
+const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
+/// Default Unix socket paths of rootless Docker and Podman, relative to `XDG_RUNTIME_DIR`.
+const ROOTLESS_SOCKETS: [&str; 2] = ["docker.sock", "podman/podman.sock"];
+/// Maximum number of containers that are inspected concurrently.
+const INSPECTIONS_MAX: usize = 16;
+
+/// For each container id: its endpoint, `None` if it is not healthy, or the reason why it has no endpoint.
+type Containers = BTreeMap<String, Result<Option<SocketAddr>, String>>;
+
+pub(super) struct DockerWatcher {
+    query: Query,
+    containers: Containers,
+    /// The Docker engine that containers were last listed from, with its event stream unless the subscription was
+    /// refused; `None` initially and after a failure.
+    connection: Option<(Engine, Option<EventStream>)>,
+}
+
+impl Watcher for DockerWatcher {
+    const SOURCE: &'static str = super::DOCKER;
+    type Settings = ();
+
+    fn new((): &(), query: &str, transport: Transport) -> Result<Self, String> {
+        let query = Query { is_udp: transport == Transport::Udp, ..Query::parse(query)? };
+        Ok(Self { query, containers: Containers::new(), connection: None })
+    }
+
+    async fn next(&mut self) -> anyhow::Result<Snapshot> {
+        let mut connection = self.connection.take();
+        if let Some((_, events)) = &mut connection {
+            if let Some(events) = events
+                && wait_for_change(events).await
+            {
+                sleep(DEBOUNCE).await;
+            } else {
+                connection = None;
+                sleep(RESUBSCRIBE_DELAY).await;
+            }
+        }
+        let (engine, events) = match connection {
+            Some(connection) => connection,
+            None => {
+                let engine = Engine::new(socket_path());
+                // Subscribe before the first listing, so that no later change is missed.
+                let events = engine.events(&self.query.filter()).await.ok();
+                (engine, events)
+            }
+        };
+        self.containers = discover(&engine, &self.query, &self.containers).await?;
+        self.connection = Some((engine, events));
+        Ok(snapshot(&self.containers))
+    }
+}
+
+/// Waits for a Docker event or for the poll interval to elapse. Returns false if the event stream has ended.
+async fn wait_for_change(events: &mut EventStream) -> bool {
+    tokio::select! {
+        is_open = events.wait_for_event() => is_open,
+        () = sleep(POLL_INTERVAL) => true,
+    }
+}
+
+/// Returns the Unix socket in `DOCKER_HOST` if set, otherwise the first default socket that exists.
+fn socket_path() -> PathBuf {
+    let configured = env::var("DOCKER_HOST").ok();
+    let configured = configured.as_deref().and_then(|host| host.strip_prefix("unix://")).map(PathBuf::from);
+    let runtime_dir = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+    let rootless = runtime_dir.iter().flat_map(|dir| ROOTLESS_SOCKETS.map(|socket| dir.join(socket)));
+    let first_default =
+        || DEFAULT_SOCKETS.iter().map(PathBuf::from).chain(rootless).find(|socket| socket.exists());
+    configured.or_else(first_default).unwrap_or_else(|| DEFAULT_SOCKETS[0].into())
+}
+
+/// Returns the running containers that match the query. A container that cannot be inspected keeps its entry from
+/// `previous`, and does not affect the others.
+async fn discover(engine: &Engine, query: &Query, previous: &Containers) -> anyhow::Result<Containers> {
+    let listed = engine.list(&query.filter()).await?;
+    let host = &Host { is_rootless: engine.is_rootless().await, interfaces: interfaces::list() };
+    let resolve = |id: String| async move { (inspect(engine, query, host, &id).await, id) };
+    let mut results: Vec<_> =
+        stream::iter(listed).map(resolve).buffer_unordered(INSPECTIONS_MAX).collect().await;
+    // If the engine stopped responding after the listing, that is an outage, and not a lack of containers. An outage
+    // would keep the containers that have stopped since the previous listing, so there must be none.
+    if results.iter().all(|(result, _)| result.is_err())
+        && previous.keys().all(|known| results.iter().any(|(_, id)| id == known))
+        && let Some((Err(error), _)) = results.pop()
+    {
+        return Err(error);
+    }
+    let or_previous = |(result, id): (anyhow::Result<_>, String)| {
+        let result =
+            result.unwrap_or_else(|error| previous.get(&id).cloned().unwrap_or(Err(format!("{error:#}"))));
+        (id, result)
+    };
+    Ok(results.into_iter().map(or_previous).collect())
+}
+
+/// Determines the endpoint of one container. The outer error is a failed request to the engine; the inner one is the
+/// reason why the container has no endpoint.
+async fn inspect(
+    engine: &Engine,
+    query: &Query,
+    host: &Host,
+    id: &str,
+) -> anyhow::Result<Result<Option<SocketAddr>, String>> {
+    // The container may have been removed after the listing.
+    let Some(mut container) = engine.inspect(id).await? else { return Ok(Ok(None)) };
+    if let Some(owner) = container.network_owner()
+        && let Some(owner) = engine.inspect(owner).await?
+    {
+        container.use_network_of(owner);
+    }
+    Ok(endpoint(&container, query, host))
+}
+
+/// Returns the addresses of the discovered Docker containers as endpoints, or the first container's error if none has a
+/// usable address.
+fn snapshot(containers: &Containers) -> Snapshot {
+    let found: Vec<_> =
+        containers.values().flatten().flatten().copied().map(DiscoveredEndpoint::new).collect();
+    match containers.values().find_map(|result| result.as_ref().err()) {
+        Some(error) if found.is_empty() => Err(error.clone()),
+        Some(_) | None => Ok(found),
+    }
+}

@@ -1,0 +1,219 @@
+//! The loop that all discovery sources share: publish, retry with backoff, and report outages.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use flotilla_proxy::{DiscoveredEndpoint, Endpoints};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tracing::{info, warn};
+
+use super::{Transport, cache::Cache};
+use crate::telemetry::metrics;
+
+/// How long a starting node waits for the first response of a discovery source before it uses the stored endpoints.
+const FIRST_RESPONSE_WAIT: Duration = Duration::from_secs(1);
+/// Backoff after the first failure of a discovery source; doubled for each further one, up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// How long a discovery source must work without failure before its retry backoff is reset. One success is not enough,
+/// because a source may accept every request and then close the connection.
+const BACKOFF_RESET: Duration = Duration::from_secs(30);
+
+/// The endpoints of a target according to its discovery source, or the reason why the target has none.
+pub(super) type Snapshot = Result<Vec<DiscoveredEndpoint>, String>;
+
+/// Watches the endpoints of one target in a service discovery source.
+pub(super) trait Watcher: Sized + Send + 'static {
+    /// The name of the discovery source in targets, logs and metrics.
+    const SOURCE: &'static str;
+    /// The node's settings for the discovery source.
+    type Settings: Send + Sync;
+
+    /// Parses `query`, the part of the target after the name of the source. Performs no I/O.
+    fn new(settings: &Self::Settings, query: &str, transport: Transport) -> Result<Self, String>;
+
+    /// Returns the current endpoints: without waiting for a change on the first call and after an error, and otherwise
+    /// when they may have changed. An error means that the source is unavailable, and says nothing about the endpoints.
+    fn next(&mut self) -> impl Future<Output = anyhow::Result<Snapshot>> + Send;
+}
+
+/// Publishes the discovered endpoints of `target` to the proxy and writes them to the disk cache, until the future is
+/// dropped.
+pub(super) async fn follow<W: Watcher>(
+    watcher: W,
+    target: String,
+    endpoints: Endpoints,
+    cache: Option<Arc<Cache>>,
+) {
+    let (latest, changes) = watch::channel(Vec::new());
+    let Some(cache) = cache else { return publish(watcher, &target, &endpoints, Vec::new(), latest).await };
+    let entry = cache.entry(&target, Transport::of(&endpoints));
+    let stored = entry.load().await;
+    // Storing runs concurrently, so that a slow disk does not delay updates.
+    tokio::join!(
+        publish(watcher, &target, &endpoints, stored.clone(), latest),
+        entry.store_changes(stored, changes)
+    );
+}
+
+async fn publish<W: Watcher>(
+    mut watcher: W,
+    target: &str,
+    endpoints: &Endpoints,
+    stored: Vec<DiscoveredEndpoint>,
+    latest: watch::Sender<Vec<DiscoveredEndpoint>>,
+) {
+    let (mut outage, mut backoff) = (Outage::new(W::SOURCE), Backoff::default());
+    let mut known = stored.len();
+    let mut result = first_result(&mut watcher, endpoints, stored).await;
+    loop {
+        match result {
+            Ok(snapshot) => {
+                if outage.end() {
+                    info!(name = target, "discovery source is available again");
+                }
+                match &snapshot {
+                    Ok(found) => endpoints.set_discovered(found.iter().cloned()),
+                    Err(reason) => endpoints.clear(reason),
+                }
+                let found = snapshot.unwrap_or_default();
+                known = found.len();
+                latest.send_replace(found);
+            }
+            Err(error) => {
+                let error = format!("{error:#}");
+                if outage.record(&error) {
+                    warn!(name = target, error, kept = known, "discovery source is unavailable");
+                }
+                endpoints.set_error(if known == 0 { error } else { with_last_known(&error) });
+                sleep(backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0))).await;
+            }
+        }
+        result = watcher.next().await;
+    }
+}
+
+/// Returns the first result of a service discovery watcher. Publishes the cached endpoints in `stored` if that result
+/// is late or an error.
+async fn first_result(
+    watcher: &mut impl Watcher,
+    endpoints: &Endpoints,
+    stored: Vec<DiscoveredEndpoint>,
+) -> anyhow::Result<Snapshot> {
+    let mut first = pin!(watcher.next());
+    if stored.is_empty() {
+        return first.await;
+    }
+    match timeout(FIRST_RESPONSE_WAIT, &mut first).await {
+        Ok(Ok(snapshot)) => Ok(snapshot),
+        Ok(Err(error)) => {
+            endpoints.set_discovered(stored);
+            Err(error)
+        }
+        Err(_) => {
+            endpoints.set_discovered(stored);
+            endpoints.set_error(with_last_known("the discovery source has not responded yet"));
+            first.await
+        }
+    }
+}
+
+fn with_last_known(error: &str) -> String {
+    format!("{error} (using the last known endpoints)")
+}
+
+/// Tracks whether the discovery source of one target is unavailable, for logs and metrics.
+struct Outage {
+    /// The latest error of the service discovery source; `None` while it is available.
+    error: Option<String>,
+    stale_targets: ::metrics::Gauge,
+    failures: ::metrics::Counter,
+}
+
+impl Outage {
+    fn new(source: &'static str) -> Self {
+        let (stale_targets, failures) = metrics::discovery_failures(source);
+        Self { error: None, stale_targets, failures }
+    }
+
+    /// Records a failure of the discovery source. Returns whether the error differs from the previous one.
+    fn record(&mut self, error: &str) -> bool {
+        self.failures.increment(1);
+        let previous = self.error.replace(error.to_owned());
+        if previous.is_none() {
+            self.stale_targets.increment(1.0);
+        }
+        previous.as_deref() != Some(error)
+    }
+
+    /// Marks the discovery source as available again. Returns whether it was unavailable.
+    fn end(&mut self) -> bool {
+        self.error.take().inspect(|_| self.stale_targets.decrement(1.0)).is_some()
+    }
+}
+
+impl Drop for Outage {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Exponential backoff between the attempts to reach a discovery source.
+#[derive(Default)]
+struct Backoff {
+    /// The time of the latest failure, and the delay that followed it.
+    last: Option<(Instant, Duration)>,
+}
+
+impl Backoff {
+    /// Records a failure at `now`, and returns the delay before the next attempt.
+    fn next(&mut self, now: Instant) -> Duration {
+        let recent = self.last.filter(|(at, _)| now - *at < BACKOFF_RESET);
+        let delay = recent.map_or(BACKOFF_MIN, |(_, delay)| (delay * 2).min(BACKOFF_MAX));
+        self.last = Some((now, delay));
+        delay
+    }
+}
+
+/// Keeps a minimum interval between the starts of two requests. A request that follows a long one is not delayed.
+#[derive(Default)]
+pub(super) struct RateLimit {
+    next_at: Option<Instant>,
+}
+
+impl RateLimit {
+    /// Waits until a request may start, and delays the following one until `interval` has passed.
+    pub(super) async fn acquire(&mut self, interval: Duration) {
+        if let Some(at) = self.next_at {
+            sleep_until(at).await;
+        }
+        self.next_at = Some(Instant::now() + interval);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_doubles_up_to_its_maximum_and_is_reset_after_a_time_without_failures() {
+        let (mut backoff, start) = (Backoff::default(), Instant::now());
+        let delays =
+            [0, 1, 2, 3, 5, 9, 14, 60].map(|at| backoff.next(start + Duration::from_secs(at)).as_millis());
+        assert_eq!(delays, [250, 500, 1000, 2000, 4000, 5000, 5000, 250]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_rate_limit_delays_only_a_request_that_follows_a_short_one() {
+        let (mut limit, start, second) = (RateLimit::default(), Instant::now(), Duration::from_secs(1));
+        let mut starts = Vec::new();
+        for duration in [10, 0, 0] {
+            limit.acquire(second).await;
+            starts.push(start.elapsed().as_secs());
+            sleep(second * duration).await;
+        }
+        assert_eq!(starts, [0, 10, 11]);
+    }
+}

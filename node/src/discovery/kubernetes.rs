@@ -1,0 +1,229 @@
+//! Kubernetes discovery: the target `k8s:NAMESPACE/SERVICE:PORT` resolves to the endpoints in the `EndpointSlices` of a
+//! Service. They are listed once and then watched, as in "Efficient detection of changes" of the Kubernetes API concepts.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use bytes::BytesMut;
+use flotilla_proxy::upstream::one_shot::ResponseBody;
+use flotilla_spec::KubernetesService;
+use http::StatusCode;
+use http_body_util::BodyExt as _;
+use serde::Deserialize;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout_at},
+};
+
+use self::slices::{EndpointSlice, Metadata};
+use super::{
+    Transport,
+    client::{Client, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT, has_status, percent_encode},
+    follow::{RateLimit, Snapshot, Watcher},
+};
+use crate::config::KubernetesSection;
+
+mod kubeconfig;
+mod slices;
+
+/// The time after which the Kubernetes API server is asked to end a watch. A watch that stays open much longer is on a
+/// dead connection, so this bounds the time to detect one.
+const WATCH_DURATION: Duration = Duration::from_secs(30);
+/// Minimum interval between two watch requests, in case the API server ends each of them immediately.
+const WATCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+pub(super) struct KubernetesWatcher {
+    settings: KubernetesSection,
+    service: KubernetesService,
+    transport: Transport,
+    /// The `EndpointSlices` of the Service, by name.
+    slices: BTreeMap<String, EndpointSlice>,
+    /// The Kubernetes resource version from which the next watch resumes; `None` if the `EndpointSlices` must be listed
+    /// first.
+    version: Option<String>,
+    watch: Option<Watch>,
+    rate_limit: RateLimit,
+}
+
+/// The response to a Kubernetes watch request: a stream of JSON events, one per line.
+struct Watch {
+    body: ResponseBody,
+    /// Received bytes that have not been parsed yet.
+    buffer: BytesMut,
+    deadline: Instant,
+    /// The URL of the API server, for error messages.
+    server: String,
+}
+
+#[derive(Deserialize)]
+struct SliceList {
+    metadata: Metadata,
+    items: Option<Vec<EndpointSlice>>,
+}
+
+/// An event in a Kubernetes watch of `EndpointSlices`.
+#[derive(Deserialize)]
+#[serde(tag = "type", content = "object", rename_all = "UPPERCASE")]
+enum Event {
+    Added(EndpointSlice),
+    Modified(EndpointSlice),
+    Deleted(EndpointSlice),
+    /// A Kubernetes bookmark event. It only advances the resource version, so that a watch of an unchanged Service can
+    /// be resumed.
+    Bookmark {
+        metadata: Metadata,
+    },
+    Error {
+        #[serde(default)]
+        code: u16,
+        #[serde(default)]
+        message: String,
+    },
+}
+
+impl Watcher for KubernetesWatcher {
+    const SOURCE: &'static str = "k8s";
+    type Settings = KubernetesSection;
+
+    fn new(settings: &KubernetesSection, query: &str, transport: Transport) -> Result<Self, String> {
+        Ok(Self {
+            settings: settings.clone(),
+            service: KubernetesService::parse(query)?,
+            transport,
+            slices: BTreeMap::new(),
+            version: None,
+            watch: None,
+            rate_limit: RateLimit::default(),
+        })
+    }
+
+    async fn next(&mut self) -> anyhow::Result<Snapshot> {
+        // After a failure the slices are listed again: the API server may have been restored from a backup, and a watch
+        // from a version that it has not reached yet would report nothing.
+        self.wait_for_change().await.inspect_err(|_| self.version = None)?;
+        Ok(slices::endpoints(self.slices.values(), &self.service, self.transport))
+    }
+}
+
+impl KubernetesWatcher {
+    /// Returns once the Kubernetes `EndpointSlices` have been listed, or a watch event has changed them.
+    async fn wait_for_change(&mut self) -> anyhow::Result<()> {
+        loop {
+            let Some(mut watch) = self.watch.take() else {
+                let must_list = self.version.is_none();
+                self.connect().await?;
+                if must_list {
+                    return Ok(());
+                }
+                continue;
+            };
+            let applied = watch
+                .next_events()
+                .await
+                .and_then(|events| events.map(|events| self.apply(events)).transpose());
+            let applied =
+                applied.with_context(|| format!("failed to watch EndpointSlices at {}", watch.server))?;
+            if applied.is_some() && self.version.is_some() {
+                self.watch = Some(watch);
+            }
+            if applied == Some(true) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Lists the Kubernetes `EndpointSlices` if necessary, and starts a watch. The credentials are reloaded, because
+    /// tokens are rotated.
+    async fn connect(&mut self) -> anyhow::Result<()> {
+        self.rate_limit.acquire(WATCH_INTERVAL_MIN).await;
+        let settings = self.settings.clone();
+        let client = spawn_blocking(move || kubeconfig::client(&settings)).await??;
+        let KubernetesService { namespace, name, port: _ } = &self.service;
+        let path = format!(
+            "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3D{name}"
+        );
+        let version = match self.version.take() {
+            Some(version) => version,
+            None => self
+                .list(&client, &path)
+                .await
+                .with_context(|| format!("failed to list EndpointSlices at {client}"))?,
+        };
+        let path = format!(
+            "{path}&watch=true&allowWatchBookmarks=true&timeoutSeconds={}&resourceVersion={}",
+            WATCH_DURATION.as_secs(),
+            percent_encode(&version)
+        );
+        match client.stream(&path).await {
+            Ok(body) => {
+                let deadline = Instant::now() + WATCH_DURATION + RESPONSE_TIMEOUT;
+                self.watch =
+                    Some(Watch { body, buffer: BytesMut::new(), deadline, server: client.to_string() });
+                self.version = Some(version);
+                Ok(())
+            }
+            // The resource version has expired, so the next attempt lists the slices.
+            Err(error) if has_status(&error, StatusCode::GONE) => Ok(()),
+            Err(error) => Err(error.context(format!("failed to watch EndpointSlices at {client}"))),
+        }
+    }
+
+    /// Replaces the known `EndpointSlices` with a new list from the Kubernetes API, and returns the resource version of
+    /// that list.
+    async fn list(&mut self, client: &Client, path: &str) -> anyhow::Result<String> {
+        let SliceList { metadata, items } = client.get(path, Duration::ZERO).await?.into_body();
+        self.slices = items.into_iter().flatten().map(|slice| (slice.metadata.name.clone(), slice)).collect();
+        Ok(metadata.resource_version)
+    }
+
+    /// Applies Kubernetes watch events to the known `EndpointSlices`, and returns whether any event was a change.
+    fn apply(&mut self, events: Vec<Event>) -> anyhow::Result<bool> {
+        let mut has_changed = false;
+        for event in events {
+            has_changed |= matches!(event, Event::Added(_) | Event::Modified(_) | Event::Deleted(_));
+            match event {
+                Event::Added(slice) | Event::Modified(slice) => {
+                    self.version = Some(slice.metadata.resource_version.clone());
+                    self.slices.insert(slice.metadata.name.clone(), slice);
+                }
+                Event::Deleted(slice) => {
+                    self.slices.remove(&slice.metadata.name);
+                    self.version = Some(slice.metadata.resource_version);
+                }
+                Event::Bookmark { metadata } => self.version = Some(metadata.resource_version),
+                Event::Error { code, .. } if code == StatusCode::GONE.as_u16() => {
+                    self.version = None;
+                    break;
+                }
+                Event::Error { code, message } => bail!("status {code}: {}", message.escape_debug()),
+            }
+        }
+        Ok(has_changed)
+    }
+}
+
+impl Watch {
+    /// Waits for at least one complete Kubernetes watch event, and returns all that have arrived; `None` if the API
+    /// server has ended the watch.
+    async fn next_events(&mut self) -> anyhow::Result<Option<Vec<Event>>> {
+        loop {
+            let frame =
+                timeout_at(self.deadline, self.body.frame()).await.map_err(|_| anyhow!("timed out"))?;
+            let Some(frame) = frame else { return Ok(None) };
+            let Ok(data) = frame?.into_data() else { continue };
+            ensure!(self.buffer.len() + data.len() <= RESPONSE_BYTES_MAX, "an event is too large");
+            let complete =
+                data.iter().rposition(|byte| *byte == b'\n').map(|end| self.buffer.len() + end + 1);
+            self.buffer.extend_from_slice(&data);
+            if let Some(length) = complete {
+                let lines = self.buffer.split_to(length);
+                let events =
+                    serde_json::Deserializer::from_slice(&lines).into_iter().collect::<Result<_, _>>();
+                return events.map(Some).context("invalid event");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

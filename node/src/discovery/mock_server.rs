@@ -1,0 +1,31 @@
+//! A scripted HTTP server for the responses that a real discovery source cannot be made to send in a test.
+
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+};
+
+pub(super) struct MockServer(TcpListener);
+
+impl MockServer {
+    pub(super) async fn start() -> Self {
+        Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
+    }
+
+    pub(super) fn url(&self) -> String {
+        format!("http://{}", self.0.local_addr().unwrap())
+    }
+
+    /// Accepts a request whose target must end with `suffix`, and sends `HTTP/1.1 ` followed by `response`. The body ends
+    /// when the returned connection is dropped.
+    pub(super) async fn respond(&self, suffix: &str, response: &str) -> TcpStream {
+        let mut stream = BufReader::new(self.0.accept().await.unwrap().0);
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            assert_ne!(stream.read_line(&mut head).await.unwrap(), 0, "{head}");
+        }
+        assert!(head.contains(&format!("{suffix} HTTP/1.1\r\n")), "expected {suffix} in {head}");
+        stream.write_all(format!("HTTP/1.1 {response}").as_bytes()).await.unwrap();
+        stream.into_inner()
+    }
+}

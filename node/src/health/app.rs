@@ -1,0 +1,142 @@
+//! The health of an app, judged on the nodes that have a current report. A node that is down is a problem of that node,
+//! and does not degrade its apps.
+
+use flotilla_api::v1;
+use flotilla_raft_store::{App, Fleet, Rollout};
+
+use super::{
+    ExpiredCertificates,
+    instance::{self, Cause, Instance, InstanceState},
+    node,
+};
+use crate::cluster::observed::ObservedState;
+
+/// An app with its state on each node that should serve it.
+pub(super) struct AppAssessment<'a> {
+    pub(super) name: &'a str,
+    pub(super) app: &'a App,
+    /// The rollout of the app's most recently applied version.
+    pub(super) rollout: Option<&'a Rollout>,
+    pub(super) suspension: v1::Suspension,
+    /// The app's health on each node that should serve it, sorted by node name.
+    pub(super) instances: Vec<Instance<'a>>,
+    has_leader: bool,
+}
+
+/// Returns the health of one app on all of its nodes. `observed` holds the nodes' status reports; `None` if there is no
+/// leader.
+pub(crate) fn app_health(
+    fleet: &Fleet,
+    observed: Option<&ObservedState>,
+    app: &App,
+    suspension: Option<v1::Suspension>,
+    expired: &ExpiredCertificates<'_>,
+) -> v1::AppHealth {
+    assess(fleet, observed, app, suspension).to_pb(expired)
+}
+
+pub(super) fn assess<'a>(
+    fleet: &'a Fleet,
+    observed: Option<&'a ObservedState>,
+    app: &'a App,
+    suspension: Option<v1::Suspension>,
+) -> AppAssessment<'a> {
+    let name = &app.spec.name;
+    let instance = |(node, member)| {
+        let newest = fleet.newest_serving_generation(node, name)?;
+        Some(instance::assess(fleet, app, (member, node::status(fleet, observed, node)), newest))
+    };
+    let mut instances: Vec<_> = fleet.current_members().filter_map(instance).collect();
+    instances.sort_by_key(|instance| instance.node);
+    AppAssessment {
+        name: name.as_str(),
+        app,
+        rollout: fleet.rollouts.get(&(name.clone(), app.wanted)).map(|rollout| &**rollout),
+        suspension: suspension.unwrap_or_default(),
+        instances,
+        has_leader: observed.is_some(),
+    }
+}
+
+impl<'a> AppAssessment<'a> {
+    /// Whether the app is expected to serve clients. Otherwise failing targets are not a problem.
+    pub(super) fn is_in_service(&self) -> bool {
+        !self.app.deleted && self.suspension.pause.is_none() && self.suspension.maintenance.is_none()
+    }
+
+    /// Returns the app's health on each node that has recently sent a status report to the leader.
+    pub(super) fn reported(&self) -> impl Iterator<Item = &Instance<'a>> + Clone {
+        self.instances.iter().filter(|instance| instance.state != InstanceState::Unknown)
+    }
+
+    /// Whether the app is down only because the nodes that should serve it have failed.
+    pub(super) fn is_down_with_its_nodes(&self) -> bool {
+        self.is_in_service() && self.is_down() && self.instances.iter().all(|one| one.cause == Cause::Node)
+    }
+
+    /// Whether the app is known to be down: no node is serving it or preparing to serve it.
+    pub(super) fn is_down(&self) -> bool {
+        let is_lost = |instance: &Instance<'_>| match instance.state {
+            InstanceState::Down => true,
+            InstanceState::Unknown => instance.cause != Cause::None,
+            InstanceState::Healthy | InstanceState::Degraded | InstanceState::Pending => false,
+        };
+        let is_starting = self.instances.is_empty()
+            && self.rollout.is_some_and(|rollout| rollout.from.is_none() && !rollout.state.is_finished());
+        self.has_leader && !is_starting && self.instances.iter().all(is_lost)
+    }
+
+    /// Explains why no node serves the app.
+    pub(super) fn down_reason(&self) -> &str {
+        let failed_rollout =
+            self.rollout.filter(|rollout| self.app.serving.is_none() && !rollout.reason.is_empty());
+        match (self.reported().next(), failed_rollout) {
+            (Some(instance), _) => &instance.reason,
+            (None, _) if !self.instances.is_empty() => "none of its nodes is running",
+            (None, Some(rollout)) => &rollout.reason,
+            (None, None) => "no node is eligible for it",
+        }
+    }
+
+    fn count(&self, states: &[InstanceState]) -> u32 {
+        let count = self.instances.iter().filter(|instance| states.contains(&instance.state)).count();
+        u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn to_pb(&self, expired: &ExpiredCertificates<'_>) -> v1::AppHealth {
+        let nodes_serving = self.count(&[InstanceState::Healthy, InstanceState::Degraded]);
+        let nodes_unknown = self.count(&[InstanceState::Unknown]);
+        let impaired =
+            self.reported().find(|one| matches!(one.state, InstanceState::Degraded | InstanceState::Down));
+        let (state, reason) = match impaired {
+            _ if self.app.deleted => ("deleting", String::new()),
+            _ if !self.has_leader => ("unknown", "there is no leader".to_owned()),
+            _ if self.suspension.pause.is_some() => ("paused", String::new()),
+            _ if self.suspension.maintenance.is_some() => ("maintenance", String::new()),
+            _ if self.is_down() => ("down", self.down_reason().to_owned()),
+            Some(instance) => ("degraded", format!("{}: {}", instance.node, instance.reason)),
+            None if nodes_serving > 0 => match expired.of(self.name) {
+                Some(certificate) => ("degraded", format!("certificate {certificate} has expired")),
+                None => ("healthy", String::new()),
+            },
+            None if nodes_unknown > 0 && self.reported().next().is_none() => {
+                ("unknown", "its nodes have not reported yet".to_owned())
+            }
+            None => ("pending", "it is not serving yet".to_owned()),
+        };
+        let node = |instance: &Instance<'_>| v1::AppNodeHealth {
+            node: instance.node.to_owned(),
+            state: instance.state.name().to_owned(),
+            reason: instance.reason.clone(),
+        };
+        v1::AppHealth {
+            name: self.name.to_owned(),
+            state: state.to_owned(),
+            reason,
+            nodes_serving,
+            nodes_unknown,
+            nodes_desired: u32::try_from(self.instances.len()).unwrap_or(u32::MAX),
+            nodes: self.instances.iter().map(node).collect(),
+        }
+    }
+}

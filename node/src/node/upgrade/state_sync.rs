@@ -1,0 +1,80 @@
+//! Lets the old process of a binary upgrade fetch the cluster state that the new process serves, over a local socket.
+//!
+//! The old process needs it only for apps that are paused. It sends the Raft log index of the state that it has, as eight
+//! bytes. The reply is the encoded state, or empty if its index is the same.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use flotilla_raft_store::{
+    Fleet, LastKnownGood,
+    codec::{decode_fleet, encode_fleet},
+};
+use rustix::process::geteuid;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UnixStream,
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tracing::{debug, warn};
+
+use crate::host::local_socket::{address, check_peer_uid, listen};
+
+const SOCKET: &str = "served-state";
+/// Timeout for one transfer of the cluster state between the new and the old process of a binary upgrade.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay after a failure to accept a connection.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Sends the cluster state that this node serves to each old process of a binary upgrade that requests it, until the
+/// future is dropped.
+pub(in super::super) async fn publish(
+    data_dir: PathBuf,
+    served: watch::Receiver<LastKnownGood>,
+) -> anyhow::Result<()> {
+    let listener = match listen(&data_dir, SOCKET) {
+        Ok(listener) => listener,
+        Err(error) => {
+            warn!(%error, "failed to listen for draining processes: they will not see new versions of paused apps");
+            return std::future::pending().await;
+        }
+    };
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(RETRY_DELAY).await;
+            continue;
+        };
+        let result = timeout(TIMEOUT, respond(stream, &served)).await;
+        if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            debug!(%error, "failed to send the cluster state to a draining process");
+        }
+    }
+}
+
+/// Fetches the cluster state from the process that has replaced this one in a binary upgrade; `None` if its Raft log
+/// index is still `known_index`.
+pub(super) async fn fetch(data_dir: &Path, known_index: u64) -> anyhow::Result<Option<Fleet>> {
+    let exchange = async {
+        let mut stream = UnixStream::connect_addr(&address(data_dir, SOCKET)?.into()).await?;
+        check_peer_uid(&stream, geteuid().as_raw())?;
+        stream.write_u64(known_index).await?;
+        let mut encoded = Vec::new();
+        stream.read_to_end(&mut encoded).await.map(|_| encoded)
+    };
+    let encoded = timeout(TIMEOUT, exchange).await.context("the serving process does not respond")??;
+    Ok(if encoded.is_empty() { None } else { Some(decode_fleet(&encoded)?) })
+}
+
+async fn respond(mut stream: UnixStream, served: &watch::Receiver<LastKnownGood>) -> std::io::Result<()> {
+    check_peer_uid(&stream, geteuid().as_raw())?;
+    let known_index = stream.read_u64().await?;
+    let LastKnownGood { identity, fleet } = served.borrow().clone();
+    if fleet.index == known_index {
+        return Ok(());
+    }
+    stream.write_all(&encode_fleet(&fleet.node_view(identity.node))).await
+}

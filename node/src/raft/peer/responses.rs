@@ -1,0 +1,35 @@
+//! Tracks which followers do not respond to the leader's Raft messages.
+//!
+//! Status reports travel in the other direction, so they still arrive from a node whose firewall blocks the cluster port.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_raft_store::NodeId;
+use tokio::time::Instant;
+
+/// For each follower, when the leader sent the oldest AppendEntries request that has had no response since.
+#[derive(Default)]
+pub(crate) struct PendingAppends(Mutex<BTreeMap<NodeId, Instant>>);
+
+impl PendingAppends {
+    pub(super) fn record_request(&self, node: NodeId) {
+        self.lock().entry(node).or_insert_with(Instant::now);
+    }
+
+    pub(super) fn record_response(&self, node: NodeId) {
+        self.lock().remove(&node);
+    }
+
+    /// Returns the followers that have not responded to the leader's AppendEntries requests for longer than `limit`.
+    pub(crate) fn overdue(&self, limit: Duration) -> BTreeSet<NodeId> {
+        self.lock().iter().filter(|(_, since)| since.elapsed() > limit).map(|(node, _)| *node).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
