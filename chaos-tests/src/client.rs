@@ -1,4 +1,4 @@
-//! Single requests, for tests that check one response rather than a load.
+//! Test helpers that send a single request, for tests that check one response rather than generate load.
 
 use std::{io, net::SocketAddr, time::Duration};
 

@@ -37,8 +37,8 @@ impl fmt::Display for Estimate {
     }
 }
 
-/// Returns how many of `count` samples lie beyond each bound of the median's confidence interval. Each sample is below
-/// the true median with probability 1/2, like a coin toss.
+/// Returns how many of `count` samples lie beyond each bound of the median's confidence interval. The number follows
+/// from the binomial distribution, because each sample is below the true median with probability 1/2.
 fn samples_per_tail(count: u32) -> usize {
     // The probability of exactly `heads` heads, as a logarithm: in a long series, that of zero heads underflows a float.
     let (mut exactly, mut at_most) = (-f64::from(count), 0.0);

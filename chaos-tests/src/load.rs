@@ -127,7 +127,7 @@ pub struct RunningLoad {
 }
 
 impl RunningLoad {
-    /// Number of operations that have finished so far, including failed ones.
+    /// Number of operations that the load generator has finished so far, including failed ones.
     pub fn finished(&self) -> u64 {
         self.finished.load(Ordering::Relaxed)
     }

@@ -48,7 +48,7 @@ ssize_t getrandom(void *to, size_t length, unsigned flags) { memset(to, atoi(get
 
 #[derive(Clone, Copy, Debug)]
 enum Scenario {
-    /// A simulation scenario with only such faults as Raft tolerates.
+    /// A simulation scenario that injects only faults that Raft tolerates.
     Faults,
     /// A simulation scenario with faults that make the nodes' Raft logs diverge.
     Disaster,

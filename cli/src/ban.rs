@@ -39,7 +39,7 @@ pub(crate) struct AddArgs {
     /// How long the ban lasts, up to 365d
     #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// A note that `ban list` shows
+    /// Reason for the ban, shown by `ban list`
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Ban a network even if it contains a node, a load balancer or a trusted proxy; the latter two stay exempt
@@ -55,7 +55,7 @@ pub(crate) struct AddArgs {
 pub(crate) struct RemoveArgs {
     #[command(flatten)]
     selection: Selection,
-    /// Remove all bans from the app of --app; without --app, every ban in the fleet
+    /// Remove all bans of the app given with --app; without --app, every ban in the fleet
     #[arg(long, conflicts_with_all = ["networks", "file"])]
     all: bool,
 }

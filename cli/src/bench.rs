@@ -45,7 +45,7 @@ pub(crate) enum BenchCommand {
 pub(crate) struct PingArgs {
     #[command(flatten)]
     at: ConnectArgs,
-    /// Number of exchanges
+    /// Number of request-response exchanges
     #[arg(short, default_value = "10", value_name = "COUNT")]
     n: NonZeroU64,
     /// Size of the TCP payload in bytes
@@ -90,7 +90,7 @@ pub(crate) struct SimulateArgs {
     /// Stop after this long
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     duration: Option<Duration>,
-    /// Total exchanges per second across all clients [default: as many as possible]
+    /// Total requests (or TCP round trips) per second across all clients [default: as many as possible]
     #[arg(long, value_name = "COUNT")]
     rate: Option<NonZeroU32>,
     /// Size of each payload in bytes; over HTTP it is sent as a POST with a body instead of a GET [default: 64 for TCP]

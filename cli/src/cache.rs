@@ -31,10 +31,10 @@ pub(crate) struct PurgeArgs {
     /// URL as clients request it, with its query; a path alone applies to all hosts
     #[arg(long = "url", value_name = "URL")]
     urls: Vec<String>,
-    /// Beginning of URLs, in the same form
+    /// Purge URLs that start with this prefix, written in the same form as --url
     #[arg(long = "prefix", value_name = "URL")]
     prefixes: Vec<String>,
-    /// Value in the Cache-Tag or Surrogate-Key header of responses
+    /// Purge responses with this value in their Cache-Tag or Surrogate-Key header
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// Only mark the responses stale, so that they can be revalidated or served stale

@@ -77,7 +77,7 @@ pub(crate) struct ImportArgs {
     /// File with the certificate and its chain, or - for stdin
     #[arg(long, value_name = "FILE")]
     cert: String,
-    /// File with the private key, if it is not in the same file
+    /// File with the private key, if it is not in the --cert file
     #[arg(long, value_name = "FILE")]
     key: Option<String>,
 }

@@ -43,12 +43,13 @@ use dial::{Dialer, SLOW_HANDSHAKE};
 
 /// How long a TLS handshake may take before the next node is tried. Slow nodes get more time if no other one responds.
 const FAILOVER_AFTER: Duration = Duration::from_secs(2);
-/// Timeout for one attempt of a call, so that a stuck node cannot use up the whole `--timeout`.
+/// Timeout for one attempt of the CLI's gRPC call to a node, so that a stuck node cannot use up the whole `--timeout`.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval and timeout of HTTP/2 keep-alives. A watch stream may be idle for minutes; keep-alives detect a dead node
 /// within seconds.
 const KEEPALIVE: Duration = Duration::from_secs(3);
-/// Backoff before the first retry of a write. It doubles with each retry, up to [`RETRY_MAX`].
+/// Backoff before the CLI's first retry of a request that changes the cluster state. It doubles with each retry, up to
+/// [`RETRY_MAX`].
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 /// Maximum backoff between the CLI's retries of a write request.
 const RETRY_MAX: Duration = Duration::from_secs(1);
@@ -76,7 +77,7 @@ type ErasedCall<'a> = dyn Fn(Channel) -> Pin<Box<dyn Future<Output = Result<(), 
 pub(crate) struct Client {
     nodes: Vec<Node>,
     dialer: Dialer,
-    /// Index of the node to try first: the one that responded last.
+    /// Index of the node to which the CLI sends a request first: the one that responded last.
     preferred: AtomicUsize,
     /// Random id of this CLI client, which is part of the ids that the cluster uses to deduplicate its requests.
     client_id: String,
@@ -104,11 +105,11 @@ struct Node {
 
 /// Why a node is currently unable to handle a request.
 enum Unavailable {
-    /// Connecting failed, so the request was never sent. Holds the reason.
+    /// The CLI failed to connect to the node, so the request was never sent. Holds the reason.
     ConnectFailed(String),
     /// The CLI's gRPC request was sent and its outcome is unknown, or the node returned a retryable error.
     Transient(Status),
-    /// The node is not a member of any cluster.
+    /// The node that the CLI contacted is not a member of any cluster.
     NoCluster(Status),
     /// Something other than a node's gRPC API is listening at the address.
     WrongService(WrongService),
@@ -525,7 +526,8 @@ fn no_address_failure() -> Failure {
     )
 }
 
-/// Combines the errors of all nodes into one failure. An error returned by a node takes precedence over connection errors.
+/// Combines the errors that the CLI got for each node it tried into one failure. An error returned by a node takes
+/// precedence over connection errors.
 async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
     let node_status = errors.iter().find_map(|(_, error)| match error {
         Unavailable::Transient(status) if exit::server_code(status).is_some() => Some(status.clone()),

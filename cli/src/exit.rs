@@ -26,7 +26,8 @@ pub(crate) enum Exit {
     Conflict = 5,
     /// The named app, version, node or other object does not exist.
     NotFound = 6,
-    /// A change was accepted, but its rollout, drain or deletion has not finished within `--timeout`. It continues.
+    /// The exit code when a change was accepted, but its rollout, drain or deletion has not finished within
+    /// `--timeout`. The operation continues in the cluster.
     InProgress = 7,
     /// The exit code of `app plan --exit-code` when applying the specs would change something.
     Pending = 10,

@@ -1,4 +1,4 @@
-//! `flotilla explain CODE`
+//! `flotilla explain CODE`: prints the explanation of an error code.
 
 use serde_json::json;
 

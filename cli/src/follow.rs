@@ -32,7 +32,8 @@ use crate::{
 const WATCHES_MAX: usize = 64;
 /// Delay before a broken watch stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
-/// How long "not found" errors are retried, because the queried node may not have applied the change yet.
+/// How long the CLI retries "not found" errors when it follows a rollout, because the queried node may not have applied
+/// the change yet.
 const NOT_FOUND_GRACE: Duration = Duration::from_secs(5);
 
 /// Identifies a rollout by its app and the config version (generation) that it rolls out.

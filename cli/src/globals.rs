@@ -62,7 +62,8 @@ pub(crate) struct GlobalArgs {
     regions: Vec<(String, Vec<String>)>,
     /// The CLI context that `--context` names, whose client certificate is used; `None` = the default context.
     context: Option<String>,
-    /// The credentials obtained with the token in the environment, if they replace those of the user's contexts.
+    /// The CLI's credentials if it obtained them with a token from the environment. They are then used instead of the
+    /// user's saved CLI contexts.
     token_context: Option<store::Context>,
     /// The file to write the command's output to, if the CLI flag `-o` was given a path instead of an output format.
     pub(crate) output_file: Option<PathBuf>,

@@ -46,8 +46,9 @@ async fn query_older_node(channel: Channel) -> Result<HealthReply, Status> {
     Ok(from_older_leader(&status, &apps, &targets, &balancers))
 }
 
-/// Adds the health to apps that lack it because the leader is older than version 0.3, and returns the names of the
-/// nodes that are down in that case. If the health is not available, the apps stay as they are.
+/// Fills in the health of apps whose status lacks it because the leader is older than version 0.3. Returns the names of
+/// the nodes that are down, or an empty list if nothing was missing. If the health is not available, the apps are left
+/// unchanged.
 pub(crate) async fn add_if_missing(client: &Client, apps: &mut [App]) -> Vec<String> {
     if apps.iter().all(|app| app.health.is_some() || app.unreported) {
         return Vec::new();

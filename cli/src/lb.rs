@@ -56,15 +56,15 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum ExportFormat {
-    /// haproxy.cfg
+    /// A haproxy.cfg file for HAProxy
     Haproxy,
     /// nginx.conf, with the stream module
     Nginx,
-    /// A bootstrap config, or load assignments for a path_config_source
+    /// An Envoy bootstrap config, or load assignments for a path_config_source
     Envoy,
-    /// Services, their endpoints and their states
+    /// JSON with the services, their endpoints and the endpoints' states
     Json,
-    /// The nodes' metrics ports, for file_sd_configs
+    /// The nodes' metrics ports, for `file_sd_configs` in Prometheus
     PrometheusSd,
 }
 

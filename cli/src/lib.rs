@@ -215,8 +215,8 @@ fn supports_multiple_regions(command: &CliCommand) -> bool {
     )
 }
 
-/// Whether a CLI subcommand defaults to the user's saved cluster connection (context) if there is only one. The other
-/// subcommands contact no cluster, or act on one specific node, which is the local one unless the user names another.
+/// Whether a CLI subcommand defaults to the saved context (cluster connection) when exactly one is saved. False for
+/// subcommands that contact no cluster, and for those that act on one specific node and default to the local one.
 fn uses_only_context(command: &CliCommand) -> bool {
     use self::{app::AppCommand as App, cluster::ClusterCommand as Cluster, node::NodeCommand as Node};
     match command {

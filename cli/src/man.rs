@@ -1,4 +1,4 @@
-//! `flotilla man DIR`
+//! `flotilla man DIR`: writes the CLI's man pages to a directory.
 
 use std::{fs, path::PathBuf};
 

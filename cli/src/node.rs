@@ -75,7 +75,7 @@ pub(crate) struct RunArgs {
     /// Region that the node runs in, such as a data center or a cloud region
     #[arg(long, env = "FLOTILLA_REGION")]
     region: Option<String>,
-    /// Failure domain inside the region
+    /// Availability zone of the node: its failure domain inside the region
     #[arg(long, env = "FLOTILLA_ZONE")]
     zone: Option<String>,
     /// Node label, which `placement.require` can match; may be repeated

@@ -61,7 +61,7 @@ pub(crate) struct Args {
     /// Directory of specs (TOML, YAML, JSON); several directories are applied as one set
     #[arg(value_name = "DIR", required = true)]
     folders: Vec<String>,
-    /// Name of this sync; it is set as the `synced-from` label of the apps
+    /// Name of this `flotilla sync` instance; it is set as the `synced-from` label of the apps
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Delete apps with this sync's label that are no longer in the directory, once all other apps are serving

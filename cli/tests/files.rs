@@ -1,4 +1,4 @@
-//! Spec and config files with various encodings and names, and reloading when they change.
+//! Tests how the CLI reads spec and config files with various encodings and names, and reloads them when they change.
 
 #![allow(
     clippy::disallowed_methods,

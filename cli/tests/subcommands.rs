@@ -1,4 +1,4 @@
-//! CLI subcommands against fake nodes with scripted responses: exit codes, retries, broken watches.
+//! Tests CLI subcommands against fake nodes with scripted responses: exit codes, retries and interrupted watch streams.
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,8 +1,9 @@
-//! The node agent: applies this node's assignments to the proxy and reports its progress.
+//! The node agent: configures the local proxy with the apps that the cluster assigns to this node, and reports its
+//! progress.
 //!
-//! The agent is level-triggered. It recomputes an app's plan from the applied fleet and the running proxy whenever the
-//! app changes in either, and all plans periodically, so a missed event does no lasting harm. It acts only on applied
-//! assignments, and needs neither a leader nor a quorum.
+//! The agent is level-triggered. It recomputes an app's planned actions from the cluster state and the running proxy
+//! whenever the app changes in either, and does so for all apps periodically, so a missed event does no lasting harm.
+//! It acts only on state that the local Raft replica has applied, and needs neither a leader nor a quorum.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -89,9 +90,9 @@ const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 
 pub(crate) type GenerationKey = (AppName, GenerationId);
 
-/// The state of this node's apps as reported to the leader, and the Raft log index up to which the node has applied the
-/// cluster's desired state to its proxy. If that index were too high, the leader would mistake a config generation that
-/// has not started yet for a removed one.
+/// The state of this node's apps as reported to the leader, with the Raft log index up to which the node has applied
+/// the desired state to its proxy. That index must never be too high, or the leader would treat a config generation
+/// that has not started yet as removed.
 #[derive(Clone, Default)]
 pub(crate) struct RunningState {
     /// Raft log index up to which this node has fully applied the cluster's desired state to its proxy; 0 until it has
@@ -127,8 +128,8 @@ pub(crate) struct Agent {
     dirty: BTreeSet<AppName>,
     /// Apps whose desired state has changed and that this node has not yet reconciled with its running proxy.
     pending: BTreeSet<AppName>,
-    /// Ports shared by several apps, which stay closed at start-up until this node has applied the configuration of all
-    /// of those apps.
+    /// Ports that several apps share. At start-up, each stays closed until this node has applied the configuration of
+    /// all apps on it.
     deferred_ports: SharedPorts,
     /// Apps that run on this node although some of their hosts have no TLS certificate yet.
     missing_certificates: BTreeSet<AppName>,
@@ -203,8 +204,8 @@ impl Agent {
         )
     }
 
-    /// Reconciles the proxy with the cluster state until the node closes its ports; a port opened after that would
-    /// block shutdown.
+    /// Reconciles the proxy with the cluster state until the node starts closing its ports for shutdown. It must stop
+    /// then, because a port that is opened later would block the shutdown.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
         // Cancel-safe: the proxy completes commands that it has received, and their results are no longer needed.
         tokio::select! {

@@ -1,7 +1,8 @@
-//! Applies the purges in the Raft log to this node's HTTP cache.
+//! Applies the cache purges in the Raft log to this node's HTTP cache.
 //!
-//! A node cannot know of a purge while it is cut off. So it holds a lease: it serves stored responses only for
-//! [`PURGE_LEASE`] after the leader has confirmed that it has missed none. A node without cached apps sends nothing.
+//! A node that is cut off from the cluster can miss a purge. Each node therefore holds a lease: it serves cached
+//! responses only for [`PURGE_LEASE`] after the leader has confirmed that the node has missed no purge. A node on which
+//! no app has a cache sends no lease requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,15 +18,17 @@ use tracing::{debug, info, warn};
 
 use crate::raft::{peer::channel::PeerChannel, replica::Replica};
 
-/// Interval at which a node renews its lease, and the timeout for one attempt. The lease survives an election.
+/// Interval at which a node renews its cache lease, and the timeout for one attempt. The lease lets the node serve
+/// cached responses, because the leader has confirmed that it missed no purge. It outlasts a leader election.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(750);
-/// Delay before another attempt to reach a node that has to confirm a purge.
+/// Delay before another attempt to reach a node that has to confirm an HTTP cache purge.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The number of purges that this node has applied to its cache; `None` before its Raft replica has started.
+/// The number of purges that this node has applied to its HTTP cache; `None` before its Raft replica has started.
 pub(crate) type AppliedPurges = watch::Sender<Option<u64>>;
 
-/// Applies purges and renews the lease, until the future is dropped.
+/// Applies committed purges to this node's HTTP cache, and keeps renewing the lease from the leader that allows the
+/// node to serve cached responses. Runs until the future is dropped.
 pub(crate) async fn run(replica: Arc<Replica>, proxy: Proxy, applied: AppliedPurges) -> anyhow::Result<()> {
     // A new replica may have another history than the last one.
     applied.send_replace(None);
@@ -91,7 +94,7 @@ async fn renew_lease(replica: &Replica, proxy: &Proxy, applied: &AppliedPurges) 
     }
 }
 
-/// Waits until this node has applied every purge that was committed before the call.
+/// Waits until this node has applied every HTTP cache purge that was committed to the Raft log before the call.
 async fn catch_up(replica: &Replica, applied: &AppliedPurges) -> anyhow::Result<()> {
     let count = match replica.leader().context("there is no leader")? {
         leader if leader == replica.me() => committed_count(replica).await?,
@@ -105,7 +108,8 @@ async fn catch_up(replica: &Replica, applied: &AppliedPurges) -> anyhow::Result<
     Ok(())
 }
 
-/// Returns the number of committed purges. Fails unless a quorum confirms that this node is the leader (Raft §6.4).
+/// Returns the number of committed HTTP cache purges. Fails unless a quorum confirms that this node is the leader (Raft
+/// §6.4).
 pub(crate) async fn committed_count(replica: &Replica) -> anyhow::Result<u64> {
     replica.raft.ensure_linearizable().await?;
     Ok(replica.fleet().cache_purges.count)
@@ -115,8 +119,9 @@ pub(crate) async fn wait_until_applied(applied: &AppliedPurges, count: u64) {
     drop(applied.subscribe().wait_for(|applied| *applied >= Some(count)).await);
 }
 
-/// On the leader, waits until `node` has applied `count` purges, or else until its lease has run out. Returns whether it
-/// has applied them.
+/// Waits, on the leader, until `node` has applied `count` HTTP cache purges or its cache lease expires. The lease is
+/// the time for which a node may serve cached responses without contacting the leader. Returns whether the node has
+/// applied the purges.
 pub(crate) async fn confirm(replica: &Replica, applied: &AppliedPurges, node: NodeId, count: u64) -> bool {
     let now = Instant::now();
     if node == replica.me() {

@@ -122,7 +122,8 @@ fn check_name(name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Builds the change that removes a certificate. Fails if an app uses the certificate, unless `force` is set.
+/// Builds the cluster state change that removes a TLS certificate. Fails if an app uses the certificate, unless `force`
+/// is set.
 pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, Status> {
     let name = &canonical_name(name);
     fleet.certificates.get(name).ok_or_else(|| not_found(name))?;

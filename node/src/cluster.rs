@@ -1,4 +1,5 @@
-//! Creating, joining, rejoining and securing a cluster, its users, and what its members report about themselves.
+//! Cluster membership: creating, joining and rejoining a cluster, securing it, managing its users, and handling the
+//! status reports of its members.
 
 pub(crate) mod admission;
 pub(crate) mod bootstrap;

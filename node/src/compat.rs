@@ -1,4 +1,5 @@
-//! Names that released versions exported, kept as hidden, deprecated aliases. Nothing in this workspace uses them.
+//! Hidden, deprecated aliases that keep names from earlier releases of this crate available. Nothing in this workspace
+//! uses them.
 //!
 //! Each module here is re-exported by the public module of the same name, and `root` by the crate root.
 

@@ -80,7 +80,7 @@ pub struct ClusterSection {
     pub lost_after: Option<Duration>,
 }
 
-/// `[admin]`: the HTTP port for health checks, metrics, the dashboard and the HTTP API.
+/// The `[admin]` section of the node config: the HTTP port for health checks, metrics, the dashboard and the HTTP API.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AdminSection {
@@ -95,7 +95,7 @@ pub struct AdminSection {
     pub certificate: Option<String>,
 }
 
-/// `[join]`: how the node finds its cluster.
+/// The `[join]` section of the node config: how the node finds its cluster.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JoinSection {
@@ -112,14 +112,15 @@ pub struct JoinSection {
 pub struct TrafficSection {
     /// Address to bind for apps that listen on the wildcard address. Default: every address of the node.
     pub address: Option<IpAddr>,
-    /// Address at which load balancers reach this node's apps. Default: `address`, else the address of `[cluster]`.
+    /// Address at which load balancers reach this node's apps. Defaults to the `address` setting, and otherwise to the
+    /// address in the `[cluster]` section.
     pub advertise: Option<IpAddr>,
     /// How long a stopping node waits for open connections to drain. Default: 30 seconds.
     #[serde(with = "duration")]
     pub drain: Option<Duration>,
 }
 
-/// `[certificates]`: the certificates that apps refer to by name.
+/// The `[certificates]` section of the node config: the TLS certificates that apps refer to by name.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CertificatesSection {
@@ -143,7 +144,7 @@ pub struct NginxSection {
     pub pid: Option<PathBuf>,
 }
 
-/// `[ports]`: the ports that apps get on this node.
+/// The `[ports]` section of the node config: which ports may be allocated to apps, and which ports apps must not use.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PortsSection {
@@ -289,7 +290,7 @@ pub struct Config {
     /// (`max_connections_per_source`) starts to apply.
     pub source_bound_from: usize,
     pub memory_budget: Option<u64>,
-    /// Memory of the HTTP caches, in bytes; `None` = the proxy's default.
+    /// Memory limit for the HTTP caches of all apps together, in bytes; `None` = the proxy's default.
     pub cache_bytes: Option<u64>,
     pub proxy_header_timeout: Duration,
     pub hello_timeout: Duration,
@@ -711,7 +712,7 @@ pub struct NginxConfig {
     pub config: PathBuf,
     /// Path of the nginx include file to which the node writes the upstreams.
     pub upstreams: PathBuf,
-    /// Where nginx writes its process id.
+    /// Path of nginx's PID file.
     pub pid: PathBuf,
 }
 

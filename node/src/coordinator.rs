@@ -86,7 +86,7 @@ pub(crate) struct CoordinatorContext {
 pub(crate) struct CoordinatorStatus {
     /// What each blocked rollout is waiting for.
     pub(crate) waiting: watch::Sender<Arc<Vec<WaitStatus>>>,
-    /// For each draining node, the reasons why it still has apps.
+    /// For each draining node, the reasons why apps are still assigned to it.
     pub(crate) drains: watch::Sender<Arc<BTreeMap<NodeId, Vec<String>>>>,
 }
 
@@ -150,8 +150,9 @@ struct Coordinator {
     clock_corrected_at: Instant,
     /// When the leader last started checking whether apps should be moved between nodes to balance the load.
     rebalanced_at: Instant,
-    /// The check for moving apps between nodes to balance the load, while it runs on the blocking pool. With 10,000
-    /// apps it is slow, so planning rounds do not wait for it.
+    /// The running check of whether apps should be moved between nodes to balance the load. It is slow with 10,000
+    /// apps, so it runs on tokio's blocking thread pool, and the rollout coordinator's planning rounds do not wait for
+    /// it.
     rebalance_task: Option<JoinHandle<(RebalanceInputs, Vec<Transition>)>>,
     /// The inputs of the last load rebalancing check that found no app to move between nodes. That check is skipped
     /// until its inputs change.
@@ -174,7 +175,7 @@ struct Coordinator {
 /// log index and node liveness.
 #[derive(PartialEq)]
 struct RebalanceInputs {
-    /// The Raft log index of the cluster state that was used to check whether apps should be rebalanced across nodes.
+    /// Raft log index of the cluster state on which the app rebalancing check was based.
     index: u64,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
@@ -259,9 +260,9 @@ impl Coordinator {
         self.propose(replica, changes).await
     }
 
-    /// Returns the Raft command that records this leader as the node that controls rollouts, or that updates the stored
-    /// offset between the cluster's monotonic clock and the wall clock after the system clock was adjusted; `None` if
-    /// neither is due.
+    /// Returns the Raft command that this leader must propose next, if any: either to record itself as the node that
+    /// controls rollouts, or, after the system clock was adjusted, to update the stored offset between the cluster's
+    /// monotonic clock and the wall clock.
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
         // Members older than 0.2 ignore the offset. While there are any, all nodes display the fleet's clock without an
         // offset.
@@ -332,8 +333,9 @@ impl Coordinator {
         Vec::new()
     }
 
-    /// Removes the non-urgent cleanup commands from the rollout coordinator's planned Raft proposals until
-    /// `CLEANUP_DELAY` has passed, so that they are batched. The next planning round produces them again.
+    /// Removes non-urgent cleanup commands from the Raft proposals that the rollout coordinator has planned, so that
+    /// cleanups are batched. Each planning round produces them again, and they are kept once `CLEANUP_DELAY` has
+    /// passed.
     fn defer_cleanup(&mut self, commands: &mut Vec<Transition>) {
         if commands.iter().all(is_urgent) {
             self.cleanup_deferred_since = None;

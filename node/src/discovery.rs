@@ -43,7 +43,7 @@ pub(crate) fn register(sources: &mut Sources, config: Option<&Config>) {
     sources.register("consul:", BuiltIn::<ConsulWatcher> { settings: consul, cache });
 }
 
-/// A discovery source that runs one [`Watcher`] for each target.
+/// A built-in service discovery source, such as Docker, that runs one [`Watcher`] for each upstream target.
 struct BuiltIn<W: Watcher> {
     settings: W::Settings,
     cache: Option<Arc<Cache>>,

@@ -1,4 +1,5 @@
-//! A member of the fleet: data plane, Raft member, agent and coordinator in one process.
+//! A Flotilla cluster node. One process runs the proxy (data plane), a Raft member, the agent that applies the cluster
+//! state to the proxy, and the rollout coordinator.
 //!
 //! This is the only crate that depends on all three lower layers: the replicated state (`flotilla-raft-store`), the
 //! node API (`flotilla-api`) and the data plane (`flotilla-proxy`). Start with [`run`], then read `node.rs`,

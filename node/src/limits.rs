@@ -96,8 +96,8 @@ impl FleetLimits {
         Ok(convert::response_to_pb(participant.handle(request)))
     }
 
-    /// Returns the node that sums all nodes' usage of fleet-wide rate and concurrency limits, and to which this node
-    /// sends its own; `None` if there are no such limits.
+    /// Returns the aggregator: the node that sums all nodes' usage of fleet-wide rate and concurrency limits, and to
+    /// which this node reports its usage. `None` if there are no such limits.
     pub(crate) fn aggregator(&self) -> Option<NodeId> {
         self.current()?.1.aggregator()
     }

@@ -1,9 +1,9 @@
-//! The composition root: builds every component, owns every task, and orders startup and shutdown.
+//! The node's entry point: builds every component, owns every task, and orders startup and shutdown.
 //!
-//! Traffic starts first and stops last. At startup (see `start`) the agent restores the last known good state before
-//! the store is opened. At shutdown the proxy drains while the node is still a Raft member. A failed store is closed
-//! and reopened while traffic continues. The control plane has its own runtime and threads, so neither a slow disk nor
-//! an election delays traffic.
+//! Traffic starts first and stops last. At startup (see `start`) the agent, which applies the cluster state to the
+//! proxy, restores the last known good state before the Raft store is opened. At shutdown the proxy drains while the
+//! node is still a Raft member. A failed store is closed and reopened while traffic continues. The control plane has
+//! its own runtime and threads, so neither a slow disk nor an election delays traffic.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -323,7 +323,7 @@ impl Node {
         info!("stopped");
     }
 
-    /// While the node drains its connections before it stops, switches paused apps to their new versions.
+    /// Switches paused apps to their new versions while the node is draining its connections before shutdown.
     async fn update_paused_apps(&self) -> Infallible {
         let Some(mut served) = self.serving.borrow().as_ref().map(|serving| serving.desired.subscribe())
         else {

@@ -68,7 +68,7 @@ pub struct Member {
     verdict: watch::Sender<Option<Verdict>>,
 }
 
-/// Why a node stops being a member of its cluster.
+/// Why a simulated node stops being a member of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The node moves its Raft store to a backup location and rejoins `cluster` under a new id.
@@ -126,7 +126,8 @@ impl Verdict {
 pub struct Store {
     pub fleet: watch::Receiver<Arc<Fleet>>,
     pub log_end: LogEnd,
-    /// The highest log index that each other member is known to have stored, as persisted on disk.
+    /// The highest Raft log index that this simulated member knows each other member to have stored, as persisted on
+    /// its disk.
     pub progress: Vec<Reached>,
 }
 
@@ -284,9 +285,9 @@ impl Member {
         Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] }
     }
 
-    /// Reconciles the simulated member's fake proxy with the applied cluster state, and returns the leader's id and the
-    /// status report to send to it. `pins` sets how many sessions stay on a draining config generation; `requests` is
-    /// the number of client requests since the last call.
+    /// Reconciles the simulated member's fake proxy with the applied cluster state. Returns the leader's id and the
+    /// status report to send to the leader. `pins` is the number of sessions that stay open on a draining config
+    /// generation; `requests` is the number of client requests since the last call.
     pub fn reconcile(&self, pins: u64, requests: u64) -> Option<(NodeId, NodeReport)> {
         let fleet = self.fleet();
         let mut proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
@@ -341,7 +342,8 @@ impl Member {
         proxy.targets_healthy && proxy.serving_generation(app).is_some()
     }
 
-    /// Injects faults: sets whether the targets pass their health checks, and whether binding ports fails.
+    /// Injects faults into a simulated node's fake proxy: sets whether its upstream targets pass their health checks,
+    /// and whether binding ports fails.
     pub fn set_faults(&self, targets_healthy: bool, bind_fails: bool) {
         let mut proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
         (proxy.targets_healthy, proxy.bind_fails) = (targets_healthy, bind_fails);
@@ -362,8 +364,8 @@ impl Member {
         self.replica.raft.append_entries(request).await.ok()
     }
 
-    /// Whether this simulated leader passes a follower's AppendEntries response on to Raft, which it does unless the
-    /// response contradicts an earlier acknowledgement.
+    /// Whether this simulated leader accepts a follower's AppendEntries response and passes it to Raft. It rejects a
+    /// response that contradicts an earlier acknowledgement.
     pub fn accepts(
         &self,
         follower: NodeId,

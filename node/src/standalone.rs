@@ -100,12 +100,12 @@ impl Standalone {
         self.modules = modules.into_iter().map(read).collect();
     }
 
-    /// Serves exactly `apps` from now on. All are prepared before any traffic shifts, so nothing changes if a port
-    /// cannot be bound. Unchanged apps are left alone.
+    /// Makes the standalone proxy serve exactly `apps`. All are prepared before any traffic shifts, so nothing changes
+    /// if a port cannot be bound. Unchanged apps are left alone.
     ///
-    /// A host may move from one app to another: the old owner is prepared before the new one and activated after it, so
-    /// that the host is always served. Swapping hosts between two apps takes two calls. The apps of a shared port may
-    /// change its settings together.
+    /// A host name may move from one app to another: the old owner is prepared before the new one and activated after
+    /// it, so that the host is always served. Swapping host names between two apps takes two calls. The apps on a
+    /// shared port may change that port's settings together.
     pub async fn apply(&mut self, apps: Vec<AppSpec>) -> Result<Applied, ApplyError> {
         check_shared_ports(&apps)?;
         let changed: Vec<AppSpec> = apps
@@ -248,7 +248,7 @@ fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Whether the target has been resolved and all its endpoints have a health status.
+/// Whether an upstream target's first address lookup has finished and all its endpoints have a health status.
 fn has_check_result(target: &TargetStatus) -> bool {
     let mut endpoints = target.endpoints.iter();
     target.resolution != Resolution::Pending && endpoints.all(|endpoint| endpoint.available.is_some())

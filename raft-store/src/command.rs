@@ -34,7 +34,7 @@ pub struct RequestId {
     pub sequence: u64,
 }
 
-/// The change that a command makes to the replicated state.
+/// The change that a Raft command makes to the replicated cluster state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// Bootstraps a cluster without mTLS. This is the first command in its log, and `member` gets node id 1.
@@ -54,14 +54,14 @@ pub enum Change {
     AddMember {
         member: Member,
     },
-    /// Adds a node to a cluster with mTLS.
+    /// A Raft command that adds a node to a cluster that uses mTLS.
     AdmitMember {
         member: Member,
         key: NodeKey,
         /// Name of the join token that the node used; `None` if an authorized user added the node.
         invitation: Option<String>,
     },
-    /// Readmits a node under a new id, which replaces its old one.
+    /// A Raft command that readmits a node to the cluster under a new id, which replaces its old one.
     ReplaceMember(Box<ReplaceMember>),
     /// Clears alarms that were raised when a node's Raft store diverged from the cluster and was moved to a backup
     /// directory.
@@ -71,7 +71,8 @@ pub enum Change {
     /// Changes the CAs, users, join tokens, secrets or mTLS mode of the cluster.
     Trust(TrustChange),
     Team(TeamChange),
-    /// Scopes a change of apps, secrets, certificates or users to a team. The team owns what the change creates.
+    /// Applies a change to apps, secrets, certificates or users on behalf of a team. The team owns whatever the change
+    /// creates.
     InTeam {
         team: String,
         /// Raft log index of the cluster state that was used to check the team's permission to make this change.
@@ -108,7 +109,8 @@ pub enum Change {
     DrainNode {
         node: NodeId,
         deadline: Duration,
-        /// How long a draining node must receive no new session before its existing connections start to be closed.
+        /// The quiet period of a node drain: how long the node must go without a new session before it starts to close
+        /// its existing connections.
         quiet: Duration,
         /// Whether the node leaves the cluster once it has been drained.
         leaves: bool,
@@ -124,8 +126,8 @@ pub enum Change {
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
-    /// Stores settings from a backup that take effect later in the restore: ports reserved for apps, or an external
-    /// load balancer that is added once the node that its settings refer to has joined.
+    /// Stores settings from a backup that take effect later in the restore: either the ports reserved for apps, or an
+    /// external load balancer. The load balancer is added once the node named in its settings has joined.
     Restore(RestoreChange),
     DeleteApp {
         app: AppName,
@@ -253,15 +255,15 @@ pub struct RestoreApp {
 /// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Transition {
-    /// Atomically advances individual nodes to their next step in the rollout of config generation `generation`, and
-    /// updates their desired state to match. `why` is text for the event log that explains why nodes were allowed to
-    /// proceed after their observation period.
+    /// Atomically advances the listed nodes to their next step in the rollout of config generation `generation`, and
+    /// updates their desired state to match. `why` explains, for the event log, why the nodes were allowed to proceed
+    /// after their observation period.
     Advance { app: AppName, generation: GenerationId, steps: Vec<(NodeId, Step)>, why: String },
     /// Completes a rollout that has finished on every node, except those that are down. The new generation becomes the
     /// serving one and all others drain; a node that was down serves it when it returns.
     Complete { app: AppName, generation: GenerationId },
-    /// Starts a rollback: nodes return to the config generation that the rollout started from (`from`). If there is
-    /// none, the rollout fails.
+    /// Starts a rollback: nodes return to the config generation that served before the rollout (the rollout's `from`
+    /// field). If there is none, the rollout fails.
     RollBack { app: AppName, generation: GenerationId, reason: String },
     /// Finishes a rollback. Every node is back on the old config generation, except those named in `missing`, which
     /// timed out.
@@ -274,7 +276,8 @@ pub enum Transition {
     /// Deletes the record that a config generation is placed on a node, once the node has reported removing it, and
     /// frees the generation's ports.
     Forget { node: NodeId, app: AppName, generation: GenerationId },
-    /// Places the serving config generation on an additional node, or again on a node that is draining or removing it.
+    /// Assigns an app's currently serving config generation to an additional node, or reassigns it to a node that is
+    /// draining or removing it.
     Place { app: AppName, generation: GenerationId, node: NodeId },
     /// Assigns an app to a node during an unfinished rollout, using the stable config generation from before the
     /// rollout.
@@ -350,7 +353,7 @@ pub enum Outcome {
     Deleted,
 }
 
-/// Why a command was rejected. A rejected command has no effect.
+/// Why the state machine rejected a Raft command. A rejected command has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("there is no app `{app}`")]

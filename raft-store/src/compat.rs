@@ -1,6 +1,7 @@
-//! Names that released versions exported, kept as hidden, deprecated aliases. Nothing in this workspace uses them.
+//! Hidden, deprecated aliases for items that released versions of this crate exported. Nothing in this workspace uses
+//! them.
 //!
-//! Each module here is re-exported by the public module of the same name, and `root` by the crate root.
+//! Each module here is re-exported by the public module of the same name, and the module `root` by the crate root.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -91,7 +91,7 @@ pub const SCHEMA_VERSION: u32 = 1;
 /// The cluster's entire replicated state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Fleet {
-    /// Log index of the last command applied.
+    /// Raft log index of the last command that was applied to this cluster state.
     pub index: u64,
     /// The cluster's monotonic clock as of the last applied command. It never decreases, and no start time recorded in
     /// the cluster state is later than it.
@@ -100,7 +100,8 @@ pub struct Fleet {
     pub members: OrdMap<NodeId, Arc<Member>>,
     /// Cluster members that are down or stopped, each with the time at which it went down or stopped.
     pub absences: BTreeMap<NodeId, Absence>,
-    /// Voter preferences set by operators. The cluster decides automatically whether other members vote.
+    /// Operators' preferences for whether particular members are Raft voters. For members without an entry, the cluster
+    /// decides automatically.
     pub ballots: BTreeMap<NodeId, VoterPreference>,
     /// The records of disaster recoveries, of members that rejoined under a new id, and of alarms about their old Raft
     /// stores.
@@ -122,15 +123,15 @@ pub struct Fleet {
     /// External load balancers restored from a backup, by name, that are not added to the cluster until the node
     /// configured to update them has joined.
     pub deferred_balancers: BTreeMap<String, DeferredBalancer>,
-    /// The ports reserved for apps restored from a backup: those that had been allocated automatically to their
-    /// listeners with `port = 0`.
+    /// Ports reserved for apps restored from a backup, so that listeners with `port = 0` get the same automatically
+    /// allocated ports as before.
     pub port_reservations: PortReservations,
     /// The cluster's keys, users and roles. `None` if mTLS is off, in which case every caller is trusted.
     pub trust: Option<Arc<Trust>>,
     pub teams: Teams,
     /// TLS certificates that every node serves, by name.
     pub certificates: OrdMap<String, Arc<Certificate>>,
-    /// The internal CA; `None` until an app needs it.
+    /// The cluster's internal CA, which issues TLS certificates for apps; `None` until an app needs it.
     pub root: Option<Arc<Root>>,
     /// The ACME issuer; `None` if none is configured.
     pub issuer: Option<Arc<Issuer>>,
@@ -250,7 +251,8 @@ impl Fleet {
         drains.chain(absences).chain(scales).chain(assignments).chain(rollouts).max().unwrap_or_default()
     }
 
-    /// SHA-256 of the encoded state. Two replicas at the same index have the same digest.
+    /// Returns the SHA-256 digest of the encoded cluster state. Two replicas at the same Raft log index have the same
+    /// digest.
     pub fn digest(&self) -> [u8; 32] {
         Sha256::digest(crate::codec::encode_fleet(self)).into()
     }

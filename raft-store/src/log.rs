@@ -42,7 +42,7 @@ impl LogStore {
         Self { engine, writer, _lock: lock }
     }
 
-    /// Returns a handle for reading the last log id. The handle may outlive the store.
+    /// Returns a handle for reading the id of the last Raft log entry. The handle may outlive the Raft store.
     pub fn end(&self) -> LogEnd {
         let state = self.writer.state_arc();
         LogEnd::new(move || state.view().end())

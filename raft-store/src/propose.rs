@@ -47,7 +47,7 @@ pub enum ProposeError {
     /// The command was not proposed to Raft, because another node is the leader or there is no leader.
     #[error("this node is not the leader")]
     NotLeader { leader: Option<NodeId> },
-    /// Nothing was proposed: a majority of voters is not responding.
+    /// The command was not proposed to Raft, because a majority of voters is not responding.
     #[error("the leader has no quorum")]
     NoQuorum,
     /// The command was not proposed to Raft, because the proposal queue is full.

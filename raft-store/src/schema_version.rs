@@ -25,7 +25,7 @@ use crate::{
     fleet::targets_of,
 };
 
-/// A version of the log and spec format. There is one for each release that extended the format.
+/// A version of the format of Raft log entries and app specs. There is one for each release that extended the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SchemaVersion {
     V0_1 = 1,

@@ -105,7 +105,7 @@ impl State {
         })
     }
 
-    /// Applies the next entry of the log.
+    /// Applies the next Raft log entry to the state machine.
     pub fn apply(&mut self, entry: Entry) -> ApplyResults {
         self.applied = Some(entry.log_id);
         match entry.payload {
@@ -241,7 +241,7 @@ fn install(snapshots: &Snapshots, expected_meta: &SnapshotMeta, file: File) -> R
 }
 
 impl Disk {
-    /// Runs a disk operation on a blocking thread. Any failure stops Raft, so it also poisons the rest of the store.
+    /// Runs a disk operation on a blocking thread. Any failure stops Raft, so it also marks the whole store as failed.
     async fn blocking<T: Send + 'static>(
         &self,
         verb: ErrorVerb,

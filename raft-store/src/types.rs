@@ -48,9 +48,10 @@ pub struct Timings {
 }
 
 impl Timings {
-    /// Timings for real disks and networks. A single fsync of a quarter of a second was measured on an ordinary disk,
-    /// and openraft 0.9 writes the log on the task that sends heartbeats: three heartbeats must fit into an election
-    /// timeout even then.
+    /// Raft timings for production disks and networks.
+    ///
+    /// openraft 0.9 writes the log on the task that sends heartbeats, and a single fsync was measured at 250 ms on an
+    /// ordinary disk. Three heartbeats must fit into an election timeout even with such a delay.
     pub const PRODUCTION: Self = Self {
         heartbeat: Duration::from_millis(500),
         election_min: Duration::from_millis(1_500),
@@ -74,7 +75,8 @@ impl Timings {
 /// Number of entries between openraft's automatic snapshots. Large entries are handled by
 /// `StoreStatus::wants_snapshot`, which counts bytes.
 const SNAPSHOT_EVERY_ENTRIES: u64 = 4_096;
-/// Number of entries that a leader retains before its snapshot, for followers that lag slightly.
+/// Number of Raft log entries that a leader retains although its snapshot already covers them, so that followers that
+/// lag slightly need no snapshot.
 const KEEP_ENTRIES: u64 = 1_024;
 /// The openraft configuration that the store is designed for. The caller chooses only the timings.
 pub fn recommended_config(timings: Timings) -> openraft::Config {

@@ -1,5 +1,5 @@
-//! Corrupted store files. Two outcomes are allowed: all acknowledged data is intact, or opening fails with
-//! `OpenError::Lost`. Opening with a shorter log is never allowed.
+//! Tests opening a Raft store whose files are corrupted. Two outcomes are allowed: all acknowledged data is intact, or
+//! opening fails with `OpenError::Lost`. Opening with a shorter log is never allowed.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, reason = "tests may print")]
 

@@ -1,4 +1,4 @@
-//! The data directory and its disk: identity, locking, free space, and a full disk.
+//! Tests the Raft store's handling of its data directory and disk: node identity, locking, free space, and a full disk.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, reason = "tests may print")]
 

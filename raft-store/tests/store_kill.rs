@@ -1,4 +1,4 @@
-//! SIGKILL at any moment: acknowledged writes survive, and the store opens again.
+//! Tests that after a SIGKILL at any moment, acknowledged writes survive and the Raft store opens again.
 //!
 //! The page cache outlives the process, so this tests the order of writes, not power loss.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]

@@ -1,4 +1,4 @@
-//! The lifecycle of the log and of snapshots: reopening, purging, truncating and installing.
+//! Tests the lifecycle of the Raft log and snapshots: reopening, purging, truncating and installing.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[allow(unused_imports, reason = "all tests here are async so far")]

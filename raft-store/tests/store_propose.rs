@@ -1,4 +1,4 @@
-//! The proposer in front of a real Raft and a real store.
+//! Tests the proposer, which batches commands into Raft log entries, against a real Raft instance and a real store.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[allow(unused_imports, reason = "all tests here are async so far")]

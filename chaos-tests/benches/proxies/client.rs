@@ -33,7 +33,7 @@ pub(crate) struct Load {
     pub(crate) clients: usize,
     /// Request rate over all clients. `None` is a closed loop: each client sends as soon as it has its response.
     pub(crate) per_second: Option<f64>,
-    /// Whether the event loop sleeps briefly between polls instead of spinning.
+    /// Whether the benchmark client's event loop sleeps briefly between polls instead of spinning.
     pub(crate) yields_cpu: bool,
 }
 

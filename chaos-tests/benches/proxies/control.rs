@@ -33,7 +33,7 @@ use crate::{
 const PER_SECOND: f64 = 4_000.0;
 const CLIENTS: usize = 64;
 /// Number of background apps in the benchmark. Together with the app under load, they reach a region's maximum number
-/// of apps. Each has one replica, so that a node opens only a third of the ports, each of which costs two file
+/// of apps. Each app has one replica, so that a node opens only a third of the ports; every port costs two file
 /// descriptors per worker.
 const APPS: usize = 9_999;
 /// The benchmark fails unless all apps are serving within this time.
@@ -155,7 +155,8 @@ async fn run_fleet(
     }
 }
 
-/// Forces elections by pausing the leader. If the node under load is the leader, its followers are paused instead.
+/// Forces Raft elections during a benchmark by pausing the leader's process. If the node under load is the leader, its
+/// followers are paused instead.
 async fn elections(fleet: &TestFleet) -> String {
     for _ in 0..ELECTIONS {
         let leader = fleet.leader().await;

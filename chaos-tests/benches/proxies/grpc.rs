@@ -30,7 +30,7 @@ const STREAMS: usize = 32;
 const IDLE_CLIENTS: usize = 40;
 const IDLE_STREAMS: usize = 100;
 const WARM_UP: Duration = Duration::from_millis(300);
-/// How long a proxy is given to release unused memory.
+/// How long the benchmark waits for a proxy to release unused memory.
 const SETTLE_TIME: Duration = Duration::from_secs(4);
 
 struct ProxyUnderTest {
@@ -61,7 +61,8 @@ enum Workload {
     Unary,
     /// A benchmark operation that sends and receives one message on a gRPC stream that stays open.
     Message,
-    /// A server-streaming call: the request is complete, and the response stays open after its first message.
+    /// A benchmark operation that makes a server-streaming gRPC call, whose response stream stays open after its first
+    /// message.
     Watch,
 }
 

@@ -24,8 +24,8 @@ const FIRST_CLIENT_TOKEN: usize = 1 << 30;
 /// Number of bytes that a connection of the benchmark's backend server writes before it yields to the other
 /// connections.
 const WRITE_BUDGET_BYTES: usize = 1 << 20;
-/// How long the load generator sleeps between polls when it does not busy-poll: a hundredth of the latencies that it
-/// measures.
+/// How long the load generator sleeps between polls when it does not busy-poll. The interval is a hundredth of the
+/// latencies that it measures.
 const YIELD_INTERVAL: Duration = Duration::from_micros(30);
 pub(crate) const LARGE: usize = 64 * 1024;
 pub(crate) const HUGE: usize = 1024 * 1024;

@@ -42,10 +42,11 @@ const ROWS: [(&str, &str); 5] = [
 const EXCEEDED: &str = "exact rate limit, one key that exceeds it";
 /// A fleet-wide rate limit with room for a million keys, none of whose buckets is replenished during the benchmark.
 const MILLION_KEYS: &str = "rate = { key = 'header:x-key', per_second = 1, per = '1h', burst = 100, max_keys = 1000000, scope = 'SCOPE' }";
-/// How long one of the two compared apps gets load before the other does. The speed of a shared machine varies from one
-/// second to the next, so longer turns would hide a difference of 5 %.
+/// How long the benchmark sends load to one of the two compared apps before it switches to the other. The speed of a
+/// shared machine varies from one second to the next, so longer turns would hide a difference of 5 %.
 const TURN: Duration = Duration::from_millis(240);
-/// The pause after a turn of the benchmark's load, in which the nodes exchange their last reports about its requests.
+/// The pause after each burst of benchmark load, during which the nodes exchange their last rate and concurrency limit
+/// usage reports for that burst.
 const LAST_REPORTS: Duration = Duration::from_millis(130);
 /// A script for wrk that sends a different `X-Key` header in every request.
 const NEW_KEYS: &str = r#"local n = os.time() % 1000 * 1000000
@@ -121,8 +122,9 @@ struct Load {
     has_rejections: bool,
 }
 
-/// Sends load to two addresses in turns of [`TURN`], for about `seconds` each. Returns the load of each address, and the
-/// CPU seconds that the processes `pids` used during its turns.
+/// Sends load to two addresses alternately, switching after each [`TURN`], for about `seconds` per address. Returns,
+/// for each address, the load results and the CPU seconds that the processes `pids` used while that address was under
+/// load.
 async fn alternate_load(
     addresses: [SocketAddr; 2],
     script: &str,

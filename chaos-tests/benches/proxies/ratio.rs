@@ -43,7 +43,8 @@ impl Results {
         }
     }
 
-    /// Prints a Markdown table of the medians, with the best in bold, and Flotilla's ratio to each other proxy.
+    /// Prints the benchmark results as a Markdown table: each proxy's median, with the best in bold, and Flotilla's
+    /// ratio to each other proxy.
     pub(crate) fn print(&self, rows: &[&Row]) {
         let headings = self.proxies.iter().map(|proxy| format!(" {proxy} |")).collect::<String>();
         let ratios = self.proxies[1..].iter().map(|proxy| format!(" ours / {proxy} |")).collect::<String>();

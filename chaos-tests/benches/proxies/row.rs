@@ -1,4 +1,4 @@
-//! The rows of the result table: each has a workload and a metric.
+//! The cases of the proxy benchmark. Each is one row of the result table, with a workload and a metric.
 
 use std::{
     fmt,
@@ -109,8 +109,8 @@ pub(crate) struct Capacity {
 /// The result of one run of a benchmark case against one proxy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Measurement {
-    /// The values measured in one benchmark run, each with a suffix that is appended to the benchmark case's name to
-    /// label it in the results.
+    /// The values measured in one benchmark run, each with a label suffix. In the results, a value is labelled with the
+    /// benchmark case's name followed by its suffix.
     pub(crate) values: Vec<(&'static str, f64)>,
     rate: f64,
     /// Average number of CPUs that the proxy used.
@@ -251,7 +251,8 @@ pub(crate) fn load(
     }
 }
 
-/// Runs the load after a warm-up. Returns the result and the CPU seconds that the proxy used.
+/// Runs a benchmark's load against the proxy, after a warm-up. Returns the result and the CPU seconds that the proxy
+/// used.
 pub(crate) fn drive(
     harness: &mut Harness,
     running: &RunningProxy,

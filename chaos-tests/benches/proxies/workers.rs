@@ -1,10 +1,11 @@
-//! Measures the gain from a second worker, and the imbalance caused by the kernel hashing connections to workers.
+//! Measures the gain from a second worker thread, and the imbalance caused by the kernel hashing connections to
+//! workers.
 //!
-//! Nothing is pinned here: two workers and the load generator share two cores, so rates reflect the machine and not the
-//! proxy. Contention between workers shows in the CPU cost per operation with one and with two workers: twice their
-//! ratio is the speed-up if the load generator is not the bottleneck. Here it is, and two underloaded workers wake up
-//! more often. nginx, whose workers are shared-nothing processes, and HAProxy show how much of the difference is due to
-//! the machine.
+//! Nothing is pinned to a CPU: two workers and the load generator share two cores, so request rates reflect the machine
+//! and not the proxy. Contention between workers shows instead in the CPU cost per operation. Twice the ratio of the
+//! cost with one worker to the cost with two is the speed-up, provided that the load generator is not the bottleneck.
+//! In this setup it is the bottleneck, and two underloaded workers wake up more often. nginx, whose workers are
+//! shared-nothing processes, and HAProxy show how much of the difference is due to the machine.
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 

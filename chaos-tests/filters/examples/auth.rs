@@ -1,5 +1,5 @@
-//! Authorizes each request with an HTTP call to another service, and pauses the request until the response arrives. The
-//! `x-ask` header names the service's cluster or pool.
+//! An example WebAssembly filter that authorizes each request with an HTTP call to another service, and pauses the
+//! request until the response arrives. The `x-ask` header names the service's Envoy cluster or Flotilla pool.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Counts requests in shared data, which all workers see, and in metrics.
+//! An example WebAssembly filter that counts requests, both in Proxy-Wasm shared data, which all workers see, and in
+//! metrics.
 
 use proxy_wasm::{
     hostcalls::{define_metric, get_metric, increment_metric, record_metric},

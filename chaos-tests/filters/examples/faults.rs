@@ -1,4 +1,4 @@
-//! Fails on demand: it panics, loops forever or exhausts its memory.
+//! A WebAssembly test filter that fails on demand: it panics, loops forever or exhausts its memory.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

@@ -1,5 +1,5 @@
-//! Sets the headers that frame a message, and reads a response that does not exist yet. The SDK panics if the host
-//! returns an error for any of this.
+//! A test Wasm filter that sets the HTTP message framing headers, and tries to read the response before it has arrived.
+//! The Proxy-Wasm SDK panics if the host returns an error for either.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

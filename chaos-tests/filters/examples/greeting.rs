@@ -1,4 +1,4 @@
-//! Reads a greeting from its configuration, and rejects any other configuration.
+//! An example WebAssembly filter that reads a greeting from its configuration, and rejects any other configuration.
 
 use proxy_wasm::{
     traits::{Context, HttpContext, RootContext},

@@ -1,4 +1,5 @@
-//! Makes a gRPC call to the pool that `x-pool` names, and responds with the result. Other requests are rejected with 401.
+//! A test Wasm filter that makes a gRPC call to the pool named in the `x-pool` request header, and responds with the
+//! result. Requests without that header are rejected with 401.
 
 use std::time::Duration;
 

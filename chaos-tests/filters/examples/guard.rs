@@ -1,5 +1,5 @@
-//! Buffers each request body until it is complete, and rejects some requests with a local response. It also replaces a
-//! target's 500 response with a generic 502.
+//! A test WebAssembly filter that buffers each request body until it is complete, and rejects some requests with a
+//! local response. It also replaces an upstream 500 response with a generic 502.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

@@ -1,4 +1,4 @@
-//! Edits request and response headers, individually and by replacing the whole map.
+//! A test Wasm filter that edits request and response headers, individually and by replacing the whole header map.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

@@ -1,4 +1,4 @@
-//! Logs at every level, and logs the outcome of each request.
+//! A test WebAssembly filter that logs a message at every log level, and logs the outcome of each request.
 
 use log::{debug, error, info, trace, warn};
 use proxy_wasm::{

@@ -1,4 +1,5 @@
-//! Replaces the target's response body with the properties of the request and the response.
+//! An example WebAssembly filter that replaces the upstream response body with the Proxy-Wasm properties of the request
+//! and the response.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

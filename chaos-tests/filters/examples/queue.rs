@@ -1,4 +1,5 @@
-//! Sends request paths to the root context through a shared queue. `/paths` lists those that were received.
+//! A test WebAssembly filter that sends request paths to its root context through a Proxy-Wasm shared queue. A request
+//! for `/paths` lists the paths received so far.
 
 use proxy_wasm::{
     traits::{Context, HttpContext, RootContext},

@@ -1,5 +1,5 @@
-//! Periodically fetches a word from the service `words`, and adds the latest one to every request as `x-word`. Responds
-//! with 503 until the first fetch succeeds.
+//! An example WebAssembly filter that periodically fetches a word from the service `words`, and adds the latest one to
+//! every request as the header `x-word`. It responds with 503 until the first fetch succeeds.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Rewrites request bodies chunk by chunk, and response bodies once they are complete.
+//! A test Wasm filter that rewrites request bodies chunk by chunk, and response bodies once they are complete.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

@@ -1,4 +1,5 @@
-//! Makes the WASI calls that the standard library makes in modules built for `wasm32-wasip1`.
+//! An example WebAssembly filter that makes the WASI calls which the standard library makes in modules built for
+//! `wasm32-wasip1`.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

@@ -1,4 +1,4 @@
-//! Edits trailers, and rejects calls to one gRPC method.
+//! An example WebAssembly filter that edits trailers, and rejects calls to one gRPC method.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

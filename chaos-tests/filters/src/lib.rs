@@ -1,1 +1,1 @@
-//! The filters are the examples of this crate. Each is built as a separate WebAssembly module.
+//! WebAssembly filters for tests. Each one is a Cargo example of this crate, and is built as a separate module.

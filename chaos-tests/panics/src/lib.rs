@@ -44,7 +44,7 @@ pub fn counts_failures() {
     }
 }
 
-/// The environment variable with the file to which child processes append their panics.
+/// The environment variable that names the file to which child processes append their panic messages.
 const FILE_VARIABLE: &str = "FLOTILLA_PANIC_FILE";
 /// The environment variable with the name of the test that has started a child process.
 const TEST_VARIABLE: &str = "FLOTILLA_PANIC_TEST";

@@ -1,4 +1,4 @@
-//! Counts the outcomes of a load's operations.
+//! Counts the outcomes of the load generator's operations.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 

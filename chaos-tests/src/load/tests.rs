@@ -1,4 +1,5 @@
-//! Tests each outcome against a server that fails in exactly that way.
+//! Tests the load generator. Each kind of failure that it classifies is checked against a server that fails in exactly
+//! that way.
 
 use std::{
     io::{Read as _, Write as _},

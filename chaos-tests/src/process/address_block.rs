@@ -6,7 +6,8 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// The port on which a test listens, at the last address of a block of loopback addresses, to reserve that block.
+/// The port that a test binds to reserve a block of loopback addresses for itself. The test listens on it at the last
+/// address of the block.
 const LOCK_PORT: u16 = 7399;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);

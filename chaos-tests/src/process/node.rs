@@ -252,7 +252,7 @@ format = "text"
         )
     }
 
-    /// Whether the process has exited by itself. If so, the node can be started again.
+    /// Whether the test node's process has exited by itself. If so, the node can be started again.
     pub fn has_exited(&mut self) -> bool {
         let exited = self.process.as_mut().is_some_and(|child| child.try_wait().unwrap().is_some());
         if exited {

@@ -49,7 +49,8 @@ struct Disaster {
     /// Losing one fails the test even if the cluster reports the loss with a consistency alarm.
     protected: BTreeSet<AppName>,
     is_partitioned: bool,
-    /// The time since which two Raft replicas have diverged without raising a consistency alarm.
+    /// When the current undetected divergence between two Raft replicas began. It is undetected until a consistency
+    /// alarm is raised.
     undetected_since: Option<Instant>,
     sequence: u64,
 }
@@ -197,8 +198,8 @@ impl Disaster {
         assert_eq!((alarmed_nodes, &*fleet.cluster.name), (vec![&self.machines[corrupt].name], "sim"));
     }
 
-    /// Starts and reconnects all simulated machines. If the cluster does not converge, runs the recovery procedure
-    /// recommended by the alarm that nodes raise about inconsistent Raft stores.
+    /// Restores the simulated cluster to health: starts and reconnects all machines. If the cluster does not converge,
+    /// runs the recovery procedure that the nodes' Raft consistency alarm recommends.
     async fn heal(&mut self) {
         self.partition(BTreeSet::new());
         for index in 0..self.machines.len() {

@@ -60,8 +60,7 @@ pub struct DurableState {
     purged: Option<LogId>,
     committed: Option<LogId>,
     snapshot: Option<(SnapshotMeta, Vec<u8>)>,
-    /// For each other cluster member, the highest Raft log position that this node has recorded that member as having
-    /// reached.
+    /// The highest Raft log position that each other cluster member has reached, as recorded by this node.
     pub progress: Vec<Reached>,
 }
 

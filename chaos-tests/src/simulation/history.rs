@@ -1,4 +1,5 @@
-//! Records the events of a run and checks its safety invariants. The first violation is kept and ends the run.
+//! Records the events of a cluster simulation run and checks its safety invariants. The first violation is kept and
+//! ends the run.
 
 use std::{
     collections::BTreeMap,

@@ -27,8 +27,8 @@ use super::random::Random;
 
 /// The name of the only app in the simulation of fleet-wide limits.
 pub const APP: &str = "web";
-/// How long a simulated request may wait for a reply from the node that aggregates the usage of fleet-wide limits: the
-/// default of the node setting `aggregator_timeout`.
+/// Default of the node setting `aggregator_timeout`, as used in the simulation: how long a request may wait for a reply
+/// from the node that aggregates the usage of fleet-wide limits.
 pub const AGGREGATOR_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Simulated nodes that share one rate limit and one concurrency limit. Node ids start at 1.
@@ -156,7 +156,8 @@ impl Network {
         response
     }
 
-    /// Waits for as long as a message takes between two nodes: 0 or 1 ms without faults, and forever if it is lost.
+    /// Simulates the network delay of a message between two nodes: waits 0 or 1 ms without faults, and forever if the
+    /// message is lost.
     async fn transmit(&self, ends: [u64; 2]) {
         let (is_lost, delay) = {
             let state = self.state();

@@ -1,4 +1,4 @@
-//! The source of all randomness in a run.
+//! The seeded random number generator from which a cluster simulation draws all its randomness.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},

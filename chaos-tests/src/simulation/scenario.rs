@@ -1,4 +1,5 @@
-//! The main scenario: random faults, then a fault-free period in which users keep writing, then convergence.
+//! The main simulation scenario: random faults, then a fault-free period in which users keep writing, then a wait until
+//! the cluster converges.
 
 use std::{
     collections::BTreeSet,

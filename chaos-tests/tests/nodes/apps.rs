@@ -1,4 +1,4 @@
-//! The lifecycle of apps from the first apply to deletion, as a user sees it.
+//! Tests the lifecycle of apps from the first `app apply` to deletion, as a user sees it.
 
 use std::{collections::BTreeSet, process::Command};
 

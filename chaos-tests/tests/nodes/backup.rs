@@ -1,4 +1,4 @@
-//! A backup and its recovery key restore a cluster after the loss of all nodes.
+//! Tests that a backup and its recovery key restore a cluster after the loss of all nodes.
 
 use std::{collections::BTreeSet, fs, net::TcpListener, path::Path, process::Command};
 

@@ -1,4 +1,5 @@
-//! Invalid input is rejected with a reason and an exit code for scripts, and changes nothing.
+//! Tests that invalid input is rejected with a reason and an exit code that scripts can check, and that it changes
+//! nothing.
 
 use std::{
     net::{SocketAddr, TcpListener},

@@ -1,4 +1,5 @@
-//! Real load balancers in front of real nodes, which learn where apps serve by push or by polling.
+//! Tests with real load balancers in front of real nodes. The load balancers learn which nodes serve an app either from
+//! pushed updates or by polling.
 
 mod checks;
 mod delay;

@@ -1,4 +1,4 @@
-//! Purges of the HTTP cache across a fleet, with nodes that are frozen or cut off.
+//! Tests purging the HTTP cache across a fleet, including nodes that are frozen or partitioned from the network.
 
 use flotilla_chaos_tests::{
     client::{get, get_with_host},
@@ -24,7 +24,8 @@ async fn start() -> (TestFleet, Http) {
     (fleet, target)
 }
 
-/// Whether a node responds without a request to the target.
+/// Requests `path` from the node at index `node`, and returns whether that was a cache hit, meaning that `target`
+/// received no request.
 async fn is_hit(fleet: &TestFleet, target: &Http, node: usize, path: &str) -> bool {
     let before = target.requests();
     assert_eq!(get_with_host(fleet.node(node).port(8080), "web.example", path).await.unwrap().0, 200);

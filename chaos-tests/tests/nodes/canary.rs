@@ -1,4 +1,5 @@
-//! A new generation that responds with 500 to one request in ten is detected at the canary step and rolled back.
+//! Tests that a new config generation that responds with 500 to one request in ten is detected at the canary step of
+//! its rollout, and rolled back.
 
 use std::{
     net::SocketAddr,

@@ -1,4 +1,5 @@
-//! What users expect of a CLI: a default context, tokens from the environment, `whoami`, `edit`, and readable tables.
+//! Tests conventional CLI behaviour: a default context, tokens from the environment, `whoami`, `edit`, and readable
+//! tables.
 
 use std::{fs, path::Path, process::Command};
 

@@ -1,4 +1,4 @@
-//! Cluster formation and voter selection.
+//! Tests cluster formation and the selection of Raft voters.
 
 use std::{collections::BTreeMap, time::Duration};
 

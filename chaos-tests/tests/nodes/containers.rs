@@ -1,5 +1,5 @@
-//! Container discovery against a mock of the Docker Engine API, for states that are hard to set up with a real engine.
-//! `sources` has the test with Podman.
+//! Tests container discovery against a mock of the Docker Engine API, for states that are hard to set up with a real
+//! engine. The test with Podman is in the `sources` module.
 
 use std::{
     collections::BTreeMap,
@@ -78,7 +78,8 @@ impl Fixture {
             .assert_exit(0);
     }
 
-    /// Waits until the bodies of successful responses are exactly `expected`.
+    /// Waits until exactly the `expected` test backends respond through the proxy. Each is identified by the body of
+    /// its 200 responses.
     async fn wait_for_origins(&self, expected: &[&str]) {
         eventually(&format!("exactly {expected:?} respond"), SOON, async || {
             let mut bodies = std::collections::BTreeSet::new();
@@ -108,7 +109,8 @@ fn respond(containers: &BTreeMap<&str, Value>, path: &str) -> http::Result<http:
     http::Response::builder().status(status).body(body.to_string())
 }
 
-/// Returns the details of a container with the label `app=web` that exposes the port of `address`.
+/// Returns the mock Docker API's JSON description of a container that has the label `app=web` and exposes the port of
+/// `address`.
 fn container(address: SocketAddr, protocol: &str) -> Value {
     json!({
         "State": { "Running": true },

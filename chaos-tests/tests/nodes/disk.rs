@@ -1,4 +1,4 @@
-//! A node detects a data directory that is corrupt or in use, and never serves from it silently.
+//! Tests that a node detects a data directory that is corrupt or in use, and never silently serves from it.
 
 use std::{
     fs,

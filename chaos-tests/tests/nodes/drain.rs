@@ -1,7 +1,8 @@
-//! Nodes are drained, removed and replaced under load, without failed requests.
+//! Tests that nodes can be drained, removed and replaced under load without failed requests.
 //!
 //! If a load balancer gets no updates from the fleet and has no health check that stops new connections, the test does
-//! what an operator would: it edits the balancer's configuration when the node becomes a lame duck.
+//! what an operator would: it edits the balancer's configuration in the first phase of the drain (lame duck), while the
+//! node still serves normally.
 
 use std::{
     fs::{self, File},

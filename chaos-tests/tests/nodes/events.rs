@@ -1,4 +1,4 @@
-//! The event log of the fleet, across leader changes.
+//! Tests the cluster's event log, including across leader changes.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Nodes crash and restart, some with a lost disk, a new address or foreign data. The control plane may fail; traffic
-//! must not.
+//! Tests in which nodes crash and restart, some with a lost disk, a new address or foreign data in their data
+//! directory. The control plane may fail, but traffic must not.
 
 use std::{net::SocketAddr, time::Duration};
 

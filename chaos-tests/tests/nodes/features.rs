@@ -283,7 +283,8 @@ impl H2Client {
     }
 }
 
-/// Long-lived connections to one node: HTTP/2 with a download and a gRPC call in flight, and HTTP/1.1 keep-alive.
+/// Long-lived test connections to one node: HTTP/2 connections with a download and a gRPC call in flight, and HTTP/1.1
+/// keep-alive connections.
 struct OpenConnections {
     shop: H2Client,
     download: RecvStream,

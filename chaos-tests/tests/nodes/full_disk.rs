@@ -1,4 +1,4 @@
-//! A full, read-only or failing disk stops a node from applying changes, but not from serving traffic.
+//! Tests that a full, read-only or failing disk stops a node from applying changes, but not from serving traffic.
 
 use std::{fs, path::PathBuf, process::Command};
 

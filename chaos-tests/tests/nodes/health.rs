@@ -1,4 +1,4 @@
-//! Every view of the fleet's health agrees while nodes and targets fail: the CLI, the HTTP API and the metrics.
+//! Tests that the CLI, the HTTP API and the metrics agree on the fleet's health while nodes and targets fail.
 
 use flotilla_chaos_tests::{
     client::get,

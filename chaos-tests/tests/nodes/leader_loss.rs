@@ -1,6 +1,6 @@
-//! Kills the leader in each phase of a rollout. Every rollout must finish, one wave at a time, without client errors on
-//! the other nodes. A leader that dies while activating the new generation and stays down counts as failed, so that
-//! rollout is rolled back.
+//! Tests that kill the leader in each phase of a rollout. Every rollout must finish, one batch of nodes at a time,
+//! without client errors on the other nodes. A leader that dies while activating the new generation and stays down
+//! counts as failed, so that rollout is rolled back.
 
 use std::{net::SocketAddr, time::Duration};
 

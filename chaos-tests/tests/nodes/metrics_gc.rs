@@ -1,4 +1,4 @@
-//! Stale series are removed from `/metrics`.
+//! Tests that stale metric series are removed from `/metrics`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Settings of a node that depend on its surroundings: relative paths, and an advertised host name.
+//! Tests of node settings that depend on the environment: relative paths, and an advertised host name.
 
 use std::{fs, process::Stdio};
 

@@ -1,5 +1,5 @@
-//! Operator commands on a running fleet: draining a target, `top`, `check`, `tap`, `debug dump`, regions and shell
-//! completion.
+//! Tests operator commands on a running fleet: draining a target, `top`, `check`, `tap`, `debug dump`, regions and
+//! shell completion.
 
 use std::{
     collections::BTreeSet,

@@ -31,13 +31,14 @@ const REQUESTS_MIN: u64 = 300;
 enum Fault {
     Stopped,
     Killed,
-    /// The leader's process is paused, while its kernel still acknowledges TCP segments.
+    /// A fault in which the leader's process is paused, while its kernel still acknowledges TCP segments.
     Frozen,
-    /// No packet passes between the leader and the other nodes. Clients reach all of them.
+    /// A network partition that drops all packets between the leader and the other nodes. Clients can still reach every
+    /// node.
     Partitioned,
     /// An asymmetric partition: the leader receives packets from its peers, but its own packets to them are dropped.
     OutboundDropped,
-    /// A fifth of the packets between the leader and its peers are lost, in both directions.
+    /// A test fault that drops 20% of the packets between the Raft leader and its peers, in both directions.
     Lossy,
 }
 

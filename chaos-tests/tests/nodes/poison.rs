@@ -1,4 +1,5 @@
-//! A generation that crashes or stalls the node that activates it takes down only one node, once.
+//! Tests that a config generation that crashes or stalls the node activating it takes down only one node, and only
+//! once.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::PROGRAM;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Supervisor {
     Prompt,
-    /// The simulated process supervisor restarts the crashed node only after several times the period for which a
+    /// The simulated process supervisor restarts the crashed node late: after several of the periods for which a
     /// rollout monitors a new config generation.
     Slow,
     /// The simulated process supervisor restarts the crashed node only after the rollout that caused the crash has been
@@ -27,8 +28,8 @@ enum Supervisor {
     Absent,
 }
 
-/// Applies an app config with an injected fault that crashes a node, restarts that node as the given simulated
-/// supervisor would, and checks that no other node is affected.
+/// Applies an app spec with an injected fault that crashes a node, and checks that no other node is affected.
+/// `supervisor` determines when the crashed node is restarted.
 async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor: Supervisor) {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (good, bad) = (origin::Echo::start("good"), origin::Echo::start("bad"));

@@ -1,4 +1,4 @@
-//! Policies on routes and pools, with curl as the client and nginx as the target.
+//! Tests the policies on routes and pools, with curl as the client and nginx as the upstream target.
 
 use std::{net::SocketAddr, path::PathBuf, process::Command};
 

@@ -89,7 +89,8 @@ fn shuffled<T>(mut items: Vec<T>, random: &Random) -> Vec<T> {
 #[derive(Default)]
 struct Report {
     rows: Vec<String>,
-    /// Failed requests and unexpected log lines. They fail the test at its end, so that one run shows all of them.
+    /// The failed requests and unexpected log lines found so far. They fail the test only at its end, so that one run
+    /// shows all of them.
     problems: Vec<String>,
 }
 

@@ -21,7 +21,7 @@ const APPS_PER_ENTRY: usize = 250;
 const FIRST_PORT: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Latency samples, sorted when they are printed.
+/// Latency samples of the config propagation benchmark. They are sorted when they are printed.
 struct Latencies(Vec<Duration>);
 
 impl Latencies {

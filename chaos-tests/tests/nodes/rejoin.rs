@@ -1,4 +1,4 @@
-//! Nodes that restart and rejoin after their own state or that of the cluster has changed.
+//! Tests that a restarted node rejoins its cluster after the node's stored state or the cluster's state has changed.
 
 use std::{fs, path::Path};
 

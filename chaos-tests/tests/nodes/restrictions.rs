@@ -1,4 +1,5 @@
-//! Bans, pauses and maintenance on real nodes: with nodes that are down, frozen, new, old or upgraded.
+//! Tests client bans, app pauses and maintenance mode on real nodes, including nodes that are down, frozen, newly
+//! joined, of an older version or upgraded.
 
 use std::{
     io,

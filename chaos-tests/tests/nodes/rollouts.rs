@@ -1,4 +1,5 @@
-//! Rollouts combined with other operations: nodes that join or drain during a canary, rollbacks, and failed applies.
+//! Tests rollouts combined with other operations: nodes that join or drain during a canary, rollbacks, and failed
+//! applies.
 
 use std::net::SocketAddr;
 

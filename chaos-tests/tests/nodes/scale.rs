@@ -1,4 +1,4 @@
-//! Autoscaling of apps, on real fleets under real load.
+//! Tests the autoscaling of apps, on real clusters under load.
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Graceful shutdown of a node.
+//! Tests the graceful shutdown of a node.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Large or long-running transfers between members complete, and do not make either member appear dead.
+//! Tests that large or long-running transfers between cluster members complete, and do not make either member appear
+//! dead.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Sources of specs and targets: a synced directory, and containers.
+//! Tests of external sources: app specs from a synced directory, and upstream targets from containers.
 
 use std::{
     fs,

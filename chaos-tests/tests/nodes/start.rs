@@ -1,5 +1,5 @@
-//! Every way to start a node, with apps that need every kind of state: certificates, secrets, a Wasm module and an
-//! automatically assigned port.
+//! Tests every way to start a node, with apps that need every kind of state: certificates, secrets, a Wasm module and
+//! an automatically assigned port.
 
 use std::{
     env, fs,

@@ -1,5 +1,5 @@
-//! Three nodes behind a real load balancer, with the static configuration from `deploy/`: it forwards traffic, and no
-//! connection is lost while nodes restart.
+//! Tests three nodes behind a real load balancer that uses the static configuration from `deploy/`. The load balancer
+//! must forward traffic, and no connection may be lost while nodes restart.
 
 use std::{
     fs::{self, File},

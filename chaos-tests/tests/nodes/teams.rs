@@ -1,4 +1,5 @@
-//! Teams on real nodes: every way to write a spec, every way to read, and what the data plane enforces.
+//! Tests team isolation on real nodes: every way to write an app spec, every way to read data, and the restrictions
+//! that the data plane enforces.
 
 use std::{fs, net::SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Traffic on an idle fleet and during continuous changes. No operation may fail.
+//! Tests client traffic on an idle fleet and during continuous changes. No client operation may fail.
 
 use std::time::Duration;
 
@@ -168,8 +168,8 @@ async fn thirty_applies_lose_no_connection() {
     applies_under_load(30, 100).await;
 }
 
-/// Tests that 200 applies under load lose no connection. Run it with `cargo test --workspace --test nodes --
-/// two_hundred --ignored --nocapture`.
+/// Tests that no connection is lost while app specs are applied 200 times under load. Run it with `cargo test
+/// --workspace --test nodes -- two_hundred --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "takes minutes"]
 async fn two_hundred_applies_lose_no_connection() {

@@ -1,4 +1,4 @@
-//! UDP through a fleet: `dnsperf` queries real DNS servers during app changes and node upgrades.
+//! Tests UDP traffic through a fleet: `dnsperf` queries real DNS servers during app changes and node upgrades.
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},

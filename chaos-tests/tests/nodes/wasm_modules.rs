@@ -1,4 +1,4 @@
-//! The WebAssembly modules of filters are distributed to every node, even if nodes die in the meantime.
+//! Tests that the WebAssembly modules of filters are distributed to every node, even if nodes die in the meantime.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! The bounds of the replication of bans that `docs/bans.md` states, on 3 and 9 simulated nodes with wrong wall clocks.
+//! Tests the guarantees that `docs/bans.md` gives for the replication of client bans, on 3 and 9 simulated nodes with
+//! skewed wall clocks.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -8,8 +9,8 @@ use tokio::time::sleep;
 const SIZES: [u64; 2] = [3, 9];
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// How long simulated nodes may take to have the same bans after a network fault has ended: the timeout of a call whose
-/// message was lost, the delay before the next attempt, and a second.
+/// How long simulated nodes may take to agree on the client bans after a network fault has ended. It is the sum of the
+/// timeout of a call whose message was lost, the retry delay, and a margin of one second.
 const RECOVERY: Duration = Duration::from_millis(3250);
 
 fn client(number: u64) -> IpAddr {

@@ -1,4 +1,5 @@
-//! The bounds of fleet-wide limits that `docs/rate-limiting.md` states, on 3 and 9 simulated nodes.
+//! Tests on 3 and 9 simulated nodes that fleet-wide rate and concurrency limits stay within the bounds that
+//! `docs/rate-limiting.md` states.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -232,7 +233,8 @@ async fn traffic_between_nodes_grows_with_the_keys_and_only_linearly_with_the_no
     }
 }
 
-/// Clients that each send one request after another through a concurrency limit, until this is dropped.
+/// Simulated clients that each send requests one after another through a concurrency limit, until the `Workload` is
+/// dropped.
 struct Workload {
     counts: Arc<Counts>,
     clients: JoinSet<()>,

@@ -1,4 +1,4 @@
-//! `flotilla app delete`
+//! `flotilla app delete`: deletes apps from the fleet.
 
 use std::{
     collections::BTreeSet,
@@ -164,8 +164,8 @@ async fn poll_remaining_nodes(client: &Client, deleted: &AppChanged) -> Option<R
     Some(RemainingNodes::new(&described.nodes, &nodes.nodes))
 }
 
-/// Whether an app that is still listed after its deletion is being drained, has been recreated, or comes from a node
-/// that has not applied the deletion yet.
+/// Why an app is still listed after its deletion: it is being drained, it has been recreated, or the responding node
+/// has not applied the deletion yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeleteState {
     /// The app was deleted, and nodes are still draining its sessions.

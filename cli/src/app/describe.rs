@@ -234,7 +234,8 @@ fn probes_cell(node: &NodeGeneration) -> String {
     format!("{passing}/{} pass", node.probes.len())
 }
 
-/// Formats available endpoints out of all endpoints that the targets resolved to: `2/3 up`.
+/// Formats a table cell with the number of available upstream endpoints out of all that the app's targets resolved to
+/// on a node, such as `2/3 up`.
 fn targets_cell(node: &NodeGeneration) -> String {
     if node.targets.is_empty() {
         return "-".to_owned();

@@ -123,7 +123,8 @@ fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<
     (&COLUMNS[..column_count], reply.apps.iter().map(row).collect())
 }
 
-/// Formats serving nodes out of assigned nodes, as `2/3`, followed by the node count if the app was scaled manually.
+/// Formats an app's serving and assigned node counts as a table cell, such as `2/3`. If the app was scaled manually,
+/// appends the requested node count.
 fn nodes_cell(app: &App) -> String {
     let serving = health::nodes_serving(app).map_or("?".to_owned(), |count| count.to_string());
     let nodes = format!("{serving}/{}", app.nodes_placed);

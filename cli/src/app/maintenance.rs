@@ -1,4 +1,4 @@
-//! `flotilla app maintenance`
+//! `flotilla app maintenance`: turns an app's maintenance mode on or off.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(crate) struct Args {
     /// Whether to turn maintenance on or off
     #[arg(value_enum)]
     state: State,
-    /// An address or network that is served as usual; repeatable
+    /// A client address or network that is exempt from maintenance and served as usual; repeatable
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
     allow: Vec<String>,
     /// The text of the response, unless the app has an error page for 503

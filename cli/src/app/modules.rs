@@ -11,8 +11,9 @@ use crate::{
     globals::GlobalArgs,
 };
 
-/// Maximum number of responses that may report no progress during a filter module upload. Stalls can be harmless:
-/// another client may be uploading the same module, and a new leader may have fewer bytes than the previous one.
+/// Maximum number of server responses that may report no progress during the upload of a WebAssembly filter module. A
+/// lack of progress can be harmless: another client may be uploading the same module, or a new leader may have received
+/// fewer bytes than the previous one.
 const STALLS_MAX: usize = 16;
 
 /// Uploads the WebAssembly filter modules that the cluster lacks, and returns once it has all of them.

@@ -47,18 +47,19 @@ pub(crate) struct PauseArgs {
     /// What to do about open TCP and UDP sessions and WebSockets
     #[arg(long, value_enum, default_value_t = Sessions::Wait)]
     sessions: Sessions,
-    /// How many requests and sessions each node holds; further ones get a 503 or a reset
+    /// Maximum number of requests and sessions that each node queues during the pause; further ones get a 503 or a
+    /// reset
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     queue: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Sessions {
-    /// Wait for them to end
+    /// Wait for open sessions to end
     Wait,
-    /// Leave them open, and wait only for HTTP requests
+    /// Leave the sessions open, and wait only for HTTP requests
     Keep,
-    /// Wait for them to end, and after --wait abort everything that is still in flight
+    /// Wait for open sessions to end, and after --wait abort everything that is still in flight
     Close,
 }
 
@@ -175,8 +176,8 @@ async fn wait_for_targets(client: &Client, app: &str, timeout: Duration, output:
     }
 }
 
-/// Whether the CLI's status requests during `app pause` or `app resume` make the nodes health-check the app's targets
-/// again.
+/// Whether nodes rerun the health checks of an app's targets when the CLI polls their status during `app pause` or `app
+/// resume`.
 #[derive(Clone, Copy)]
 enum Targets {
     Ignore,

@@ -68,8 +68,8 @@ pub(crate) fn render(ports: &[PortAssignment], output: &Output) -> String {
     )
 }
 
-/// Returns `*` for a listener without an address of its own, which uses the node's `[traffic] address` or else all its
-/// addresses.
+/// Formats a listener's address for display. A listener without an address of its own is shown as `*`; it uses the
+/// node's `[traffic] address`, or else all of the node's addresses.
 fn address(port: &PortAssignment) -> String {
     match port.address.parse::<std::net::IpAddr>() {
         Ok(ip) if ip.is_unspecified() => "*".to_owned(),

@@ -1,4 +1,4 @@
-//! `flotilla app rollback`
+//! `flotilla app rollback`: rolls an app back to an earlier version.
 
 use flotilla_api::v1::RollbackAppRequest;
 use serde_json::json;

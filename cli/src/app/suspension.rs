@@ -1,4 +1,4 @@
-//! Formats the pause and the maintenance of an app.
+//! Formats an app's traffic pause and maintenance mode for CLI output.
 
 use flotilla_api::v1::{App, SuspensionChanged};
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ pub(super) fn state_cell(app: &App) -> TableCell {
     text([Some(app_state.as_str()), paused, maintenance].into_iter().flatten().collect::<Vec<_>>().join(", "))
 }
 
-/// Lists the client networks that an app in maintenance still serves.
+/// Formats the client networks that an app in maintenance mode still serves, or `no clients` if there are none.
 pub(super) fn allowed_clients(networks: &[String]) -> String {
     if networks.is_empty() { "no clients".to_owned() } else { networks.join(", ") }
 }

@@ -68,7 +68,7 @@ pub(crate) struct Haproxy {
     /// Template for backend names; {app} expands to the app name, or to APP-PORT for its second and later ports
     #[arg(long, default_value = "{app}", value_name = "TEMPLATE")]
     backend: String,
-    /// Name prefix of the servers that the fleet manages
+    /// Name prefix of the HAProxy backend servers that the fleet manages
     #[arg(long, default_value = "flotilla")]
     prefix: String,
     /// Options for servers that are added at run time; send-proxy-v2 is appended if the app accepts the PROXY protocol,
@@ -140,7 +140,7 @@ pub(crate) struct AgentCheck {
 pub(crate) struct TcpCheck {
     #[command(flatten)]
     common: CommonArgs,
-    /// Port that each node opens for the checks
+    /// Port that each node opens for the load balancer's health checks
     #[arg(long)]
     port: u16,
     /// Close the port as soon as the node starts draining, not only when it stops serving; omit this for balancers that

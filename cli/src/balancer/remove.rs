@@ -1,4 +1,4 @@
-//! `flotilla balancer remove`
+//! `flotilla balancer remove`: removes an external load balancer from those that the fleet manages.
 
 use flotilla_api::v1::RemoveBalancerRequest;
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::{
 pub(crate) struct Args {
     /// Name of the balancer in the fleet
     name: String,
-    /// Accepted as by the other `remove` commands; this one needs no confirmation
+    /// Has no effect; accepted for consistency with the other `remove` commands, which ask for confirmation
     #[arg(short, long, hide = true)]
     yes: bool,
 }

@@ -1,4 +1,4 @@
-//! `flotilla ban list`
+//! `flotilla ban list`: lists the banned client addresses and networks.
 
 use flotilla_api::v1::{Ban, ListBansRequest};
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ pub(crate) struct Args {
     /// Show only the bans that overlap this address or network
     #[arg(value_name = "NETWORK")]
     network: Option<String>,
-    /// Show only the bans that apply to this app, including those from all apps
+    /// Show only the bans that apply to this app, including bans that apply to all apps
     #[arg(long, value_name = "APP")]
     app: Option<String>,
     /// Show at most this many bans; 0 shows all

@@ -25,7 +25,7 @@ pub(super) fn collect(mut arguments: Vec<String>, file: Option<&Path>) -> Result
     Ok(arguments)
 }
 
-/// Parses a list with one network per line. An error starts with the number of its line.
+/// Parses a list of IP networks for a client ban command, one per line. An error message starts with the line number.
 fn parse_list(text: &str) -> Result<Vec<String>, String> {
     let lines = text.trim_start_matches('\u{feff}').lines();
     let entries = lines.map(|line| line.split(['#', ';']).next().unwrap_or_default().trim()).zip(1..);

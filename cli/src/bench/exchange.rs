@@ -1,4 +1,4 @@
-//! A client connection and a single exchange on it: an echoed payload or an HTTP request.
+//! A connection of the `flotilla bench` client, and a single exchange on it: an echoed payload or an HTTP request.
 
 use std::{
     io,
@@ -48,7 +48,7 @@ pub enum ErrorClass {
     Refused,
     Reset,
     Timeout,
-    /// The connection closed before the response was complete.
+    /// The benchmark client's connection closed before the response was complete.
     Truncated,
     BadStatus,
     /// The benchmark client received a response that belongs to another request, or is not HTTP.
@@ -61,7 +61,7 @@ pub enum ErrorClass {
 pub struct ExchangeError {
     pub class: ErrorClass,
     pub detail: String,
-    /// Whether the server had closed the connection before any part of the request was sent.
+    /// Whether the server had closed the connection before the load test client sent any part of the request.
     pub(super) is_unsent: bool,
 }
 

@@ -44,9 +44,9 @@ pub enum Mode {
     /// Load test mode for measuring performance: all destination addresses belong to one server, and the first that
     /// accepts the connection is used. Requests that are in flight when the test ends are dropped.
     Measure,
-    /// Load test mode for verification: the destination addresses are used in turn, from several source addresses if
-    /// they are on loopback. Requests that are in flight when the test ends are completed, so that each request which a
-    /// server saw has a result.
+    /// Load test mode for verification. It uses the destination addresses in turn, and several source addresses if the
+    /// destinations are on loopback. Requests that are in flight when the test ends are completed, so that every
+    /// request that a server received has a result.
     Verify,
 }
 

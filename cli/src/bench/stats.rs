@@ -1,4 +1,4 @@
-//! Runs a load and collects its statistics.
+//! Runs a load test and collects its statistics.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -11,13 +11,15 @@ use tokio::{
 
 /// Timeout for connecting and reading the response when probing which service listens at an address.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of response bytes to read; more than a node's `/livez` response.
+/// Maximum number of response bytes that the CLI reads when it probes which service listens at an address; more than a
+/// node's `/livez` response.
 const RESPONSE_BYTES_MAX: u64 = 4 << 10;
 
 /// The kind of service that the CLI found at an address where it expected a node's gRPC API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WrongService {
-    /// The admin port of a node, for health and metrics.
+    /// The address belongs to a node's admin port, which serves health checks and metrics, rather than to its cluster
+    /// port.
     AdminPort,
     /// The address belongs to an HTTP server that is not a Flotilla node.
     OtherHttp,

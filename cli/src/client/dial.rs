@@ -70,12 +70,14 @@ impl Dialer {
         Ok(Self { contexts: Arc::default(), tls, require_tls: true, allow_plaintext: false })
     }
 
-    /// Creates a connector for the credentials that were obtained with a token.
+    /// Creates a connector to cluster nodes that requires TLS and uses only the credentials in `context`, which were
+    /// obtained with a token.
     pub(super) fn with_only(context: Context) -> Self {
         Self { require_tls: true, ..Self::new(Contexts { all: vec![("token".to_owned(), context)] }) }
     }
 
-    /// Whether the connector uses a token or a certificate obtained with one, and not the user's contexts.
+    /// Whether the connector authenticates with a token, or a certificate obtained with a token, rather than with the
+    /// user's saved CLI contexts.
     pub(super) fn is_for_token(&self) -> bool {
         self.require_tls
     }

@@ -1,4 +1,4 @@
-//! `flotilla cluster backup`
+//! `flotilla cluster backup`: saves a backup of the cluster state.
 
 use std::io::{self, IsTerminal as _};
 

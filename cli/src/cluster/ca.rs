@@ -1,4 +1,4 @@
-//! `flotilla cluster ca …`
+//! `flotilla cluster ca …`: rotates the cluster's CA.
 
 use clap::Subcommand;
 use flotilla_api::v1::{ListUsersRequest, RotateRequest};

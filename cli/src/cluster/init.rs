@@ -1,4 +1,4 @@
-//! `flotilla cluster init`
+//! `flotilla cluster init`: creates a new cluster.
 
 use std::time::Duration;
 

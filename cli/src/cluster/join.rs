@@ -1,4 +1,4 @@
-//! `flotilla cluster join`
+//! `flotilla cluster join`: joins a node to an existing cluster.
 
 use std::time::Duration;
 

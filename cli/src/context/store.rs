@@ -40,7 +40,8 @@ pub(crate) struct Contexts {
 
 /// Name of the file that records which CLI context (saved cluster connection) is the default.
 const CURRENT_FILE: &str = "current";
-/// Name of the directory with the credentials that were obtained with a token from the environment.
+/// Name of the directory in which the CLI stores the credentials that it obtained with a token from an environment
+/// variable.
 const TOKENS_DIRECTORY: &str = "tokens";
 
 /// Returns the directory of the CLI's context files (saved cluster connections), or `None` if the user has no home

@@ -38,16 +38,18 @@ pub(crate) fn from_environment() -> Result<Option<Token>, Failure> {
     TOKEN.get_or_init(load).clone()
 }
 
-/// Records which token the certificate in a CLI context was obtained with. After a failure, the token is exchanged again.
+/// Records which token was used to obtain the certificate in a CLI context. If the record cannot be written, a later
+/// command exchanges the token for a certificate again.
 pub(super) fn record_use(token: &Token, context: &str, user: &str) {
     if let Some(path) = record_path(context) {
         let _ignored = fs::write(path, format!("{} {user}", token.fingerprint()));
     }
 }
 
-/// Makes the command use the token in the environment instead of a saved certificate or the rights of root on a node, and
-/// fails if that is not possible. Otherwise a job on a shared CI runner would have the rights of an earlier job. Only a
-/// context that the user has named takes precedence.
+/// Makes the CLI command authenticate with the token in the environment, if one is set, and fails if that is not
+/// possible. It never falls back to a saved certificate or to root's local access on a node; otherwise a job on a
+/// shared CI runner would have the permissions of an earlier job. Only a CLI context that the user has named explicitly
+/// takes precedence over the token.
 pub(crate) fn apply(globals: GlobalArgs) -> Result<GlobalArgs, Failure> {
     let Some(token) = from_environment().transpose() else { return Ok(globals) };
     if globals.has_regions() || globals.context().is_some() {

@@ -280,8 +280,8 @@ fn digest_text(step: &RolloutStep, style: Style) -> String {
     }
 }
 
-/// Whether the config generation is ready, or further along, on every live node. This is the condition for
-/// `--wait=ready`.
+/// Whether the rollout's new config generation has reached at least the ready stage on every live node. This is the
+/// condition for `--wait=ready`.
 pub(crate) fn is_ready(rollout: &Rollout) -> bool {
     let mut live = rollout.steps.iter().filter(|step| step.live).peekable();
     let reached = |step: &RolloutStep| !matches!(step.step.as_str(), "preparing" | "failed");

@@ -1,4 +1,4 @@
-//! Requests shared by the subcommands that change a node's state.
+//! API calls shared by the `flotilla node` subcommands that change a node's state.
 
 use flotilla_api::v1::{ListNodesRequest, Node, SetNodeRequest, set_node_request::Action};
 

@@ -1,4 +1,5 @@
-//! `flotilla node diff`: shows the changes in a diverged node's old store that are missing from the cluster.
+//! `flotilla node diff`: shows the changes that are in a diverged node's archived Raft store but missing from the
+//! cluster.
 
 use anyhow::Context as _;
 use flotilla_api::v1::ListLostChangesRequest;

@@ -44,7 +44,8 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct DrainOptions {
-    /// Time until the remaining sessions are force-closed; half of it is for the load balancers, half for the sessions
+    /// Time until the remaining sessions are force-closed; half of it is for load balancers to stop sending traffic,
+    /// half for the sessions to finish
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     pub(super) deadline: Duration,
     /// How long the node must receive no new sessions before it starts draining; set it longer than the load balancers'

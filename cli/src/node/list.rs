@@ -1,4 +1,4 @@
-//! `flotilla node list`
+//! `flotilla node list`: lists the cluster's nodes.
 
 use flotilla_api::v1::{ListNodesRequest, Node};
 use serde_json::json;

@@ -91,8 +91,8 @@ fn confirm(globals: &GlobalArgs, node: &str, force: bool) -> Result<(), Failure>
     }
 }
 
-/// Waits until the node is no longer a member. Errors are ignored: when the leader is removed, requests fail until a
-/// new one is elected.
+/// Waits until the node is no longer a cluster member. Errors are ignored: when the leader is removed, requests fail
+/// until a new one is elected.
 async fn wait_until_removed(
     client: &Client,
     globals: &GlobalArgs,

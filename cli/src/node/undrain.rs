@@ -1,4 +1,4 @@
-//! `flotilla node undrain`
+//! `flotilla node undrain`: cancels the drain of a node.
 
 use flotilla_api::v1::{ListNodesRequest, SetNodeRequest, set_node_request::Action};
 

@@ -6,8 +6,8 @@ use flotilla_node::proxy::{access_log::Reason, config::LogField};
 
 use super::{cell, check_page, repo_path};
 
-/// Returns a Markdown table row for each name, described by the doc comment of the enum variant that the given Rust
-/// source file declares as `Variant "name",`.
+/// Returns a Markdown table row for each of `names`. A row's description is the doc comment of the enum variant that is
+/// declared as `Variant "name",` in the Rust source file `source`.
 fn rows(source: &str, names: impl Iterator<Item = &'static str>) -> String {
     let source = fs::read_to_string(repo_path(source)).unwrap();
     let mut text = String::new();

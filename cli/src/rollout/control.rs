@@ -46,7 +46,7 @@ pub(crate) struct ResumeArgs {
 pub(crate) struct PromoteArgs {
     #[command(flatten)]
     pub(super) target: RolloutSelector,
-    /// Skip the remaining bake times and canary analysis, but still wait for readiness
+    /// Skip the remaining observation periods (bake times) and canary analysis, but still wait for readiness
     #[arg(long)]
     pub(super) full: bool,
 }

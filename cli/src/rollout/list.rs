@@ -1,4 +1,4 @@
-//! `flotilla rollout list`
+//! `flotilla rollout list`: lists rollouts and their state.
 
 use flotilla_api::v1::{ListRolloutsRequest, Rollout};
 use jiff::tz::TimeZone;

@@ -142,7 +142,8 @@ fn balancers(all: &[BalancerStatus], output: &Output) -> String {
     section("Balancers", &count_by_state(states), &[], Vec::new(), output)
 }
 
-/// Renders a heading with its summary, followed by a table of bounded length if there are rows.
+/// Renders one section of the CLI's status output: a heading with a summary, followed by a table of bounded length if
+/// there are rows.
 fn section(
     title: &str,
     summary: &str,
@@ -162,7 +163,8 @@ fn section(
     text
 }
 
-/// Counts equal states, `healthy` first and then the most frequent: `312 healthy, 2 down`.
+/// Formats how often each state occurs, with `healthy` first and the others by frequency, such as `312 healthy, 2
+/// down`.
 fn count_by_state<'a, T: AsRef<str> + ?Sized + 'a>(states: impl Iterator<Item = &'a T>) -> String {
     let mut counts = BTreeMap::<&str, usize>::new();
     states.for_each(|state| *counts.entry(state.as_ref()).or_default() += 1);

@@ -1,4 +1,4 @@
-//! Takes snapshots of directories to detect changes.
+//! Takes snapshots of the spec directories of `flotilla sync`, to detect changes.
 
 use std::{
     fs, io,

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::scan::{self, Snapshot};
 
-/// Interval at which the spec directories are polled for changes when inotify watches all of them.
+/// Fallback interval for polling the spec directories for changes, used while inotify is also watching all of them.
 const POLL_INTERVAL_WITH_INOTIFY: Duration = Duration::from_secs(10);
 /// Interval at which the spec directories are polled for changes when inotify is unavailable, or cannot watch one of
 /// them.
@@ -61,7 +61,8 @@ mod notices {
     };
     use tokio::sync::Notify;
 
-    /// An inotify(7) instance, read by a dedicated thread that runs until the process exits.
+    /// An inotify(7) instance with which `flotilla sync` detects file changes. A dedicated thread reads it until the
+    /// process exits.
     pub(crate) struct Notices {
         fd: Arc<OwnedFd>,
         changed: Arc<Notify>,

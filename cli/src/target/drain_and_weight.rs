@@ -50,7 +50,7 @@ pub(crate) struct UndrainArgs {
 pub(crate) struct WeightArgs {
     #[command(flatten)]
     which: TargetSelector,
-    /// Weight relative to the other targets, 0 to 65535, or `spec`
+    /// Weight relative to the other targets, 0 to 65535, or `spec` to use the weight in the app's spec
     #[arg(value_name = "N|spec", value_parser = parse_weight)]
     weight: Weight,
     #[command(flatten)]

@@ -14,10 +14,10 @@ use crate::{
     watch::CommandOutput,
 };
 
-/// The health of endpoints on each node that has them, by app, target and address.
+/// The health of each upstream endpoint as reported by each node, keyed by app, target and address.
 type Endpoints<'a> = BTreeMap<[&'a str; 3], Vec<(&'a str, &'a EndpointHealth)>>;
 
-/// Queries all nodes for the endpoints of one app, or of all apps if `app` is empty.
+/// Queries all nodes for the health of one app's upstream endpoints, or those of all apps if `app` is empty.
 pub(super) async fn fetch(client: &Client, app: &str, output: &Output) -> Result<CommandOutput, Failure> {
     let request = SurveyRequest { endpoints: true, app: app.to_owned(), ..SurveyRequest::default() };
     let mut stream = client.read(async |channel| fleet(channel).survey(request.clone()).await).await?;

@@ -17,16 +17,17 @@ pub(crate) struct GrantArgs {
     /// A secret that the team may use but does not own; * is a wildcard
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
-    /// A certificate of the fleet, or a certificate or CA in the nodes' certificate directory
+    /// A certificate of the fleet, or a certificate or CA in the nodes' certificate directory, that the team's apps may
+    /// use
     #[arg(long, value_name = "NAME")]
     cert: Vec<String>,
-    /// A file on the nodes, such as /etc/shop/users or /etc/shop/*
+    /// A file on the nodes that the team's apps may use, such as /etc/shop/users or /etc/shop/*
     #[arg(long, value_name = "PATH")]
     file: Vec<String>,
-    /// A Unix socket on the nodes that may be a target
+    /// A Unix socket on the nodes that the team's apps may use as an upstream target
     #[arg(long, value_name = "PATH")]
     unix: Vec<String>,
-    /// A label of the containers that may be targets
+    /// A label of the containers that the team's apps may use as upstream targets
     #[arg(long, value_name = "KEY=VALUE")]
     docker: Vec<String>,
     /// A Kubernetes service that may be a target, such as shop/web or shop/*
@@ -41,7 +42,8 @@ pub(crate) struct GrantArgs {
     /// A file or syslog destination for access logs, such as file:shop-*
     #[arg(long, value_name = "OUTPUT")]
     log: Vec<String>,
-    /// A layer, signer or target discovery source that is compiled into the nodes
+    /// A middleware layer, request signer or service discovery source, compiled into the nodes, that the team's apps
+    /// may use
     #[arg(long, value_name = "NAME")]
     extension: Vec<String>,
     /// Confine the team's apps to the nodes with this label
@@ -76,10 +78,10 @@ pub(crate) struct QuotaArgs {
 pub(crate) struct ObjectArgs {
     /// Name of the team
     name: String,
-    /// An app; may be repeated
+    /// An app to assign to the team or release from it; may be repeated
     #[arg(long, value_name = "NAME", required_unless_present_any = ["secret", "cert"])]
     app: Vec<String>,
-    /// A secret; may be repeated
+    /// A secret to assign to the team or release from it; may be repeated
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
     /// An imported certificate; may be repeated

@@ -7,7 +7,8 @@ use flotilla_api::v1::{AppTotals, GenerationTally, NodeSurvey, TargetTraffic};
 /// Traffic statistics for the interval between two samples of the counters, summed over nodes and apps.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct TrafficStats {
-    /// Number of requests and sessions between two samples of the traffic counters, including the failed ones.
+    /// Number of requests and sessions, including failed ones, in the interval between two samples of the traffic
+    /// counters.
     pub(super) requests: u64,
     pub(super) failed: u64,
     pub(super) requests_per_second: f64,

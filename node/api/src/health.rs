@@ -1,4 +1,5 @@
-//! The kinds of health problems, and how they add up to the state of a fleet. Nodes and clients share these.
+//! The kinds of health problems, and how they determine the overall health state of a fleet. Both nodes and API clients
+//! use these definitions.
 
 use crate::v1::{HealthProblem, HealthReply};
 
@@ -9,7 +10,7 @@ pub use older_leader::from_older_leader;
 /// Maximum number of names that a message lists; the rest are only counted.
 const NAMES_LISTED_MAX: usize = 3;
 
-/// How serious a health problem is, from most to least.
+/// The severity of a health problem. The variants are ordered from most to least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// Severity of a health problem that makes client requests fail now or soon, or that needs an operator immediately.
@@ -60,7 +61,7 @@ problem_kinds! {
     NoLeader = "no_leader" of "cluster",
     /// The replicated state has diverged between nodes.
     Alarm = "alarm" of "cluster",
-    /// The failure of one more voter would stop all changes.
+    /// If one more Raft voter fails, the cluster loses its quorum and can commit no changes.
     QuorumAtRisk = "quorum_at_risk" of "cluster",
     NodeDown = "node_down" of "node",
     /// A node was shut down without being drained.

@@ -31,8 +31,8 @@ pub fn is_unknown_method(status: &tonic::Status) -> bool {
     }
 }
 
-/// Replaces each `generation N` in a node's message with the app's version. `version` maps a generation to its version;
-/// a generation without one is left as it is.
+/// Replaces each `generation N` (an internal config generation number) in a node's message with the app version that
+/// users see. `version` maps a generation to its version; a generation without one is left as it is.
 pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> String {
     // This event names its second generation by the number alone.
     let message = match message.starts_with("generation ") && !message.contains("back to generation ") {

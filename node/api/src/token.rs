@@ -33,7 +33,7 @@ pub struct Token {
 pub struct InvalidToken;
 
 impl Token {
-    /// Creates a token that pins `ca_cert`, a DER-encoded X.509 certificate.
+    /// Creates a join or access token that pins the cluster's CA certificate `ca_cert` (X.509, DER).
     pub fn new(ca_cert: &[u8], secret: [u8; PART_BYTES]) -> Self {
         Self { ca_pin: ca_fingerprint(ca_cert), secret }
     }

@@ -30,7 +30,8 @@ pub enum Direction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamType {
     Http(Direction),
-    /// The downstream or upstream stream of a TCP connection. These stream types are not available to an HTTP filter.
+    /// The Proxy-Wasm stream types for the downstream and upstream side of a TCP connection. They are not available to
+    /// an HTTP filter.
     Tcp,
 }
 
@@ -45,7 +46,7 @@ impl StreamType {
     }
 }
 
-/// A header map of the HTTP request or response that a filter can access.
+/// A set of request or response headers or trailers that a WebAssembly filter can access through the Proxy-Wasm ABI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Map {
     /// The header map with the request headers, including `:method`, `:scheme`, `:authority` and `:path`, as a

@@ -1,7 +1,7 @@
 //! The host functions of the proxy-wasm ABI.
 //!
-//! SDKs abort on a status that they do not expect, which fails every request of the instance. A function therefore returns
-//! an error only where Envoy does.
+//! Proxy-wasm SDKs abort on a status code that they do not expect, which fails every request that the filter instance
+//! is handling. A host function therefore returns an error only where Envoy does.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! A running instance of a module, and the calls into it.
+//! A running instance of a WebAssembly filter module, and the calls from the proxy into that instance.
 
 use std::{
     sync::Arc,
@@ -41,7 +41,7 @@ pub struct Instance<S: HttpContext> {
     _ticker: Arc<Ticker>,
 }
 
-/// A function that a WebAssembly filter module may export; `None` if it does not.
+/// An optional function export of a WebAssembly filter module; `None` if the module does not export the function.
 type Export<P, R> = Option<TypedFunc<P, R>>;
 
 /// The Proxy-Wasm event callbacks that a WebAssembly module exports. Most modules export only a few of them.
@@ -304,8 +304,8 @@ impl<S: HttpContext> Instance<S> {
         }
     }
 
-    /// Polls for a WebAssembly filter responding to or aborting a request from outside that request's callbacks, such
-    /// as from a timer.
+    /// Polls for an action that a WebAssembly filter takes on a request from outside that request's callbacks, such as
+    /// from a timer: sending a local response, or aborting the request. `id` is the request's Proxy-Wasm context id.
     pub fn poll_interrupt(&mut self, id: i32, cx: &Context<'_>) -> Poll<Verdict> {
         let Some(context) = self.store.data_mut().contexts.get_mut(&id) else { return Poll::Pending };
         if let Some(reply) = context.reply.take() {

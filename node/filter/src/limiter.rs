@@ -1,4 +1,4 @@
-//! Limits the memory of an instance, and remembers whether it has reached the limit.
+//! Limits the memory of a WebAssembly filter instance, and records whether the instance has reached the limit.
 
 use wasmtime::ResourceLimiter;
 

@@ -1,4 +1,5 @@
-//! The host-side state of a running instance, and the data types that it exchanges with the proxy.
+//! The host-side state of a running WebAssembly filter instance, and the data types that the instance exchanges with
+//! the proxy.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -99,7 +100,7 @@ pub struct LocalReply {
     pub grpc_status: Option<u32>,
 }
 
-/// An HTTP request that a filter sends to another service.
+/// An outbound HTTP request that a WebAssembly filter sends to another service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     pub id: u32,
@@ -163,7 +164,7 @@ pub(crate) struct HostState<S> {
     /// items.
     pub(crate) queues: Vec<u32>,
     pub(crate) is_starting: bool,
-    /// The last warning or error that the filter logged during startup.
+    /// The last warning or error that the WebAssembly filter logged during startup.
     pub(crate) startup_error: Option<String>,
     /// The Proxy-Wasm contexts for which the WebAssembly filter has called `proxy_done`, and which can now be deleted.
     pub(crate) done_contexts: Vec<i32>,

@@ -38,7 +38,7 @@ impl HttpContext for Headers {
     fn set_property(&self, _: &[&[u8]], _: &[u8]) {}
 }
 
-/// The functions that all filters of these tests have in common, in WebAssembly text format.
+/// The definitions that all WebAssembly filters in these tests share, in WebAssembly text format.
 const COMMON: &str = r#"
     (memory (export "memory") 1)
     (func (export "proxy_abi_version_0_2_1"))

@@ -41,7 +41,7 @@ pub enum BodyError {
     Filter,
 }
 
-/// The decoding state of an incoming body.
+/// The decoder of an incoming HTTP message body.
 #[derive(Default)]
 pub struct Decoder {
     state: DecodeState,
@@ -124,8 +124,8 @@ impl Decoder {
         }
     }
 
-    /// Reads a body of known length up to the end of its stream, since trailers may follow. The HTTP/2 or HTTP/3 layer
-    /// checks the length.
+    /// Makes the decoder read a body of known length until its HTTP/2 or HTTP/3 stream ends, because trailers may
+    /// follow the last byte. The HTTP/2 or HTTP/3 layer checks the length instead.
     #[inline]
     pub fn read_until_end_stream(&mut self) {
         if let DecodeState::Length(_) = self.state {
@@ -146,7 +146,7 @@ impl Decoder {
         self.bytes
     }
 
-    /// How many bytes remain of a body of known length; 0 for other bodies.
+    /// Returns the number of bytes left to decode in an HTTP body of known length; 0 for other bodies.
     pub fn remaining(&self) -> u64 {
         match self.state {
             DecodeState::Length(remaining) => remaining,
@@ -193,7 +193,7 @@ impl Decoder {
         self.filter_trailers();
     }
 
-    /// The trailers as header lines. Complete once the body has ended.
+    /// Returns the trailers of the HTTP/1 body as header lines. They are complete once the body has ended.
     #[inline]
     pub fn trailers(&self) -> &[u8] {
         &self.trailers

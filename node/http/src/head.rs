@@ -33,11 +33,12 @@ const EMPTY_LINES_MAX: usize = 2;
 /// characters, spaces and `#` are rejected; some parsers drop `#` and everything after it.
 static TARGET_CHARS: ByteSet = ByteSet::range(b'!'..=0xff).without(b"#\x7f");
 
-/// Why a message head was rejected.
+/// Why an HTTP message head (start line and headers) was rejected as malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MalformedHead {
     Syntax,
-    /// A line ends with a bare LF, which other parsers may not treat as a line ending (RFC 9112 §2.2).
+    /// A line of the HTTP/1 message head ends with a bare LF, which other parsers may not treat as a line ending (RFC
+    /// 9112 §2.2).
     BareLineFeed,
     /// The request line is preceded by more empty lines than the parser allows.
     TooManyEmptyLines,
@@ -207,7 +208,7 @@ pub struct Head {
     /// The path and query of a request. They differ from the received request target if that is in absolute form or the
     /// path was rewritten.
     path: Span,
-    /// The host in the target of a request, if the target has one.
+    /// The location of the authority (host) in the HTTP request target, if the request target has one.
     authority: Option<Span>,
     /// The status of a response; 0 for a request.
     status: u16,
@@ -432,13 +433,13 @@ impl Head {
         self.get_all(kind).flat_map(tokens)
     }
 
-    /// Returns the value of the first header of this kind. Very cheap if there is none.
+    /// Returns the value of the first header with this well-known name. Very cheap if there is none.
     #[inline]
     pub fn get(&self, kind: KnownHeader) -> Option<&[u8]> {
         if self.has(kind) { self.get_all(kind).next() } else { None }
     }
 
-    /// Makes this head a copy of `other`, and reuses its own buffers for that.
+    /// Overwrites this HTTP message head with a copy of `other`, reusing the buffers that it has already allocated.
     pub fn copy_from(&mut self, other: &Head) {
         let Head { mut bytes, mut slots, mut protected, .. } = std::mem::take(self);
         bytes.clone_from(&other.bytes);
@@ -447,7 +448,7 @@ impl Head {
         *self = Head { bytes, slots, protected, ..*other };
     }
 
-    /// Returns the size of the head's buffers, in bytes.
+    /// Returns the allocated capacity of this HTTP message head's buffers, in bytes.
     pub fn allocated_bytes(&self) -> usize {
         self.bytes.capacity()
             + self.slots.capacity() * size_of::<HeaderSlot>()
@@ -544,7 +545,8 @@ impl Head {
         }
     }
 
-    /// Writes a line such as `GET /path HTTP/1.1`. An intermediary sends its own version (RFC 9110 §2.5).
+    /// Writes the HTTP/1.1 request line, such as `GET /path HTTP/1.1`. The version is fixed, because an intermediary
+    /// sends its own (RFC 9110 §2.5).
     #[inline]
     pub fn write_request_line(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.slice(self.method));

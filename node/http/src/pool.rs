@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 
 /// Largest buffer that a [`WriteBufferPool`] keeps for reuse, in bytes.
 const WRITE_BUFFER_BYTES_MAX: usize = 512 * 1024;
-/// Maximum number of free objects that a pool keeps for reuse (8 MiB of buffers per worker). Further ones are
+/// Maximum number of free objects that an object pool keeps for reuse (8 MiB of buffers per worker). Further ones are
 /// deallocated.
 const FREE_MAX: usize = 256;
 /// Maximum capacity, in bytes, that a vector inside a pooled object keeps when the object is reset for reuse.
@@ -29,7 +29,7 @@ pub fn take_cleared<T>(vector: &mut Vec<T>) -> Vec<T> {
     if vector.capacity() > RECYCLED_BYTES_MAX / size_of::<T>() { Vec::new() } else { vector }
 }
 
-/// The pool of growable write buffers, for multiplexed connections.
+/// A pool of growable write buffers for multiplexed connections, such as HTTP/2.
 #[derive(Default)]
 pub struct WriteBufferPool(FreeList<Vec<u8>>);
 
@@ -112,9 +112,9 @@ impl<T> FreeList<T> {
         }
     }
 
-    /// Shrinks the pool by dropping three quarters of the objects that stayed unused since the last call. Objects
-    /// allocated for a traffic burst are freed within three seconds, but a burst that follows immediately can still
-    /// reuse some.
+    /// Shrinks the object pool by dropping three quarters of the objects that stayed unused since the last call.
+    /// Objects allocated for a traffic burst are freed within three seconds, but a burst that follows immediately can
+    /// still reuse some.
     #[inline]
     pub fn shrink(&self) {
         let mut free = self.free.borrow_mut();

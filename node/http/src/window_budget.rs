@@ -8,12 +8,13 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// Flow-control windows may grow by a total of the process's memory budget divided by this number.
+/// Limits the growth of flow-control windows: together they may grow by at most the process's memory budget divided by
+/// this number.
 const MEMORY_DIVISOR: u64 = 8;
 /// The budget for flow-control window growth if the process's memory is unlimited or unknown, in bytes.
 const DEFAULT_BYTES: u64 = 1 << 30;
 
-/// How many bytes all flow-control windows of the process may grow by in total.
+/// The memory budget for flow-control windows: the total number of bytes by which all windows in the process may grow.
 pub struct WindowBudget {
     total: u64,
     free: AtomicU64,

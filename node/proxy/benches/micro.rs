@@ -1,4 +1,5 @@
-//! Nanoseconds per step of a request. `cargo bench -p flotilla-proxy --bench micro`
+//! A microbenchmark of each step of request processing, in nanoseconds. Run it with `cargo bench -p flotilla-proxy
+//! --bench micro`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]
 #![allow(clippy::disallowed_methods, reason = "it measures real time")]
 

@@ -1,6 +1,8 @@
-//! Groups of apps with common limits: the networks that they may connect to, and a budget of client connections.
+//! Groups of apps with shared limits: the upstream networks that they may connect to, and a limit on their client
+//! connections.
 //!
-//! A change takes effect in running generations. Connections that are already open are not closed.
+//! A change to a group also applies to config generations that are already running. Connections that are already open
+//! are not closed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,11 +29,13 @@ const LOCAL: [IpNet; 5] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupConfig {
     pub apps: BTreeSet<Arc<str>>,
-    /// The networks that targets, authorization services and JWKS servers must be in, checked after DNS resolution.
+    /// The networks that the upstream targets, authorization services and JWKS servers of the group's apps must be in.
+    /// Addresses are checked after DNS resolution.
     pub networks: Networks,
     /// Maximum number of open client connections in total for a group of apps that share limits; 0 = no limit.
     pub max_connections: usize,
-    /// Maximum memory of the group's cached responses, in bytes; 0 = an equal share of the proxy's.
+    /// Maximum memory for the cached responses of this app group, in bytes; 0 = an equal share of the proxy's cache
+    /// memory.
     pub max_cache_bytes: u64,
 }
 
@@ -63,7 +67,8 @@ struct Group {
     connections: Arc<ConnectionLimit>,
 }
 
-/// The group that an app currently belongs to, if any. Shared by all generations of the app.
+/// The app group (apps that share a connection limit and allowed upstream networks) that an app currently belongs to,
+/// if any. Shared by all config generations of the app.
 #[derive(Default)]
 pub(crate) struct Membership(ArcSwapOption<Group>);
 
@@ -106,8 +111,8 @@ impl Groups {
         }
     }
 
-    /// Updates which group an app belongs to. Returns whether the upstream networks that the group allows the app to
-    /// connect to have changed.
+    /// Updates an app's membership in an app group (apps that share a connection limit and allowed upstream networks).
+    /// Returns whether the networks that the app may connect to have changed.
     pub(crate) fn update(&self, app: &str, membership: &Membership) -> bool {
         let group = self.by_app.get(app);
         let previous = membership.0.swap(group.cloned());

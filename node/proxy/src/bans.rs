@@ -28,10 +28,11 @@ use crate::{
     },
 };
 
-/// Capacity of the two queues of automatic client bans: one for the next rebuild of the ban lookup index, and one for
-/// the subscriber to new bans. Further bans are dropped, and the client is banned when it next exceeds its limit.
+/// Capacity of each of the two queues of new automatic client bans: one feeds the next rebuild of the ban lookup index,
+/// and the other feeds the subscriber to new bans. When a queue is full, further bans are dropped, and the client is
+/// banned the next time it exceeds its limit.
 const QUEUE_MAX: usize = 1_024;
-/// Number of entries in the ban list at which new automatic bans are dropped.
+/// New automatic client bans are dropped once the ban list has this many entries.
 const AUTOMATIC_MAX: usize = 100_000;
 /// Longest automatic ban; a longer duration is shortened to this.
 const AUTOMATIC_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -65,13 +66,12 @@ pub struct AutomaticBan {
 /// The ban list of a proxy; see [`crate::Proxy::bans`].
 pub struct Bans {
     index: Arc<ArcSwap<Index>>,
-    /// The list of bans. Worker threads never lock it, because it stays locked while the lookup index is rebuilt from
-    /// it.
+    /// The list of client bans. Its mutex is held while the lookup index is rebuilt, so worker threads never lock it.
     list: Mutex<List>,
     /// Client IP addresses that are exempt from automatic bans, in addition to those of load balancers.
     protected: ArcSwap<Vec<IpAddr>>,
-    /// Bans that were removed early, with the time until which they are not added automatically. Otherwise the client's
-    /// next request would renew the ban, because its rate limit is still exceeded.
+    /// Client bans that were lifted early, each with the time until which it is not added again automatically.
+    /// Otherwise the client's next request would renew the ban, because its rate limit is still exceeded.
     exemptions: ArcSwap<BTreeMap<BanKey, Instant>>,
     admission: Arc<Admission>,
     /// Wakes the background task, [`Bans::run`], that records automatic client bans and removes expired bans.
@@ -191,8 +191,8 @@ impl Bans {
         receiver
     }
 
-    /// Exempts recently unbanned clients from automatic bans again, for example after a restart. Each entry has the
-    /// time since the ban was removed, and the time at which it would have expired.
+    /// Restores the exemptions from automatic bans that recently unbanned clients have, for example after a restart.
+    /// Each entry has the time since the ban was removed, and the time at which the ban would have expired.
     pub fn restore_exemptions(&self, removed: impl IntoIterator<Item = (BanKey, Duration, Instant)>) {
         let (_list, now) = (self.list(), Instant::now());
         let until = |age, expires: Instant| expires.min(now + EXEMPTION_DURATION_MAX.saturating_sub(age));

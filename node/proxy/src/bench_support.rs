@@ -1,4 +1,5 @@
-//! The individual steps of request processing, for `benches/micro.rs`. Not part of the public API.
+//! Exposes the individual steps of request processing to the microbenchmarks in `benches/micro.rs`. Not part of the
+//! public API.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -108,7 +109,8 @@ pub fn rewrite_response() -> Step {
     })
 }
 
-/// Returns a benchmark in which the load balancer chooses one of `endpoints` endpoints.
+/// Returns a benchmark step that picks one upstream endpoint with the load balancing `strategy`. `endpoints` is the
+/// number of endpoints in the pool.
 pub fn pick(strategy: &str, endpoints: u16) -> Step {
     let endpoint = |port| Endpoint::new(address(port), "a", 100);
     let mut set = EndpointSet::new((1..=endpoints).map(endpoint).collect(), (0..endpoints.into()).collect());
@@ -127,7 +129,8 @@ pub fn pick(strategy: &str, endpoints: u16) -> Step {
     })
 }
 
-/// Takes a connection out of the pool, which checks that it is still open, and puts it back.
+/// Returns a benchmark that takes a connection out of the upstream connection pool, which checks that it is still open,
+/// and puts it back.
 ///
 /// # Panics
 ///

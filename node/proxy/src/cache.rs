@@ -1,8 +1,8 @@
 //! The in-memory HTTP cache (RFC 9111), which all workers share. Performs no network I/O: `http::forward::cache` is the
-//! phase of a request that uses it.
+//! phase of request processing that uses the cache.
 //!
-//! Each group of apps has a [`Partition`] of the memory, and the apps outside of groups share one, so that no group can
-//! evict another's responses.
+//! Each group of apps has its own [`Partition`] of the cache memory, and all apps without a group share one partition,
+//! so that no group can evict another's responses.
 
 use std::{
     collections::BTreeMap,
@@ -33,10 +33,11 @@ pub(crate) mod vary;
 use partition::Partition;
 pub use purge::{Purge, UrlPattern};
 
-/// How long a proxy that may have missed a purge still uses a cached response without validating it; see
+/// How long a proxy that may have missed a cache purge keeps serving a cached response without revalidating it; see
 /// [`Caches::set_synced`].
 pub const PURGE_LEASE: Duration = Duration::from_secs(5);
-/// The memory of all caches unless it is configured, or unless it is more than an eighth of the memory budget.
+/// The default total memory of all HTTP caches, in bytes. If an eighth of the proxy's memory budget is less, that is
+/// the default instead.
 const DEFAULT_CAPACITY: u64 = 256 << 20;
 /// Interval at which the caches' memory metrics are updated.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,13 +45,13 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// How the cache handled a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CacheResult {
-    /// A fresh stored response was served.
+    /// A cache hit: the request was served a fresh response from the HTTP cache.
     Hit,
     /// A stale response was served, while it is revalidated or because the targets fail.
     Stale,
-    /// The response to a concurrent request was served.
+    /// The request was collapsed: it was served the response that the cache fetched for another, concurrent request.
     Collapsed,
-    /// A stored response was served after a target had confirmed it with a 304.
+    /// A cached response was served after an upstream target had revalidated it with a 304.
     Revalidated,
     Miss,
     /// The request cannot be served from a cache, for example because of its method.
@@ -58,7 +59,7 @@ pub(crate) enum CacheResult {
 }
 
 impl CacheResult {
-    /// The name in metrics and in the access log.
+    /// Returns the name of this cache result in metrics and in the access log, such as `hit`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Hit => "hit",
@@ -81,7 +82,8 @@ impl CacheResult {
         }
     }
 
-    /// Whether the response did not come from a request of its own to a target.
+    /// Whether the request counts as a cache hit: it was served a fresh or stale cached response, or the response to a
+    /// concurrent request.
     pub(crate) fn is_hit(self) -> bool {
         matches!(self, Self::Hit | Self::Stale | Self::Collapsed)
     }
@@ -90,18 +92,19 @@ impl CacheResult {
 /// The HTTP caches of all apps of a proxy.
 pub struct Caches {
     shared: Arc<Shared>,
-    /// The memory of all partitions together, in bytes.
+    /// Total memory capacity of the HTTP caches of all apps, in bytes.
     capacity: u64,
     state: Mutex<State>,
 }
 
-/// The state that the caches of all apps share, and that workers read without a lock.
+/// The state that the HTTP caches of all apps share. Workers read it without a lock.
 struct Shared {
-    /// The zero point of all times in the cache, which are in milliseconds.
+    /// The instant from which all times in the cache are measured, in milliseconds.
     epoch: Instant,
-    /// The time until which this proxy may use any stored response, because it has applied all recent purges.
+    /// The time until which this proxy may serve any cached response, because it is known to have applied all recent
+    /// cache purges. In milliseconds since `epoch`.
     synced_until: AtomicU64,
-    /// Signals that a [`CachePolicy`] was dropped, so that its responses can be removed.
+    /// Signals that a [`CachePolicy`] was dropped, so that the responses cached under that policy can be removed.
     has_retired: Notify,
     has_apps: Notify,
     last_id: AtomicU64,
@@ -110,17 +113,20 @@ struct Shared {
 #[derive(Default)]
 struct State {
     apps: BTreeMap<Arc<str>, Weak<AppCache>>,
-    /// The name of each app's group, for the apps that are in one.
+    /// Maps each app that belongs to a group to the group's name. The apps of a group share one cache partition and its
+    /// memory quota.
     groups: BTreeMap<Arc<str>, Arc<str>>,
-    /// The most memory that each group may use, in bytes, for the groups that have such a limit.
+    /// The HTTP cache memory quota of each app group (apps that share limits) that has one, in bytes, by group name.
     quotas: BTreeMap<Arc<str>, u64>,
-    /// The partitions that apps use, by group; `None` = the apps outside of groups.
+    /// The partitions of the HTTP cache that are in use, one per app group (apps that share limits), keyed by the
+    /// group's name. The key `None` is for apps that belong to no group.
     partitions: BTreeMap<Option<Arc<str>>, Arc<Partition>>,
 }
 
-/// The cache of one app, across its config generations.
+/// The HTTP cache of one app, shared by all its config generations.
 pub(crate) struct AppCache {
-    /// The prefix of the app's keys in its partition.
+    /// The id that prefixes this app's cache keys, to separate them from those of other apps in the same cache
+    /// partition.
     pub(crate) id: u64,
     pub(crate) partition: ArcSwap<Partition>,
     shared: Arc<Shared>,
@@ -148,31 +154,34 @@ impl Caches {
         Self { shared: Arc::new(shared), capacity: capacity.unwrap_or(default), state: Mutex::default() }
     }
 
-    /// Records that this proxy has applied every purge that was issued before `at`; `None` = it may have missed any.
+    /// Records that this proxy has applied every cache purge that was issued before `at`; `None` = it may have missed
+    /// any purge.
     ///
-    /// From the first call on, a response is served without validation only for [`PURGE_LEASE`] after the later of that
-    /// time and its own request to a target. So a proxy that is cut off cannot serve a purged response for longer.
+    /// Once this has been called, a cached response is served without revalidation only for [`PURGE_LEASE`] after `at`
+    /// or after the response was requested from a target, whichever is later. A proxy that is cut off from the cluster
+    /// therefore cannot serve a purged response for longer than that.
     pub fn set_synced(&self, at: Option<Instant>) {
         let until = at.map_or(0, |at| self.shared.millis_at(at) + millis(PURGE_LEASE));
         self.shared.synced_until.store(until, SeqCst);
     }
 
-    /// Whether any app has a cache.
+    /// Whether any app has an HTTP cache.
     pub fn is_in_use(&self) -> bool {
         self.state().apps.values().any(|app| app.strong_count() > 0)
     }
 
-    /// The memory that responses take now, in bytes.
+    /// Returns the memory that cached responses currently use, in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.partitions().iter().map(|partition| partition.used_bytes()).sum()
     }
 
-    /// Removes all stored responses. Blocks while it frees them.
+    /// Removes all responses from the cache. Blocks the calling thread while it frees them.
     pub fn clear(&self) {
         self.partitions().iter().for_each(|partition| partition.clear());
     }
 
-    /// Applies a purge whose paths are normalised. Blocks while it scans the stored responses.
+    /// Applies a purge to the HTTP cache of `app`. The purge's paths must already be normalised. Blocks while it scans
+    /// the cached responses.
     pub(crate) fn purge(&self, app: &str, purge: &Purge) {
         let app = self.state().apps.get(app).and_then(Weak::upgrade);
         let Some(app) = app else { return };
@@ -208,7 +217,8 @@ impl Caches {
         state.reassign(self.capacity);
     }
 
-    /// Removes the responses of retired config generations and updates the metrics, until the future is dropped.
+    /// Runs the HTTP cache's background maintenance until the future is dropped: evicts responses that were cached by
+    /// config generations no longer in use, and updates the cache metrics.
     pub(crate) async fn run(self: Arc<Self>) {
         self.shared.has_apps.notified().await;
         loop {
@@ -247,7 +257,7 @@ impl State {
         Arc::clone(self.partitions.entry(group).or_insert_with(create))
     }
 
-    /// Moves each app to the partition of its group, and drops the partitions that no app uses.
+    /// Assigns each app to the HTTP cache partition of its app group, and drops the partitions that no app uses.
     fn reassign(&mut self, capacity: u64) {
         self.apps.retain(|_, app| app.strong_count() > 0);
         let apps: Vec<_> =
@@ -280,13 +290,13 @@ impl Shared {
 }
 
 impl AppCache {
-    /// Converts an instant to the cache's time, in milliseconds.
+    /// Converts an instant to the cache's time scale: milliseconds since the cache's zero point.
     pub(crate) fn millis_at(&self, instant: Instant) -> u64 {
         self.shared.millis_at(instant)
     }
 
-    /// Whether a response that was requested from a target at `requested_at` may still be served at `now`, although this
-    /// proxy may have missed a purge since.
+    /// Whether a cached response that was requested from the upstream at `requested_at` may still be served at `now`. A
+    /// proxy that may have missed a cache purge serves cached responses only for a limited time.
     pub(crate) fn is_within_lease(&self, requested_at: u64, now: u64) -> bool {
         now < self.shared.synced_until.load(SeqCst).max(requested_at + millis(PURGE_LEASE))
     }

@@ -39,7 +39,7 @@ pub struct CertifiedPem {
 pub struct CertificateInfo {
     /// Host names in lower case, and IP addresses, that the certificate is valid for.
     pub hosts: Vec<String>,
-    /// Human-readable name of the issuing CA.
+    /// Human-readable name of the CA that issued the certificate.
     pub issuer: String,
     /// The certificate's serial number, in hexadecimal.
     pub serial: String,

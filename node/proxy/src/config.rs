@@ -1,7 +1,7 @@
 //! Settings of the proxy and its apps: plain data with every default filled in.
 //!
-//! Only host names remain to be resolved later. Settings that mean the same as in an app spec use its types. Header names
-//! in [`HashOn`] and [`RateKey`] must be in lower case here.
+//! Only host names remain to be resolved later. Settings that have the same meaning as in an app spec reuse the spec's
+//! types. Header names in [`HashOn`] and [`RateKey`] must be in lower case here.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -57,7 +57,8 @@ pub struct AppConfig {
     /// for the same app.
     pub generation: u64,
     pub ports: Vec<PortConfig>,
-    /// Named groups of targets. TCP sessions, and requests that match no route, go to the pool `default`.
+    /// The app's upstream pools (groups of targets), by name. TCP sessions, and requests that match no route, go to the
+    /// pool `default`.
     pub pools: BTreeMap<String, PoolConfig>,
     /// Routes for HTTP requests, in order; the first match wins.
     pub routes: Vec<RouteConfig>,
@@ -92,8 +93,9 @@ pub struct AppConfig {
 }
 
 impl AppConfig {
-    /// Returns generation 1 of an app that serves HTTP at one address and balances the requests across `targets`
-    /// (`host:port` each). Everything else has its default; override it with `..AppConfig::http(…)`.
+    /// Returns the configuration, as generation 1, of an app that listens for HTTP at one address and balances the
+    /// requests across `targets` (`host:port` each). All other settings have their defaults; override them with struct
+    /// update syntax: `..AppConfig::http(…)`.
     pub fn http<T: Into<String>>(
         app: &str,
         listen: SocketAddr,
@@ -114,8 +116,9 @@ impl AppConfig {
         Self::new(app, PortConfig::new(listen, Protocol::Tcp), PoolConfig::new(targets))
     }
 
-    /// Returns generation 1 of an app that serves UDP at one address and balances the sessions across `targets`
-    /// (`host:port` each). Everything else has its default; override it with `..AppConfig::udp(…)`.
+    /// Returns the configuration, as generation 1, of an app that listens for UDP at one address and balances the
+    /// sessions across `targets` (`host:port` each). All other settings have their defaults; override them with struct
+    /// update syntax: `..AppConfig::udp(…)`.
     pub fn udp<T: Into<String>>(app: &str, listen: SocketAddr, targets: impl IntoIterator<Item = T>) -> Self {
         let mut pool = PoolConfig::new(targets);
         pool.check.kind = CheckKind::Udp { send: String::new(), expect: String::new() };

@@ -93,8 +93,8 @@ pub(crate) struct ControlState {
     /// Ports that must not start listening yet, so that all apps that share a port can be ready before its first client
     /// is accepted.
     deferred: BTreeSet<u16>,
-    /// For each listen address, the path prefixes that are reserved for their apps: requests under such a prefix go to
-    /// no other app, even while its own app is not serving it.
+    /// The path prefixes on each listen address that are reserved for a specific app. Requests under such a prefix are
+    /// never routed to another app, even while the owning app is not serving it.
     reserved_prefixes: BTreeMap<SocketAddr, BTreeSet<HostClaim>>,
     /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
@@ -103,7 +103,7 @@ pub(crate) struct ControlState {
     tls: Vec<Weak<Tls>>,
     transports: Vec<Weak<UpstreamTransport>>,
     auth: Vec<Weak<Auth>>,
-    /// Per-app overrides of the configured target weights.
+    /// Overrides of the configured load balancing weights of upstream targets, by app name.
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
     /// For each app, the listening ports closed during shutdown, with the state that their remaining connections use to
@@ -150,7 +150,8 @@ impl Reloadables {
     }
 }
 
-/// How long the ports of an app that must stop serving immediately keep accepting connections before they close.
+/// Maximum grace period for which the ports of an evicted app (one that must be taken off this proxy urgently) keep
+/// accepting connections before they close.
 const EVICTED_HORIZON: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -223,7 +224,7 @@ impl AppState {
     }
 
     /// Returns the host names that the app's prepared or serving config generations use on a port. The port stays open
-    /// as long as there is such a name.
+    /// as long as at least one such name remains.
     fn held_hosts(&self, key: PortKey) -> HashSet<HostClaim> {
         let holding = self.generations.values().filter(|entry| entry.holds_ports());
         let claims = holding.filter_map(|entry| claims_on_port(&entry.generation, key));
@@ -277,8 +278,9 @@ impl AppState {
         }
     }
 
-    /// Returns the config generation whose policy applies to a port that the app has removed from its configuration:
-    /// the oldest one that is serving. `None` if a serving generation still listens on the port.
+    /// For a port that the app has removed from its configuration, returns the config generation whose policy now
+    /// applies to it: the app's oldest serving generation. Returns `None` if a serving generation still listens on the
+    /// port.
     fn successor(&self, key: PortKey) -> Option<&Arc<Generation>> {
         let serving = self.generations.values().filter(|entry| entry.phase == Phase::Serving);
         let mut serving = serving.map(|entry| &entry.generation);
@@ -566,8 +568,8 @@ impl ControlState {
         if self.deferred.contains(&key.port) { None } else { port.listen() }
     }
 
-    /// Replaces the set of ports that must not start listening yet. Ports that leave the set start listening now, if an
-    /// app serves them.
+    /// Replaces the set of ports that must not start listening yet, which lets all apps of a shared port be ready
+    /// before its first client is accepted. Ports that leave the set start listening now, if an app serves them.
     pub(crate) fn defer_listening(&mut self, ports: BTreeSet<u16>) -> Vec<Effect> {
         let before = std::mem::replace(&mut self.deferred, ports);
         let released: BTreeSet<u16> = before.difference(&self.deferred).copied().collect();

@@ -1,4 +1,4 @@
-//! The thread of a worker, and the loop that accepts its connections and executes the control plane's commands.
+//! A worker thread and its event loop, which accepts connections and executes the control plane's commands.
 //!
 //! A worker makes no decisions itself.
 
@@ -40,9 +40,9 @@ pub(crate) enum WorkerCommand {
     Close { listener_id: u64, done: oneshot::Sender<()> },
     /// Command for a worker to start the WebAssembly filters of an app that serves a port.
     StartFilters { listener_id: u64, binding: Arc<PortBinding> },
-    /// Abort the sessions of a closing UDP port.
+    /// Command for a worker thread to abort the sessions of a closing UDP port.
     AbortUdpSessions { listener_id: u64 },
-    /// Abort all connections and requests that still use a config generation.
+    /// Command for a worker to abort all connections and requests that still use the given config generation.
     AbortGeneration { generation: u64 },
     /// Command for a worker to drain its client connections gracefully, spread over this period; `None` = stop
     /// draining.
@@ -62,7 +62,8 @@ pub(crate) enum WorkerCommand {
     /// Blocks the worker thread for the given time, to test the watchdog.
     #[cfg(feature = "test-hooks")]
     Stall { time: Duration },
-    /// Make the accept task of a port panic; for tests of its restart.
+    /// Command for a worker thread to make a port's accept task panic. Tests use it to check that the task is
+    /// restarted.
     #[cfg(feature = "test-hooks")]
     InjectAcceptPanic { listener_id: u64 },
 }

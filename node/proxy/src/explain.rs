@@ -231,7 +231,7 @@ fn parse_head(config: &AppConfig, text: &str) -> Result<Result<Head, MalformedHe
     }
 }
 
-/// Fails if the app does not serve the request's host and path on this port.
+/// Checks that the app serves the request's host and path on this port, and returns an error if it does not.
 fn check_host(
     config: &AppConfig,
     port: &PortConfig,

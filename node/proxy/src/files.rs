@@ -1,5 +1,5 @@
-//! The files that configurations refer to (certificates, CAs, password files, JWKS): providing them from memory, and
-//! validating a file before it replaces one that is in use.
+//! Handles the files that proxy configurations refer to (certificates, CAs, password files, JWKS). They can be provided
+//! from memory, and a new file is validated before it replaces one that is in use.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,5 @@
-//! Generations of apps, and which of them serves a client.
+//! Config generations (immutable, compiled versions of an app's configuration), and the choice of which one serves a
+//! client.
 
 pub(crate) mod filters;
 pub(crate) mod heavy_hitters;

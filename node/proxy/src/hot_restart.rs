@@ -54,7 +54,7 @@ pub(crate) enum SocketSource {
     Inherit(BTreeMap<PortKey, PortSockets>),
 }
 
-/// Ports whose sockets were handed off to another process.
+/// Ports whose sockets were handed off to the new process of a hot restart.
 pub(crate) type HandedOffPorts = BTreeSet<PortKey>;
 
 impl SocketSource {
@@ -75,8 +75,8 @@ impl Proxy {
         self.state().source = SocketSource::Await;
     }
 
-    /// Duplicates the sockets of all ports that are not about to close, for the new process in a hot restart. From now
-    /// on, a port that closes in this process stays open in the new one.
+    /// Duplicates the sockets of all ports that are not about to close, to pass them to the new process in a hot
+    /// restart. After this call, a port that closes in this process stays open in the new one.
     pub fn hand_off_sockets(&self) -> io::Result<Vec<InheritedPort>> {
         let (ports, channels) = self.state().hand_off_sockets()?;
         channels
@@ -85,8 +85,8 @@ impl Proxy {
         Ok(ports)
     }
 
-    /// Reverts [`Proxy::hand_off_sockets`] after the new process has exited: this process is the only owner of the
-    /// ports again.
+    /// Cancels a hot restart whose new process has exited, by reverting [`Proxy::hand_off_sockets`]: this process is
+    /// again the only owner of the listening ports.
     pub fn cancel_handoff(&self) {
         self.state().cancel_handoff();
     }
@@ -126,8 +126,8 @@ impl Proxy {
     }
 }
 
-/// The channel over which, during a hot restart, the new process forwards the QUIC datagrams of an HTTP/3 port to the
-/// old one, together with the port's datagram router.
+/// An HTTP/3 port's datagram router, and the socket over which the new process forwards that port's QUIC datagrams to
+/// the old one during a hot restart.
 type QuicChannel = (Arc<DatagramRouter>, Socket);
 
 impl ControlState {

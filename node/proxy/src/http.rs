@@ -169,7 +169,8 @@ async fn serve_http2<C: Downstream>(connection: Connection<C>) -> CloseReason {
     }
 }
 
-/// Sends a 503 on a connection that exceeds a limit. Best effort: the connection is closed immediately afterwards.
+/// Sends a 503 on a client connection that exceeds a connection limit. Best effort: the connection is closed
+/// immediately afterwards.
 pub(crate) fn reject_over_limit(stream: &impl AsFd) {
     // Serialized once, because this runs for every connection while the node is overloaded.
     static RESPONSE: LazyLock<Bytes> = LazyLock::new(|| FixedResponse::OVER_LIMIT.to_bytes());

@@ -158,8 +158,8 @@ impl Drop for LocalGauge {
     }
 }
 
-/// One worker's part of a histogram: a count and a sum per bucket. A flush records each bucket's mean `count` times,
-/// which keeps both the buckets and the total exact.
+/// One worker's local part of a latency histogram: a count and a sum per bucket. Flushing records each bucket's mean in
+/// the shared histogram once per sample, which keeps both the bucket counts and the total exact.
 pub(crate) struct LocalHistogram {
     buckets: [Cell<(u32, f64)>; LATENCY_BUCKETS.len() + 1],
     handle: Histogram,
@@ -654,7 +654,7 @@ pub(crate) fn jwks_fetch_failed(app: &Arc<str>) {
     counter!("flotilla_access_keys_failed_total", "app" => app.clone()).increment(1);
 }
 
-/// Sets the state of a target's circuit breaker.
+/// Sets the gauge that shows the state of an upstream target's circuit breaker.
 pub(crate) fn set_circuit_state(app: &Arc<str>, target: &Arc<str>, state: u8) {
     gauge!("flotilla_circuit_state", "app" => app.clone(), "target" => target.clone()).set(f64::from(state));
 }
@@ -734,7 +734,7 @@ pub(crate) fn drain_forced(app: &Arc<str>) {
     counter!("flotilla_listener_drain_forced_total", "app" => app.clone()).increment(1);
 }
 
-/// The outcome of a session or request at its endpoint.
+/// The outcome of a session or request at its upstream endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Success,

@@ -1,4 +1,5 @@
-//! Addresses, listening sockets, byte streams and the PROXY protocol. Nothing here depends on an app.
+//! Networking primitives: addresses, listening sockets, byte streams and the PROXY protocol. Nothing here depends on an
+//! app's configuration.
 
 pub(crate) mod address;
 pub(crate) mod body_io;

@@ -75,8 +75,9 @@ pub(crate) struct ListenerState {
 }
 
 impl ListenerState {
-    /// For an HTTP/3 request, returns the app that would serve it on the TCP port of the same number, if that app has
-    /// HTTP/3 disabled. Such a request must not be routed to an app with a broader match, such as the whole host.
+    /// For an HTTP/3 request, returns the app that would serve it on the TCP port with the same number, if that app has
+    /// HTTP/3 disabled. Such a request must not fall through to another app with a broader match, such as one that
+    /// serves the whole host.
     pub(crate) fn app_without_http3(&self, request: &Head) -> Result<Option<Arc<str>>, PathError> {
         let Some(bindings) = self.tcp_bindings.load().as_ref().map(|cell| cell.load()) else {
             return Ok(None);
@@ -94,7 +95,8 @@ impl ListenerState {
     }
 
     /// Selects the app and the config generation for a client with this server name (SNI), for callers outside a worker
-    /// thread. `random` holds random bits for this client. Returns `None` if no app matches.
+    /// thread. `random` is a random number for use in a traffic split between two generations. Returns `None` if no app
+    /// matches.
     pub(crate) fn select_config(
         &self,
         name: ServerName<'_>,
@@ -123,7 +125,7 @@ pub(crate) struct PortBinding {
     pub(crate) app: Arc<str>,
     app_id: AppId,
     pub(crate) active: Arc<ActiveConfigCell>,
-    /// Open connections of the app on this port.
+    /// Counts and limits the app's open connections on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
     /// Tracks the client addresses and connections, such as those of load balancers, that carry too much traffic to be
     /// assigned as a whole to one side of a canary traffic split. Unset until traffic is first split between two config
@@ -166,8 +168,8 @@ impl<'a> ServerName<'a> {
         )
     }
 
-    /// For a TLS client that sent no SNI, returns the local IP address that it connected to, which is used as the
-    /// server name instead.
+    /// Returns the local IP address that a TLS client without SNI connected to, which stands in for the server name;
+    /// `None` if the client sent SNI.
     pub(crate) fn address(self) -> Option<IpAddr> {
         match self {
             ServerName::Sent(_) => None,
@@ -224,7 +226,8 @@ pub(crate) struct LocalPort {
     /// that port.
     known: RefCell<HashMap<u64, Rc<LocalBinding>>>,
     all_known: Rc<KnownBindings>,
-    /// Number of connections that closed after a single request, since the accept loop last reset this counter.
+    /// Number of client connections on this port that closed after a single request, since the accept loop last reset
+    /// this counter.
     pub(crate) single_request_connections: Cell<u16>,
     /// A test hook that makes the task that accepts this port's connections panic.
     #[cfg(feature = "test-hooks")]
@@ -243,7 +246,8 @@ pub(crate) struct LocalBinding {
     current: RefCell<Option<Rc<WorkerConfig>>>,
 }
 
-/// The port that an HTTP connection came in on, and the app of the connection or of its last request.
+/// The listening port that an HTTP connection arrived on, and the app that serves the connection or served its last
+/// request.
 #[derive(Clone)]
 pub(crate) struct ListenerRef {
     pub(crate) port: Rc<LocalPort>,
@@ -267,7 +271,7 @@ impl ListenerRef {
         Some(Client { ip, app: self.port.exclusive().map(|binding| binding.shared.app_id) })
     }
 
-    /// Returns the connection properties that filters can read, for the client at `peer`.
+    /// Returns the connection properties that WebAssembly filters can read, for the client at `peer`.
     pub(crate) fn connection_info(&self, peer: SocketAddr, active: &ActiveConfig) -> Arc<ConnectionInfo> {
         let info = self
             .info

@@ -1,4 +1,5 @@
-//! The public handle of the proxy: starts the threads, applies the effects that `control` returns, and shuts down.
+//! The public handle of the proxy. It starts the proxy's threads, executes the effects that the `control` module
+//! decides on, and shuts the proxy down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -143,7 +144,7 @@ struct Inner {
     ticket_keys: Arc<TicketKeyStore>,
     zone: Option<String>,
     names_policy: NamesPolicy,
-    /// Resolver for the configured DNS server; `None` = the system resolver.
+    /// The DNS resolver for upstream host names if a DNS server is configured; `None` = the system resolver.
     resolver: Option<Arc<Resolver>>,
     close_horizon: Duration,
     state: Mutex<ControlState>,
@@ -294,8 +295,8 @@ impl Proxy {
         Arc::clone(&self.0.caches)
     }
 
-    /// Removes cached responses of an app, and prevents those that are being fetched from being stored. Blocks while it
-    /// scans the cache.
+    /// Purges cached responses of an app, and prevents matching responses that are still being fetched from being
+    /// cached. Blocks while it scans the cache.
     pub fn purge_cache(&self, app: &str, mut purge: Purge) {
         for url in purge.urls.iter_mut().chain(&mut purge.prefixes) {
             let [path, query] = url.path_and_query();
@@ -410,8 +411,9 @@ impl Proxy {
         }
     }
 
-    /// Replaces the reserved path prefixes, such as `shop.example/api`, each with its listen address. While no app serves
-    /// a reserved prefix, its requests get a 503 instead of going to the app with the whole host.
+    /// Replaces the set of reserved path prefixes. Each entry is a listen address and a prefix such as
+    /// `shop.example/api`. While no app serves a reserved prefix, its requests get a 503 instead of going to the app
+    /// that serves the rest of that host.
     pub fn reserve_path_prefixes(&self, prefixes: &BTreeSet<(SocketAddr, String)>) {
         self.0.state().reserve_path_prefixes(prefixes);
     }
@@ -493,8 +495,8 @@ impl Proxy {
         self.0.state().status(Instant::now())
     }
 
-    /// Follows the access log of one app, or of all if `app` is empty: the most recent records, then new ones. An app
-    /// without an access log is recorded for as long as it has a reader.
+    /// Streams the access log of one app, or of all apps if `app` is empty: first the most recent records, then new
+    /// ones. If an app has no access log configured, its traffic is recorded for as long as it has a reader.
     pub fn watch_log(&self, app: &str) -> Watch {
         Watch::new(&self.0.shared.log, app)
     }
@@ -545,7 +547,7 @@ impl Proxy {
         self.0.state().status_of(apps, Instant::now())
     }
 
-    /// Whether a TCP port of this number accepts connections, for any app and at any address.
+    /// Whether the proxy accepts TCP connections on this port number, for any app and at any address.
     pub fn is_listening(&self, port: u16) -> bool {
         self.0.state().is_listening(port)
     }
@@ -603,12 +605,12 @@ impl Proxy {
         Changes { version, apps }
     }
 
-    /// Returns the number of connections that are open now.
+    /// Returns the number of client connections that are currently open on this proxy.
     pub fn connections(&self) -> u64 {
         self.0.shared.admission.open_connections() as u64
     }
 
-    /// Returns the current load of each app that has had a client.
+    /// Returns the current load (open connections and request count) of each app that has had at least one client.
     pub fn loads(&self) -> Vec<AppLoad> {
         let state = self.0.state();
         let counts = self.0.shared.request_counts.counts(|app| state.connections(app).is_some());
@@ -639,8 +641,9 @@ impl Proxy {
         self.0.tasks.spawn_on(task, &self.0.control);
     }
 
-    /// Drains HTTP connections: signals clients to close after their next response, spread over `period`, and closes
-    /// connections that stay idle. Ports stay open and all incoming traffic is served. `None` stops draining.
+    /// Drains HTTP connections: signals clients to close after their next response, and closes connections that stay
+    /// idle. The signals are spread over `period`; `None` stops draining. Ports stay open and all incoming traffic is
+    /// served.
     pub fn drain_connections(&self, period: Option<Duration>) {
         self.0.command_all(|| WorkerCommand::Drain { period });
     }

@@ -1,7 +1,8 @@
 //! Suspended apps: those that are paused or in maintenance.
 //!
-//! A paused app holds new requests and sessions before their config generation is final, so they use the targets that
-//! the app has when it resumes. An app in maintenance rejects them. Neither counts in the statistics of a generation.
+//! A paused app queues new requests and sessions before they are bound to a config generation, so they use the targets
+//! that the app has when it resumes. An app in maintenance rejects them. Neither queued nor rejected requests count in
+//! the statistics of a generation.
 
 use std::{cell::RefCell, collections::BTreeMap, net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -18,7 +19,7 @@ use crate::{
     net::ip_rules::Networks,
 };
 
-/// Whether an app is paused, in maintenance mode, or both. With both, requests from clients that are exempt from
+/// The pause and maintenance mode state of an app. If both are active, requests from clients that are exempt from
 /// maintenance are queued until the app resumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Suspension {
@@ -36,7 +37,8 @@ pub struct Pause {
     pub queue_max: usize,
 }
 
-/// Responds to the requests of an app with 503, and rejects its new TCP and UDP sessions.
+/// The settings of an app's maintenance mode, in which the proxy responds to the app's requests with 503 and rejects
+/// its new TCP and UDP sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Maintenance {
     /// The client networks that are served as usual while the app is in maintenance.
@@ -47,7 +49,7 @@ pub struct Maintenance {
     pub retry_after: Duration,
 }
 
-/// The requests and sessions of an app that have begun and not ended.
+/// The numbers of an app's requests and sessions that are in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
     /// Number of HTTP requests in flight.
@@ -144,7 +146,7 @@ impl Suspensions {
     }
 }
 
-/// A paused app already holds as many requests and sessions as it may.
+/// The error for a request or session that cannot be queued because the queue of its paused app is full.
 pub(crate) struct QueueFull;
 
 /// A guard that counts one request or session as queued for a paused app, until the guard is dropped.

@@ -72,8 +72,8 @@ use linger::SendQueues;
 /// starts after a read fills the whole buffer; this threshold is half that size, so that a stream between the two sizes
 /// does not switch at every read.
 const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
-/// Session age at which TCP keepalive is enabled, so that short sessions save its four system calls. It is far below
-/// the idle time after which the first keepalive probe is due.
+/// How long a TCP session must have lasted before TCP keepalive is enabled on it, so that short sessions avoid the four
+/// system calls that this takes. It is far below the idle time after which the first keepalive probe is due.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// Number of bytes that one direction of a TCP session copies before it yields to other tasks: about a third of a
 /// millisecond.
@@ -241,7 +241,7 @@ struct Session {
     _generation: GenerationGuard,
     in_flight: InFlight,
     _upstream_guard: UpstreamGuard,
-    /// Closes the session when its endpoint is marked down, if the app is configured to do so.
+    /// Closes the TCP session when its upstream endpoint is marked down, if the app is configured to do so.
     _health_watch: Option<HealthWatch>,
 }
 

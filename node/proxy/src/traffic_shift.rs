@@ -1,6 +1,7 @@
-//! Switches an app to a new generation in one call, for programs that have no rollout logic of their own.
+//! Switches an app to a new config generation in one call, for programs that have no rollout logic of their own.
 //!
-//! This adds nothing to what [`Proxy`] can do. A caller with canaries, gates and rollbacks takes the steps itself.
+//! This is only a convenience wrapper around [`Proxy`]. A caller that needs canaries, health gates or rollbacks
+//! performs the individual steps itself.
 
 use std::collections::BTreeMap;
 

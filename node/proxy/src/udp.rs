@@ -74,7 +74,8 @@ const EVENTS_PER_POLL: usize = 64;
 const RESPONSES_PER_READ: usize = 4;
 /// Maximum number of targets that are tried for one UDP datagram when targets refuse it.
 const TRIES_MAX: usize = 8;
-/// Maximum number of ICMP errors skipped on one socket per event. Reading resumes with its next event.
+/// Maximum number of ICMP errors that are skipped on one UDP socket per readiness event. Reading resumes at the
+/// socket's next event.
 const ICMP_ERRORS_MAX: usize = 8;
 
 /// The signals that shut down a UDP port.
@@ -185,7 +186,8 @@ impl Relay {
         })
     }
 
-    /// Relays pending datagrams, up to one batch in each direction before it yields to other tasks.
+    /// Relays a UDP port's pending datagrams between clients and upstream targets, up to one batch in each direction
+    /// before it yields to other tasks.
     fn relay_datagrams(&mut self, cx: &mut Context<'_>) {
         let mut batch = self.worker.datagrams.take().unwrap_or_default();
         self.release_held();
@@ -198,7 +200,7 @@ impl Relay {
         }
     }
 
-    /// Relays datagrams from clients to targets. Returns whether there may be more.
+    /// Relays datagrams from clients to upstream targets. Returns whether more datagrams may be waiting on the socket.
     fn relay_requests(&mut self, cx: &mut Context<'_>, batch: &mut Batch) -> bool {
         while !self.is_handed_off && self.socket.poll_recv_ready(cx).is_ready() {
             let receive = || batch.receive(self.socket.as_fd(), 0, BATCH);
@@ -237,8 +239,9 @@ impl Relay {
         }
     }
 
-    /// Finds or starts the session of a datagram, and sends the datagram to its target. `retry` is the state of a
-    /// session whose target has refused the same datagram.
+    /// Finds or starts the UDP session for a client's datagram, and sends the datagram to the session's upstream
+    /// target. `retry` is set if another target has already refused this datagram, and holds the state of that failed
+    /// session.
     fn start_session(&mut self, flow: FlowKey, bytes: &[u8], segment: usize, retry: Option<RetrySession>) {
         let worker = Rc::clone(&self.worker);
         // A port listens only once a generation serves it, and closes before that generation is removed.

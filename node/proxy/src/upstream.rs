@@ -60,7 +60,7 @@ pub(crate) use weighted_index::{scale, scale_to};
 
 pub use crate::compat::upstream::*;
 
-/// The endpoints of one pool at one moment. The set is immutable; a change publishes a new one.
+/// An immutable snapshot of the endpoints of one upstream pool. Each change publishes a new snapshot.
 #[derive(Debug, Default)]
 pub struct EndpointSet {
     /// Every resolved endpoint, ordered by target and address, without duplicates.
@@ -81,7 +81,7 @@ pub struct EndpointSet {
     pub(crate) has_dual_stack: bool,
 }
 
-/// One resolved address of a target.
+/// One resolved address of an upstream target, to which the load balancer can send traffic.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     pub address: Address,
@@ -241,20 +241,21 @@ pub struct EndpointStatus {
     pub address: Address,
     /// Whether the endpoint passes its health checks; `None` until the first check has finished.
     pub available: Option<bool>,
-    /// The reason why the endpoint's last health check failed, or that its requests fail; `None` if neither is so.
+    /// Why the endpoint's last health check failed, or a message that its requests are failing; `None` if neither
+    /// applies.
     pub last_error: Option<String>,
     /// Whether the endpoint is temporarily ejected after consecutive failures, regardless of its health checks.
     pub ejected: bool,
 }
 
-/// The error in the status of an endpoint that fails every request, but still gets traffic.
+/// The error text in the status of an upstream endpoint that fails every request but still receives traffic.
 const REQUESTS_FAIL: &str = "its recent requests and connections have all failed";
 /// The error in the status of an endpoint that passes its health checks, but whose circuit breaker is open.
 const CIRCUIT_OPEN: &str = "its circuit breaker is open";
 
 impl EndpointStatus {
-    /// Whether the endpoint is neither ejected nor marked down by a health check, and yet serves no requests: its
-    /// circuit breaker is open, or it fails them all and outlier detection may not eject it.
+    /// Whether the endpoint is failing although it is neither ejected nor marked down by a health check: its circuit
+    /// breaker is open, or all its requests fail but outlier detection is not allowed to eject it.
     pub fn is_failing(&self) -> bool {
         matches!(self.last_error.as_deref(), Some(REQUESTS_FAIL | CIRCUIT_OPEN))
     }
@@ -274,7 +275,7 @@ pub struct PoolContext<'a> {
 /// endpoints; 0 = no new sessions and requests.
 pub type Weights = BTreeMap<String, u32>;
 
-/// Callback for endpoint changes. It receives human-readable messages that describe them.
+/// Callback for changes to the endpoints of an upstream pool. It receives human-readable messages that describe them.
 pub(crate) type OnChange = dyn Fn(&[String]) + Send + Sync;
 
 /// The control plane state of one upstream pool, with the endpoint set and target status that it publishes.
@@ -289,13 +290,14 @@ pub struct Upstream {
     /// Signals an upstream pool's background task to health-check its available endpoints now, outside the regular
     /// schedule.
     recheck_requested: Notify,
-    /// The request time of the latest successful on-demand health check (one outside the regular schedule) of any
-    /// endpoint in the upstream pool.
+    /// When the latest successful on-demand health check (one outside the regular schedule) of any endpoint in the
+    /// upstream pool was requested.
     recheck_passed_at: Mutex<Option<Instant>>,
     /// Whether the pool's endpoints can never change, in which case it needs no background task for DNS lookups and
     /// health checks.
     is_static: AtomicBool,
-    /// The requests and sessions that wait at the pool's concurrency limit, and are woken when its endpoints change.
+    /// The queue of requests and sessions that are waiting because the pool is at its concurrency limit. They are woken
+    /// when the pool's endpoints change.
     wait_queue: Mutex<Weak<WaitQueue>>,
     exclusions: Exclusions,
     /// The transport protocol with which the upstream pool's endpoints are reached: UDP if only UDP ports forward to it,
@@ -406,12 +408,13 @@ impl Upstream {
         }
     }
 
-    /// Makes every later change of the pool's endpoints wake `queue`, because a new endpoint has free capacity.
+    /// Registers `queue`, which holds requests that wait for upstream capacity, to be woken whenever the pool's
+    /// endpoints change, because a new endpoint has free capacity.
     pub(crate) fn wake_on_change(&self, queue: &Arc<WaitQueue>) {
         *crate::limit::lock(&self.wait_queue) = Arc::downgrade(queue);
     }
 
-    /// Publishes a new set of endpoints to the workers.
+    /// Publishes the upstream pool's new set of endpoints to the worker threads.
     fn publish(&self, set: EndpointSet) {
         self.set.store(Arc::new(set));
         if let Some(queue) = crate::limit::lock(&self.wait_queue).upgrade() {
@@ -469,9 +472,9 @@ impl Upstream {
     }
 }
 
-/// Whether an address belongs to this machine, which is the case if the route to it has the same address as its source.
-/// Connecting a UDP socket only looks up the route. A test bind would not work where `ip_nonlocal_bind` is set, as on
-/// many load balancers.
+/// Whether an IP address belongs to this machine, which is the case if the kernel's route to it uses that same address
+/// as the source. The route is looked up by connecting a UDP socket, which sends nothing. Trying to bind the address
+/// would not work where `ip_nonlocal_bind` is set, as on many load balancers.
 fn is_local_address(ip: IpAddr) -> bool {
     let any =
         if ip.is_ipv6() { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };

@@ -1,6 +1,7 @@
-//! A worker: a traffic thread with its own single-threaded runtime and thread-local state.
+//! A worker: a data plane thread with its own single-threaded runtime and thread-local state.
 //!
-//! Data that several workers use is in [`WorkerShared`], and is accessed per connection or per tick, never per request.
+//! Data that several workers use is in [`WorkerShared`], and is accessed per connection or per clock tick, never per
+//! request.
 
 use std::{
     cell::{Cell, RefCell},
@@ -58,7 +59,7 @@ pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// next request and learn from the response that the connection is closing.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Data that all workers and the control plane share.
+/// State that all worker threads of the proxy share with its control thread.
 pub(crate) struct WorkerShared {
     pub(crate) strategies: Strategies,
     pub(crate) layers: Layers,
@@ -139,7 +140,8 @@ pub(crate) struct Worker {
     pub(crate) handshake_failures: FailureLog,
 }
 
-/// The config generations, ports, port bindings and TLS clients that this worker has served, for periodic maintenance.
+/// The lists that a worker thread visits in its periodic maintenance: the config generations, ports, apps on those
+/// ports, and TLS clients that it has served.
 #[derive(Default)]
 pub(crate) struct SweepLists {
     generations: SweepList<u64>,

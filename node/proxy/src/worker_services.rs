@@ -1,6 +1,7 @@
 //! The runtime services of one worker thread: its clock, pools, metrics and random numbers.
 //!
-//! Code that needs nothing else of a worker takes these, and so does not depend on the protocols.
+//! Code that needs only these services takes them instead of the whole worker, and so does not depend on the protocol
+//! modules.
 
 use std::{cell::Cell, rc::Rc, sync::Arc};
 

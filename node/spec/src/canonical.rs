@@ -1,4 +1,5 @@
-//! The canonical form, in which specs are stored and sent: JSON with fields in declaration order and without defaults.
+//! The canonical form of an app spec, in which it is stored and sent: JSON with fields in declaration order and without
+//! default values.
 
 use crate::{AppSpec, mask, normalize};
 

@@ -59,8 +59,8 @@ const NON_NULLABLE_FIELDS: [&str; 22] = [
     "trace",
 ];
 
-/// The newtype name that a `Deserialize` impl passes to the spec deserializer to receive a number as the string that
-/// was written, as for the header value in `x-build: 007`.
+/// Marker name that a `Deserialize` impl passes to `deserialize_newtype_struct` so that the spec deserializer returns a
+/// number as its source text. For example, the header value in `x-build: 007` stays `007`.
 pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
 
 /// An error from deserializing an app spec, with its span in the source document.
@@ -583,7 +583,8 @@ pub(crate) fn quoted(words: &[&str]) -> String {
     words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
 }
 
-/// Parses an unsigned integer from a string. Returns `None` if the string is not one. A leading zero is an error.
+/// Parses a string value in a spec file as an unsigned integer. Returns `None` if it is not an integer, and an error if
+/// it has a leading zero.
 pub(crate) fn parse_integer(text: &str) -> Option<Result<u64, String>> {
     let number = text.parse().ok()?;
     Some(match has_leading_zero(text) {

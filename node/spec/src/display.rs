@@ -1,4 +1,4 @@
-//! The short form of a listener, for summaries.
+//! Formats a listener in short form, for summaries.
 
 use std::net::SocketAddr;
 
@@ -49,8 +49,8 @@ impl Listen {
         }
     }
 
-    /// Formats the listen port briefly, such as `https:8443`, or `tcp:127.0.0.1:9000` if the port does not listen on
-    /// every address.
+    /// Formats a listener briefly, such as `https:8443`, or `tcp:127.0.0.1:9000` if it does not listen on every
+    /// address.
     pub fn short(&self) -> String {
         let (scheme, port) = (self.scheme(), self.port);
         match self.address == Self::default().address {

@@ -68,8 +68,8 @@ pub(crate) struct Node {
     /// Number of leading items of a list or table in a spec file that have already been deserialized. Deserialization
     /// is repeated after an error to find further errors, and can then skip these items.
     pub(crate) decoded_prefix: Cell<usize>,
-    /// Lookup index by key for a large table in a parsed spec file. Few nodes of the syntax tree have one, so it is
-    /// boxed to the size of a pointer.
+    /// Index for looking up entries by key in a large table of a parsed spec file. It is boxed to keep syntax tree
+    /// nodes small, because few of them have one.
     #[expect(
         clippy::box_collection,
         reason = "a map is six times as large, and there are thousands of nodes"

@@ -1,4 +1,5 @@
-//! Lists the settings in effect for a route or a pool, each with the level that sets it. Pure.
+//! Lists the settings in effect for a route or a pool, each with the level of the spec (app, route or pool) that sets
+//! it. Performs no I/O.
 
 use serde_json::Value;
 
@@ -27,7 +28,8 @@ pub enum Level {
 /// it, or overriding individual fields.
 #[derive(Clone, Copy)]
 enum Inheritance {
-    /// The route's or pool's value of a setting applies in addition to the app's value.
+    /// A setting of a route or an upstream pool applies in addition to the same setting of its app, instead of
+    /// replacing it.
     Adds,
     Replaces,
     /// A route or pool inherits a group of settings from its app field by field: each field that it sets overrides the

@@ -1,4 +1,4 @@
-//! Parses files into specs, collecting all errors.
+//! Parses spec files into app specs, collecting all errors.
 
 use std::{
     collections::{BTreeMap, HashMap},

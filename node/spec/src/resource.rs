@@ -45,7 +45,7 @@ pub enum Resource<'a> {
     CaBundle(&'a str),
     Secret(&'a str, Usage),
     File(&'a str, Usage),
-    /// The IP address or DNS name of a server that nodes connect to.
+    /// The IP address or DNS name of a server that an app spec makes the nodes connect to, such as an upstream target.
     Address(&'a str),
     UnixSocket(&'a str),
     /// The containers that are selected as targets by having all of the given labels.
@@ -76,7 +76,7 @@ pub enum Usage {
     ServeHosts,
     /// The app presents the certificate to TLS clients regardless of the host name that they request.
     ServeAnyHost,
-    /// The app presents the certificate to targets, as a client certificate.
+    /// The app presents the certificate to its upstream targets as a TLS client certificate.
     ClientIdentity,
     /// The app uses the content of a file or secret that its spec refers to: it sends the content to clients or
     /// upstream targets, or matches requests against it.

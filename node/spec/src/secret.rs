@@ -118,8 +118,9 @@ fn inline_pem_violation(path: String) -> Violation {
     Violation { path, code: WRONG_VALUE, message, help: Some(help) }
 }
 
-/// Removes secrets from diagnostics before they are shown. If the text contains a private key, only that is reported.
-/// Source lines with a secret, or with a plaintext password in place of a hash, are not shown.
+/// Removes secrets from the diagnostics of a spec file before they are shown. If the file's `text` contains a private
+/// key, that key is the only problem reported. Source lines with a secret, or with a plaintext password in place of a
+/// hash, are not shown.
 pub(crate) fn redact_diagnostics(text: &str, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
     if diagnostics.is_empty() {
         return diagnostics;

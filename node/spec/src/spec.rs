@@ -141,7 +141,7 @@ pub struct AppSpec {
     /// WebAssembly filters that requests and responses pass through, in order, before the app's middleware layers.
     #[serde(default)]
     pub filter: Vec<Filter>,
-    /// Access log; `None` = off.
+    /// The app's access log settings; `None` = off.
     #[serde(default)]
     pub log: Option<Log>,
     /// Request tracing; `None` = off.

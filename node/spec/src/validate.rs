@@ -57,7 +57,8 @@ const MAX_REPLICAS: u32 = 10_000;
 /// Largest spec, in bytes. Raft log entries and snapshots are designed for this size.
 const MAX_SPEC_BYTES: usize = 1 << 20;
 const MAX_TARGETS: usize = 10_000;
-/// Longest duration in a spec. It exceeds any practical value, yet the sum of two cannot overflow a clock.
+/// Maximum for any duration in an app spec. It exceeds any practical value, but is small enough that adding two such
+/// durations to a timestamp cannot overflow.
 const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
 const MIN_DURATION: Duration = Duration::from_millis(1);
 /// Longest connect timeout. Without a limit, a connection attempt could hold its session forever.
@@ -425,7 +426,8 @@ fn validate_limits(limits: &Limits, findings: &mut Findings) {
     }
 }
 
-/// Checks the body size limit of an app or a route that buffers its requests.
+/// Checks that an app or route that buffers request bodies has a body size limit, and that the limit is small enough
+/// for buffering.
 fn validate_buffer_size(max_body_size: u64, findings: &mut Findings) {
     if !(1..=MAX_BUFFERED_BODY_BYTES).contains(&max_body_size) {
         let limit = format_size(MAX_BUFFERED_BODY_BYTES);

@@ -1,10 +1,11 @@
-//! The crash journal: crash-loop protection that records which generations this node has activated and survived.
+//! The crash journal: crash-loop protection that records which config generations (versions of an app's configuration)
+//! this node has activated, and which of them ran without a crash.
 //!
 //! A generation that crashes a node or stalls its worker threads must not do so twice. The node writes an `activating`
-//! record before it first prepares a generation, and a `survived` record after the bake. A process that starts and
-//! finds the first record without the second attributes the crash to that generation: it keeps serving the previous
-//! generation and rejects the new one, which rolls the rollout back. An activation that ends in a clean shutdown counts
-//! neither way.
+//! record before it first prepares a generation, and a `survived` record after the rollout's observation period. A
+//! process that starts and finds the first record without the second attributes the crash to that generation: it keeps
+//! serving the previous generation and rejects the new one, which rolls the rollout back. An activation that ends in a
+//! clean shutdown counts neither way.
 //!
 //! A host failure also kills the process, through no fault of a generation. So the journal stores the kernel's boot id,
 //! and if the boot id has changed, an activating generation is retried, but only once. A generation may bring the host
@@ -12,11 +13,11 @@
 //! restarted on a different host each time would never be rejected. A container restart on the same host is an ordinary
 //! process restart.
 //!
-//! If a generation's rollout has completed, the other nodes survived it, so it is retried on this node: immediately
-//! after the first crash, then with exponential backoff.
+//! If a generation's rollout has completed, the other nodes ran it without a crash, so it is retried on this node:
+//! immediately after the first crash, then with exponential backoff.
 //!
-//! The journal is an append-only text file next to the store, with one record per line. A written record survives a
-//! process crash immediately. It is synced to disk in the background, because nothing needs to wait for that.
+//! The journal is an append-only text file next to the Raft store, with one record per line. A written record survives
+//! a process crash immediately. It is synced to disk in the background, because nothing needs to wait for that.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -83,21 +84,20 @@ struct JournalWriter {
 /// One line of the crash journal, which records an event in the activation of a config generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JournalRecord {
-    /// The record `activating` in the node's crash-loop protection journal: the node is about to prepare the config
-    /// generation.
+    /// A crash journal record, written as `activating`: the node is about to prepare the config generation. The journal
+    /// is kept on disk and protects the node from crash loops.
     Activating,
     /// A record, written as `survived`, in the on-disk journal that protects a node from crash loops. It means that the
     /// config generation served for the minimum healthy time (`rollout.min_healthy`) without crashing the node.
     Survived,
-    /// The record `stopped` in the journal used for crash-loop protection: the node shut down cleanly while the config
-    /// generation was activating.
+    /// A crash journal record, written as `stopped`: the node shut down cleanly while the config generation was
+    /// activating. The journal is kept on disk and protects the node from crash loops.
     Stopped,
     /// The record `crashed n` in the on-disk journal used for crash-loop protection: how many times the config
     /// generation had crashed the node when the journal was last compacted.
     Crashed(u32),
-    /// A record, written as `spared`, in the on-disk journal that protects a node from crash loops. It means that the
-    /// host rebooted while a config generation was being activated, which does not count as a crash caused by that
-    /// generation.
+    /// A crash journal record, written as `spared`, for a host that rebooted while a config generation was being
+    /// activated. The node's crash loop protection does not count this as a crash caused by that generation.
     Rebooted,
 }
 
@@ -433,9 +433,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_reboot_counts_as_a_crash_only_the_second_time_in_a_row() {
-        /// Simulates one process crash while a config generation is being activated for each kernel boot id in `boots`;
-        /// a changed id means that the host has rebooted. `crashes` lists the generations and crash counts expected at
-        /// the last start.
+        /// Checks the crash counts after a series of process starts, each of which crashes while activating a config
+        /// generation. `boots` has the kernel boot id of each start; a changed id means that the host has rebooted.
+        /// `crashes` lists the generations and crash counts expected at the last start.
         fn check(boots: &[&str], crashes: &[(u64, u32)]) {
             let directory = tempfile::tempdir().unwrap();
             let mut crashed = Vec::new();

@@ -1,4 +1,4 @@
-//! How this node handles client connections while it is draining. Pure except for `apply`.
+//! Determines how this node handles client connections while it is draining. Only `apply` has side effects.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ const SPREAD_MAX: Duration = Duration::from_secs(10);
 pub(super) enum DrainMode {
     #[default]
     Off,
-    /// The drain mode in which each connection is closed after its next response, with the closes staggered over the
-    /// duration `spread`.
+    /// The node drains gracefully: each connection is closed after its next response, and the closes are staggered over
+    /// the duration `spread`.
     Graceful { spread: Duration },
     /// The drain mode in which remaining connections are closed immediately. The timestamp `since` distinguishes one
     /// drain from the next.

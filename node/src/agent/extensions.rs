@@ -1,5 +1,5 @@
-//! Extensions that an embedding program registers and that specs refer to by name: layers, signers, balance strategies
-//! and discovery sources.
+//! Extensions that an embedding program registers and that app specs refer to by name: middleware layers, request
+//! signers, load balancing strategies and service discovery sources.
 
 use std::{
     collections::BTreeSet,

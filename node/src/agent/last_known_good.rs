@@ -1,8 +1,9 @@
-//! The state that this node serves, for the whole lifetime of the process and independently of its Raft store.
+//! The cluster state from which this node serves traffic. It is available for the whole lifetime of the process,
+//! independently of the Raft store.
 //!
 //! At startup, before the store is opened, it is the last known good state, read from a small file next to the store.
-//! The applied state replaces that as soon as it has caught up. Closing, reopening or replacing the store has no effect
-//! here.
+//! The state applied from the Raft log replaces it as soon as that has caught up. Closing, reopening or replacing the
+//! store has no effect on it.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,7 +1,8 @@
-//! The path prefixes of shared hosts that a node must not give to another app, even if it does not run their own. Pure.
+//! Finds the path prefixes of shared host names that a node must not route to another app, even if the node does not
+//! run the app that owns them. Pure.
 //!
-//! An app can be absent from a node because of its placement, a cordon, or a failure to start. Its paths would then go
-//! to the app with the whole host, which may have the same targets but not the same access rules.
+//! An app can be absent from a node because of its placement, a cordon, or a failure to start. Requests for its paths
+//! would then go to the app that serves the whole host, which may have the same targets but not the same access rules.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -10,7 +11,8 @@ use flotilla_spec::{AppSpec, split_claim};
 
 use super::translate::{NodeSettings, listen_address};
 
-/// Path prefixes of hosts, such as `shop.example/api`, each with its listen address.
+/// A set of hosts with a URL path prefix, such as `shop.example/api`, each with the listen address on which it is
+/// served.
 pub(super) type Prefixes = BTreeSet<(SocketAddr, String)>;
 
 /// Whether any app that serves a URL path prefix of a host has changed between two cluster states. The cost depends
@@ -25,8 +27,8 @@ pub(super) fn may_differ(fleet: &Fleet, before: &Fleet) -> bool {
 }
 
 /// Returns the path prefixes of shared host names that `node` reserves for the apps that own them, so that no other app
-/// gets their requests. A prefix from the last result, `previous`, stays reserved while it moves between two apps,
-/// because the rollout that removes it from one may complete before the rollout that adds it to the other.
+/// gets their requests. `previous` is the result of the last call. A prefix in it stays reserved while it moves between
+/// two apps, because the rollout that removes it from one may complete before the rollout that adds it to the other.
 pub(super) fn reserved(
     fleet: &Fleet,
     node: NodeId,
@@ -50,9 +52,9 @@ fn has_path_prefix(fleet: &Fleet, app: &App) -> bool {
     fleet.specs_in_use(app).any(|spec| spec.has_path_prefix())
 }
 
-/// Returns the URL path prefixes that a node reserves for this app and must not route to another: those of the app's
-/// last completely rolled out version. If the node already serves a newer version, prefixes that the newer one drops
-/// are omitted, so that they can move to another app without a failed request.
+/// Returns the URL path prefixes that a node reserves for this app and must not route to another app. These are the
+/// prefixes of the app's last completely rolled out version. If the node already serves a newer version, prefixes that
+/// the newer version no longer has are omitted, so that they can move to another app without a failed request.
 fn reserved_by(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) -> Prefixes {
     let name = &app.spec.name;
     let prefixes_of =

@@ -1,8 +1,8 @@
-//! Applies new versions of paused apps where no rollout does: in a process that is draining after a stop signal or a
-//! binary upgrade, and on a node that the app is leaving.
+//! Applies new versions of paused apps in the cases that a rollout does not cover: in a process that is draining after
+//! a stop signal or a binary upgrade, and on a node from which the app is being removed.
 //!
-//! Sessions there finish with the configuration that they have. But the requests that are held for a paused app have not
-//! begun, and must not reach the old targets after a failover.
+//! In both cases, open sessions finish with their current configuration. But the requests that are queued for a paused
+//! app have not started yet, and must not be sent to the old targets after a failover.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{config::Config, security::DecryptedSecrets};
 
-/// How long a draining process waits for the targets of a paused app's new version to be resolved and health-checked,
-/// before it goes on and possibly releases the app's queued requests.
+/// How long a draining process waits for the upstream targets of a paused app's new version to be resolved and
+/// health-checked. After this time, it may release the app's queued requests anyway.
 const WARM_UP_MAX: Duration = Duration::from_secs(2);
 /// Interval at which a draining process checks whether the targets of a paused app's new version are available.
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(10);
@@ -32,7 +32,7 @@ pub(crate) struct PausedAppUpdater {
     proxy: Proxy,
     settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
-    /// The config generations that this process has tried to switch to; none is tried twice.
+    /// The config generations of paused apps that this process has already tried to switch to; none is tried twice.
     attempted: Vec<GenerationKey>,
 }
 
@@ -62,8 +62,9 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Switches a paused app that is no longer assigned to this node, but whose ports are still open, to the config
-    /// generation that serves on the other nodes. Returns whether it has tried; the caller then drains that generation.
+    /// Updates a paused app that is no longer assigned to this node but still has open ports here, by switching it to
+    /// the config generation that the other nodes serve. Returns whether the switch was attempted, even if it failed;
+    /// the caller then drains that generation.
     pub(super) async fn update_leaving(&mut self, fleet: &Fleet, me: NodeId, app: &AppName) -> bool {
         let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { return false };
         let (key, loaded) = ((app.clone(), generation), self.proxy.status_of([app.as_str()]));
@@ -144,7 +145,8 @@ impl PausedAppUpdater {
     }
 }
 
-/// Returns a port for each listener of `spec` from among the `open` ones; `None` if one would have to be opened.
+/// Picks a port for each listener of `spec` from the already open ports in `open`; `None` if a listener needs a port
+/// that is not open.
 fn same_ports(spec: &AppSpec, open: &[u16]) -> Option<Vec<u16>> {
     let mut allocated =
         open.iter().copied().filter(|port| spec.listen.iter().all(|listen| listen.port != *port));

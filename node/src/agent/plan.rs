@@ -168,8 +168,8 @@ pub(crate) struct ReportInputs<'a> {
     pub(crate) probes: Vec<ProbeReport>,
     pub(crate) repairs: u64,
     pub(crate) app: Option<&'a App>,
-    /// The app's previous config generation, which the current rollout is to replace; `None` outside a rollout, or if
-    /// it does not run on the node.
+    /// The config generation that served the app before the current rollout; `None` if no rollout is in progress, or if
+    /// that generation does not run on this node.
     pub(crate) replaced: Option<ReplacedGeneration<'a>>,
 }
 
@@ -290,7 +290,8 @@ pub(crate) fn probes<'a>(
     wanted
 }
 
-/// Returns the reason why too few targets are healthy (empty if enough are), and a warning for each failing target.
+/// Checks whether at least `needed` upstream targets are healthy. Returns the reason if not (empty otherwise), and a
+/// warning for each failing target.
 fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
     let mut healthy = 0;
     let mut undecided = Vec::new();

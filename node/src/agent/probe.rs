@@ -1,9 +1,9 @@
-//! Readiness and liveness probes of apps. They run through a generation's own listener, routes and upstreams, before
-//! and while it serves. This module schedules probes and evaluates their results; `run` executes a single probe.
+//! Readiness and liveness probes of apps. They run through a config generation's own listener, routes and upstreams,
+//! before and while it serves. This module schedules probes and evaluates their results; `run` executes a single probe.
 //!
-//! A readiness probe must pass before the generation counts as ready, and fails the bake if it fails later. A liveness
-//! probe runs only while the generation serves. A liveness failure during the generation's rollout rolls it back; a
-//! later failure is only reported.
+//! A readiness probe must pass before the generation counts as ready. If it fails later, the rollout's observation
+//! period (bake time) fails. A liveness probe runs only while the generation serves. A liveness failure during the
+//! generation's rollout rolls it back; a later failure is only reported.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -132,8 +132,8 @@ struct RolloutComparisons {
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
     /// When this process first saw each config generation that is serving, or is supposed to serve, on this node.
     first_seen: BTreeMap<GenerationKey, Instant>,
-    /// For each config generation being rolled out, its percentage of the app's traffic on this node, and the app's
-    /// load before it received that percentage, as a baseline for comparison.
+    /// For each config generation being rolled out: the percentage of the app's traffic that it receives on this node,
+    /// and the app's load from before that percentage took effect, as a baseline for comparison.
     baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
 }
 
@@ -166,8 +166,8 @@ impl RolloutComparisons {
         }
     }
 
-    /// Updates and returns the baseline against which a rollout compares each app's load: the load on this node before
-    /// the new config generation received its current percentage of the traffic.
+    /// Updates and returns the load baselines that rollouts compare against. An app's baseline is its load on this node
+    /// before the new config generation received its current percentage of the traffic.
     fn update_baselines(
         &mut self,
         me: NodeId,

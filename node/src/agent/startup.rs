@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_spec::AppName;
 
-/// The ports that several apps share, each mapped to the app whose name sorts last, which is loaded last. At start-up,
-/// such a port stays closed until that app has been loaded, so that it does not open with some of its apps missing.
+/// The ports that several apps share, each mapped to the last of those apps to be loaded (apps are loaded in name
+/// order). At start-up, such a port stays closed until that app has been loaded, so that it does not open with some of
+/// its apps missing.
 #[derive(Default)]
 pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
 

@@ -1,4 +1,5 @@
-//! The agent's own state for each generation, in addition to the fleet state and the proxy's status.
+//! Per-generation bookkeeping of the agent, which applies the cluster state to the local proxy. It supplements the
+//! replicated cluster state and the status that the proxy reports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,8 +34,8 @@ pub(super) struct GenerationRecord {
 pub(super) struct RuntimeInfo {
     /// Digests of a config generation's app spec and of the proxy configuration compiled from it.
     pub(super) compiled: Option<CompiledDigests>,
-    /// When the config generation will have served long enough without a crash to be considered stable; `None` if it is
-    /// not in that observation period.
+    /// The end of the config generation's observation period (bake time), after which it counts as stable if the node
+    /// has not crashed; `None` outside that period.
     pub(super) bake_end: Option<Instant>,
     /// Number of times that the node's agent found the proxy's running configuration to differ from the app's spec, and
     /// corrected it.
@@ -47,8 +48,8 @@ pub(super) struct GenerationRejection {
     /// Whether the rejected config generation is excluded from periodic retries, because it crashed the node or its
     /// compilation panicked or timed out.
     pub(super) is_permanent: bool,
-    /// Raft log index of the entry that instructed this node to run the config generation that it then rejected. If a
-    /// later entry changes that instruction, the generation is retried immediately.
+    /// Raft log index of the entry that assigned the rejected config generation to this node. If a later entry changes
+    /// the assignment, the generation is retried immediately.
     pub(super) index: u64,
     /// Ports that the rejected config generation could not bind because other processes are using them.
     pub(super) taken_ports: Vec<u16>,
@@ -110,7 +111,8 @@ impl GenerationRecords {
     }
 }
 
-/// Removes, from a map keyed by config generation, the given apps' entries for which `is_kept` returns false.
+/// Removes the entries of the given `apps` for which `is_kept` returns false from a map that is keyed by config
+/// generation.
 pub(super) fn retain_for_apps<T>(
     map: &mut BTreeMap<GenerationKey, T>,
     apps: &BTreeSet<AppName>,
@@ -126,7 +128,7 @@ pub(super) fn retain_for_apps<T>(
     }
 }
 
-/// Returns the key range that covers all generations of an app.
+/// Returns the range of map keys (app name and generation id) that covers all config generations of an app.
 pub(super) fn app_range(app: &AppName) -> RangeInclusive<GenerationKey> {
     (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX))
 }

@@ -1,4 +1,5 @@
-//! Tests the agent with a real proxy and real sockets, against a fleet state that each test builds.
+//! Tests the node agent, which applies the cluster state to the local proxy. Each test builds its own cluster state,
+//! and uses a real proxy and real sockets.
 
 use std::{net::SocketAddr, sync::Mutex};
 

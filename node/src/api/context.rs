@@ -1,4 +1,4 @@
-//! The handles to a node's components through which the APIs serve requests.
+//! The context of the API handlers: handles to the node components that they use to serve requests.
 
 use std::{
     ops::Deref,
@@ -58,7 +58,8 @@ pub(crate) struct Components {
     /// The app configuration that this node should run and the one that it is running; `None` until the node's agent,
     /// which applies the cluster state to the proxy, has started.
     pub(crate) serving: watch::Receiver<Option<ServingState>>,
-    /// Cancelled when shutdown begins. From then on the node is not ready.
+    /// A cancellation token that is cancelled when the node begins to shut down. From then on, the node reports that it
+    /// is not ready.
     pub(crate) stopping: CancellationToken,
     /// Each app's traffic on this node in the last few minutes.
     pub(crate) traffic: Arc<TrafficHistory>,
@@ -74,7 +75,7 @@ pub(crate) struct ControlPlane {
     pub(crate) replica: Arc<Replica>,
     pub(crate) config: Arc<Config>,
     pub(crate) reports: Arc<Reports>,
-    /// Detects two processes that report to this leader under the same node id.
+    /// Detects when two processes send status reports to this leader under the same node id.
     pub(crate) duplicates: DuplicateDetector,
     pub(crate) coordinator: Arc<CoordinatorStatus>,
     pub(crate) balancers: Arc<Balancers>,
@@ -142,9 +143,8 @@ impl NodeContext {
         }
     }
 
-    /// Returns the cluster state that the Raft replica has applied, but only while a node that has rejoined under a new
-    /// id is still serving traffic with the state from its former id. That older state may come from a diverged Raft
-    /// log.
+    /// Returns the cluster state of this node's Raft replica if the node has rejoined under a new id but still serves
+    /// traffic from the state of its former id, which may come from a diverged Raft log. Returns `None` otherwise.
     pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
         let replica = self.membership.replica.borrow().clone()?;
         let served = self.serving.borrow().as_ref()?.desired.borrow().identity.clone();
@@ -163,7 +163,7 @@ impl NodeContext {
         )
     }
 
-    /// Whether this node requires callers to authenticate.
+    /// Whether this node requires API callers to authenticate.
     pub(crate) fn is_secured(&self) -> bool {
         self.credentials.is_secured(self.fleet().as_deref())
     }

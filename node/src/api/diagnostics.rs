@@ -1,4 +1,4 @@
-//! This node's diagnostics for a cluster-wide survey: its traffic, and the problems that it has found.
+//! Collects this node's part of a cluster-wide diagnostics report: its traffic, and the problems that it has found.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ mod teams;
 
 use preflight::HostInfo;
 
-/// The counters and gauges that describe the traffic of apps and targets.
+/// The names of the Prometheus counters and gauges for the traffic of apps and upstream targets.
 const TRAFFIC_METRICS: [&str; 4] = [
     "flotilla_received_bytes_total",
     "flotilla_sent_bytes_total",

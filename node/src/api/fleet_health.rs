@@ -1,4 +1,4 @@
-//! Collects the inputs of the health model from this node's components.
+//! Collects the data from which the fleet's health is computed, from this node's components.
 
 use std::{
     collections::BTreeSet,
@@ -23,8 +23,8 @@ use crate::{
 /// choice of an app's certificate also depends on the current time.
 const CERTIFICATES_TTL: Duration = Duration::from_secs(10);
 
-/// How long a follower whose status reports arrive may leave the leader's Raft messages without a response before it
-/// counts as unreachable.
+/// How long a follower may fail to respond to the leader's Raft messages before it counts as unreachable, even though
+/// the leader still receives its status reports.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Caches the certificate list with the Raft log index and time at which it was built, because building it parses every
@@ -52,7 +52,8 @@ pub(crate) fn current_reports(control: &ControlPlane) -> Option<ObservedState> {
     })
 }
 
-/// Computes the health of the fleet as far as this node knows it. A non-empty `app` is the only app to include.
+/// Computes the health of the fleet as far as this node knows it. If `app` is not empty, only the app with that name is
+/// included.
 pub(crate) fn compute(
     node: &NodeContext,
     control: &ControlPlane,

@@ -80,7 +80,7 @@ fn hosts(fleet: &Fleet, me: NodeId) -> BTreeSet<String> {
     fleet.balancers.values().flat_map(hosts_of).collect()
 }
 
-/// Resolves a host name or address, with or without a port. Returns nothing if that fails.
+/// Resolves a host name or address, with or without a port, to IP addresses. Returns an empty list if that fails.
 pub(crate) async fn resolve(host: &str) -> Vec<IpAddr> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return vec![ip];

@@ -1,6 +1,6 @@
-//! The ports that every node opens for balancers: HAProxy agent checks, TCP check ports and xDS.
+//! The ports that every node opens for external load balancers: HAProxy agent checks, TCP health check ports and xDS.
 //!
-//! Check results depend only on the node's running state and the committed fleet state (`app_health`), so they are
+//! Check results depend only on the node's running state and the committed fleet state (see `app_health`), so they are
 //! available without a leader or a quorum.
 
 use std::{
@@ -378,8 +378,8 @@ impl AgentCheckClients {
     }
 }
 
-/// Returns the `(node, app)` pairs to which load balancers that use HAProxy agent checks may still route new sessions:
-/// all except those for which every load balancer has received a `drain` response.
+/// Returns the `(node, app)` pairs that may still receive new sessions from load balancers that use HAProxy agent
+/// checks. A pair is left out once every such load balancer has received a `drain` response for it.
 pub(super) fn routed_pairs<'a>(
     services: impl Iterator<Item = &'a super::desired::Service>,
     confirmed_drains: impl Fn(NodeId) -> BTreeSet<AppName>,

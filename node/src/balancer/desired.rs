@@ -1,9 +1,10 @@
-//! Computes where balancers should send traffic. Pure: the fleet and its observed state in, services out.
+//! Computes where external load balancers should send traffic: derives their services from the cluster state and the
+//! nodes' status reports. Performs no I/O.
 //!
-//! A service is one entry of an app's `listen`. It has an endpoint on each node that can receive the app's traffic now,
-//! or did until recently. Readiness comes from node reports, never from assignments: an endpoint appears when its node
-//! reports that it is serving. The exception is a service on an ACME challenge port that no node serves yet: it routes
-//! to the nodes while its app waits for a certificate, which could not be issued otherwise.
+//! A service is one listener of an app (an entry of `listen`). It has an endpoint on each node that can receive the
+//! app's traffic now, or could until recently. An endpoint appears when its node reports that it is serving, not when
+//! the app is assigned to the node. The exception is a service on an ACME challenge port that no node serves yet: it
+//! routes to the nodes while its app waits for a certificate, which could not be issued otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,7 +69,7 @@ pub(crate) struct Endpoint {
 /// Whether an external load balancer should send clients to an endpoint, which is an app's port on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndpointState {
-    /// The load balancer may send new sessions to the endpoint.
+    /// The external load balancer may send new sessions to this endpoint (an app's port on one node).
     Ready,
     /// The external load balancer should keep the endpoint's existing sessions but send it no new ones.
     Drain,
@@ -161,8 +162,9 @@ fn challenge_endpoints<'a>(
     endpoints
 }
 
-/// Returns the name under which external load balancers know one of an app's listeners. The first listener always has
-/// the app's name, so that adding a port to the app does not rename it. Listeners without a fixed port are numbered.
+/// Returns the name that external load balancers use for one of an app's listeners. The first listener always has the
+/// app's name, so that adding a port to the app does not rename it. Listeners without a fixed port are named by their
+/// position in the spec.
 fn service_name(app: &AppName, entry: usize, listen: &Listen, entries: usize) -> String {
     debug_assert!(entry < entries);
     match (entry, listen.port) {

@@ -1,4 +1,4 @@
-//! The state that the balancer tasks of one member share.
+//! The state shared by a cluster member's tasks that update external load balancers.
 
 use std::sync::Arc;
 

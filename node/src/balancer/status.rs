@@ -1,5 +1,5 @@
-//! The desired and observed state of balancers, for operators and the rollout coordinator. This is soft state on the
-//! leader.
+//! The desired and observed state of external load balancers, for operators and the rollout coordinator. It is kept
+//! only in the leader's memory, and is not replicated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

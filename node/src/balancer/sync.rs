@@ -1,8 +1,8 @@
-//! Syncs balancers from this node, either as the leader or at the leader's request.
+//! Updates external load balancers from this node, either as the leader or at the leader's request.
 //!
-//! A Unix socket or an nginx is reachable from only one host, so the leader delegates the sync to the node on that
-//! host. That node rejects a term older than the latest it has seen, because a deposed leader may still have a request
-//! in flight.
+//! A load balancer that is controlled through a Unix socket, or an nginx process, is reachable from only one host, so
+//! the leader delegates the update to the node on that host. That node rejects a Raft term older than the latest it has
+//! seen, because a deposed leader may still have a request in flight.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -32,7 +32,7 @@ pub(crate) struct LocalSyncer {
 struct SyncState {
     /// The highest Raft term in which a leader requested a sync of this load balancer.
     term: u64,
-    /// The configuration that nginx last loaded.
+    /// The generated upstream configuration that the local nginx, used as an external load balancer, last loaded.
     loaded: Option<nginx::LoadedConfig>,
     /// The HAProxy backends that reject weight changes.
     static_backends: haproxy::StaticBackends,

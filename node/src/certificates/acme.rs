@@ -35,7 +35,8 @@ impl AcmeClient {
         Self { replica, config, routes_to, account: Mutex::default() }
     }
 
-    /// Reads a secret stored in the cluster or a local file, depending on the form of `name`.
+    /// Reads the cluster secret that `name` refers to if it has the form `secret:NAME`, and otherwise a local file: the
+    /// path `name` if it contains a `/`, or else `NAME.pem` in the node's certificate directory.
     fn read_secret_or_file(&self, fleet: &Fleet, name: &str) -> Result<Vec<u8>, Failure> {
         if let Some(secret) = name.strip_prefix(security::PREFIX) {
             let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(secret));

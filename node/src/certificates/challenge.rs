@@ -24,8 +24,8 @@ const HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// since the CA may not connect through them.
 pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An app's listener on a port used for ACME challenges, on a node where the app's config generation is still waiting
-/// for its certificate.
+/// An app's listener on an ACME challenge port of one node, while the app's config generation on that node is still
+/// waiting for its certificate.
 pub(crate) struct WaitingListener<'a> {
     pub(crate) app: &'a AppName,
     pub(crate) generation: GenerationId,
@@ -92,9 +92,9 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
     by_address.into_values().map(settings).collect()
 }
 
-/// Returns the listener for an ACME challenge port that no app listens on. It accepts but does not require PROXY
-/// protocol headers from load balancers that send them to an app's HTTPS port, because those may send them to this port
-/// too.
+/// Returns the listener for an ACME challenge port that no app listens on. PROXY protocol headers are optional on it,
+/// and are accepted from the load balancers that send them to an app's HTTPS port, since those load balancers may also
+/// send them to the challenge port.
 fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     let behind_balancers =
         listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);

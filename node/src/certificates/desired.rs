@@ -12,7 +12,7 @@ use flotilla_spec::{AppName, AppSpec};
 
 use crate::security::app_certificates::{INTERNAL_SUFFIX, host_groups, kind_of, required_hosts};
 
-/// Lower-case hosts, each with the kind of certificate that an app requests for it.
+/// The TLS certificates that apps need: lower-case host names, each with the kind of certificate requested for it.
 pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
 
 /// Returns the certificates that all apps need, covering both the spec that each app is serving and its latest spec.
@@ -67,7 +67,7 @@ pub(super) fn certificate<'a>(fleet: &'a Fleet, host: &str, origin: Origin) -> O
         .map(|(_, certificate, _)| certificate)
 }
 
-/// The hosts of an app that have no certificate yet.
+/// The host names of an app that have no TLS certificate yet.
 pub(crate) fn without_certificate<'a>(
     fleet: &'a Fleet,
     spec: &'a AppSpec,

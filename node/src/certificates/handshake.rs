@@ -1,5 +1,5 @@
-//! Which app does the TLS handshake for an app that serves only a path prefix of a host. Performs no I/O. The data plane
-//! applies the same rule to the apps of a port.
+//! Determines which app handles the TLS handshake on behalf of an app that serves only a path prefix of a host.
+//! Performs no I/O. The data plane applies the same rule to the apps that share a port.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use flotilla_spec::{AppSpec, claims, split_claim};
 /// Records which app's TLS settings apply to the handshakes for each port and host name. Several apps may share a host
 /// name by serving different path prefixes.
 pub(super) struct Handshakes<'a> {
-    /// For each port and host (or wildcard), the app whose TLS settings apply, with its priority.
+    /// For each port and host name (or wildcard), the app that handles the TLS handshakes, with its priority among the
+    /// apps that share the name.
     by_host: BTreeMap<(u16, String), (Priority, &'a str)>,
     /// The port on which an app serves a path prefix of a host name, keyed by app and host name.
     prefixes: BTreeMap<(&'a str, String), u16>,

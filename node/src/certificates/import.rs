@@ -77,7 +77,8 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
     Ok(warning.into_iter().chain(not_yet_valid).chain(mismatch).collect())
 }
 
-/// Whether a name ends in something like a top-level domain. `shop` and `shop.2025` do not.
+/// Whether a name looks like a host name, because it ends in something like a top-level domain. `shop` and `shop.2025`
+/// do not.
 fn looks_like_host(name: &str) -> bool {
     name.rsplit_once('.')
         .is_some_and(|(_, last)| last.len() > 1 && last.bytes().all(|byte| byte.is_ascii_alphabetic()))

@@ -16,8 +16,8 @@ use crate::{host::clock, raft::replica::Replica, security::Credentials};
 
 /// How far `notBefore` of a leaf certificate is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(24 * 3600);
-/// How far `notBefore` of the root certificate is backdated. Clients keep it in their trust stores, so it cannot be
-/// replaced if the clock was ahead when it was created.
+/// How far `notBefore` of the internal CA's root certificate is backdated. The margin is large because clients keep the
+/// root in their trust stores, so it cannot be replaced if the clock turns out to have been ahead when it was created.
 const ROOT_BACKDATE: Duration = Duration::from_secs(366 * 24 * 3600);
 const ROOT_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 /// Validity period of a leaf certificate issued by the cluster's internal CA. Renewal is automatic and transparent, so

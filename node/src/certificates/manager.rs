@@ -1,5 +1,5 @@
-//! Orders, signs and renews certificates while this node is the leader. `plan` decides what to do; `acme` and
-//! `internal` execute it.
+//! The certificate manager: orders, signs and renews TLS certificates while this node is the leader. The `plan` module
+//! decides what to do; the `acme` and `internal` (cluster CA) modules carry it out.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -104,7 +104,7 @@ struct Manager {
     /// How many more background tasks that order, sign or renew certificates may be started in the current pass of the
     /// certificate manager.
     free_slots: usize,
-    /// The cluster's apps as of the last time that the set of certificates they need was computed and cached.
+    /// The cluster's apps at the time when the cached set of required certificates was last computed.
     apps: OrdMap<AppName, Arc<App>>,
     desired: DesiredCertificates,
     /// The cluster's stored certificates as of the last time that their validity periods were computed and cached.
@@ -112,8 +112,8 @@ struct Manager {
     validities: BTreeMap<String, CertificateValidity>,
     /// When to next poll the renewal information of each ACME certificate.
     next_renewal_info: BTreeMap<String, Instant>,
-    /// The ACME settings whose account contact was last sent to the CA, and when to retry that update; the time is
-    /// `None` if the update has not failed.
+    /// The ACME settings whose account contact was last sent to the CA, and the time at which to retry that update; the
+    /// time is `None` unless the update failed.
     contact: Option<(Arc<Issuer>, Option<Instant>)>,
 }
 

@@ -17,8 +17,8 @@ const HOUR_MS: u64 = 3_600_000;
 /// were replaced in the first third of their lifetime. The delay grows because Let's Encrypt issues only five
 /// certificates per name and week.
 const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
-/// Maximum time before an imported or wildcard certificate expires at which the hosts that it covers get their own
-/// certificates. That happens in the last tenth of its lifetime, but no earlier than this.
+/// Maximum lead time before an imported or wildcard certificate expires at which the hosts that it covers get their own
+/// certificates. The lead time is a tenth of the certificate's lifetime, capped at this value.
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Retry delay after an ACME order failure that did not count against the CA's limit on failed validations.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub(super) struct CertificateValidity {
     /// Whether the certificate has no Authority Key Identifier, like those that the cluster's internal CA issued in
     /// Flotilla 0.2.
     pub(super) lacks_authority_key_id: bool,
-    /// The CA's suggested renewal window (RFC 9773), or `None` if it has not provided one.
+    /// The certificate renewal window that the ACME CA suggests (RFC 9773), or `None` if it has not provided one.
     pub(super) renewal_window: Option<(Timestamp, Timestamp)>,
     /// Number of consecutive earlier certificates for this host that were renewed early, in the first third of their
     /// lifetime.
@@ -54,7 +54,7 @@ pub(super) struct ClockReadings {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Order a certificate for this host, or resume its open order.
+    /// Order an ACME certificate for the given host, or resume the host's open order.
     Order(String),
     Sign(SigningJob),
     /// Discard this host's ACME order, because no app needs the certificate any more.
@@ -85,7 +85,7 @@ pub(super) struct Retry {
 pub(super) struct PlanInputs<'a> {
     pub(super) fleet: &'a Fleet,
     pub(super) desired: &'a DesiredCertificates,
-    /// The validity of every stored certificate, by name.
+    /// The validity period of every stored certificate, by name.
     pub(super) validities: &'a BTreeMap<String, CertificateValidity>,
     pub(super) now: ClockReadings,
 }
@@ -214,7 +214,8 @@ impl CertificateValidity {
         self.not_after.0.saturating_sub(self.not_before.0)
     }
 
-    /// Returns the CA's renewal window, unless it is invalid (RFC 9773 §4.2) or ends after the certificate expires.
+    /// Returns the renewal window that the ACME CA suggests for the certificate, unless it is invalid (RFC 9773 §4.2)
+    /// or ends after the certificate expires.
     fn usable_window(&self) -> Option<(Timestamp, Timestamp)> {
         self.renewal_window.filter(|(from, to)| from < to && *to <= self.not_after)
     }

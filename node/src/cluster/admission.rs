@@ -202,7 +202,7 @@ impl Admission {
     }
 }
 
-/// When a node removes itself from the cluster, authorizes its key to join again as a new member.
+/// Authorizes the key of a node that removes itself from the cluster to join again as a new member.
 pub(crate) async fn allow_rejoin(
     replica: &Replica,
     principal: Option<&Principal>,

@@ -1,13 +1,13 @@
 //! The bootstrap election: decides which node creates the cluster when `cluster init` runs on several nodes that list
 //! each other in `[join]`.
 //!
-//! Each node picks a random ticket and sends it to the others before it creates anything. The node with the lowest
-//! ticket creates the cluster; the others wait for it and join. No node waits for one that never responded: when that
-//! one starts, it finds the cluster and joins.
+//! Each node picks a random number, its ticket, and sends it to the others before it creates anything. The node with
+//! the lowest ticket creates the cluster; the others wait for it and join. No node waits for a peer that never
+//! responded: when that peer starts, it finds the cluster and joins.
 //!
 //! Two nodes cannot both win while either can reach the other. A received ticket is valid for [`TICKET_TTL`], and a
 //! node may act on the replies of a round only within [`ROUND_MAX`]. So two clusters can only form if a winner is
-//! unreachable for the whole difference between the two.
+//! unreachable for at least the difference between these two durations.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,19 +37,19 @@ const ROUND_MAX: Duration = Duration::from_secs(3);
 /// valid after the candidate last sent it. That node may be about to create a cluster, or have created one, even if it
 /// does not respond now.
 const TICKET_TTL: Duration = Duration::from_secs(12);
-/// How long after deciding to create the cluster a node keeps reporting that decision to other nodes, if the `cluster
-/// init` client has disconnected. The Raft store of the new cluster is created within this time.
+/// How long a node keeps reporting to other nodes that it has decided to create the cluster, if the `cluster init`
+/// client has disconnected. Counted from that decision; the new cluster's Raft store is created within this time.
 const DECISION_TTL: Duration = Duration::from_secs(10);
-/// Maximum time between `cluster init` on another node and on this node for both to be treated as concurrent attempts
-/// to create the same cluster.
+/// If `cluster init` runs on this node and on another within this time, both count as concurrent attempts to create the
+/// same cluster.
 const CONCURRENT_INIT_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of other candidates that a node records in the bootstrap election, which picks the node that creates
 /// the cluster. Further candidates get a reply, but are not recorded.
 const RECEIVED_MAX: usize = 256;
 /// Delay between two rounds of bootstrap election queries while this node waits for another node to create the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long `cluster init` waits, when another node was elected to create the cluster, for that cluster to exist and to
-/// admit this node. After that the command fails, and the node joins in the background when it can.
+/// How long `cluster init` waits to join the new cluster when another node was elected to create it. After this timeout
+/// the command fails, but the node still joins in the background when it can.
 const INIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node's random number and address. When several nodes try to create a cluster at once, the one with the lowest
@@ -89,8 +89,7 @@ enum NextStep {
         address: String,
         name_matches: bool,
     },
-    /// The nodes at these addresses are also candidates to create the cluster, and must be queried next in the
-    /// bootstrap election.
+    /// Bootstrap continues by querying the nodes at these addresses, which are also candidates to create the cluster.
     Query(BTreeSet<String>),
     Wait,
 }
@@ -162,9 +161,8 @@ impl BootstrapElection {
         BootstrapReply { name_matches: None, decided, tickets }
     }
 
-    /// Whether another node recently announced that it wants to create a cluster, and this node did not create one. If
-    /// so, and this node is now a cluster member, it has joined the cluster that a concurrent `cluster init` created on
-    /// another node.
+    /// Whether this node has not created a cluster, but another node recently announced that it wants to. On a cluster
+    /// member, this means that the node joined a cluster created by a concurrent `cluster init` on another node.
     fn joined_concurrent_init(&self) -> bool {
         let state = self.state();
         state.decided.is_none() && !state.received_within(CONCURRENT_INIT_WINDOW).is_empty()
@@ -176,9 +174,9 @@ impl BootstrapElection {
         TicketGuard(self)
     }
 
-    /// Decides the next step in the election of the node that creates the cluster, which the candidate with the lowest
-    /// random number wins. Uses the replies to the queries sent at `started` and the numbers recently received from
-    /// other candidates. Records the decision if this node is to create the cluster.
+    /// Decides the next step in the election of the node that creates the cluster. The candidate with the lowest random
+    /// number wins. The inputs are the `replies` to the queries that this node sent at `started`, and the numbers
+    /// recently received from other candidates. Records the decision if this node is to create the cluster.
     fn decide(&self, me: &BootstrapTicket, started: Instant, replies: &Replies) -> NextStep {
         let mut state = self.state();
         match decide(me, replies, &state.received_within(TICKET_TTL)) {

@@ -40,7 +40,8 @@ impl DuplicateDetector {
     }
 
     /// Records on the leader that a node process has sent a status report. Returns whether that process is a duplicate:
-    /// an older process with the same node id has also sent a report since this one's first, so both are running.
+    /// an older process with the same node id has reported again since this process first reported, so both are
+    /// running.
     pub(crate) fn is_duplicate(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let mut tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let tracked = tracked.entry(node).or_default();

@@ -1,4 +1,4 @@
-//! The handle with which tasks and API calls make this node a cluster member.
+//! The handle through which tasks and API calls request that this node become a cluster member.
 
 use std::sync::{Arc, atomic::AtomicBool};
 

@@ -33,8 +33,8 @@ pub(crate) struct ObservedState {
     /// How long a node may go without reporting to the leader before it counts as lost and its app replicas are moved
     /// to other nodes; `None` means never.
     pub(crate) lost_after: Option<Duration>,
-    /// Traffic statistics of the old and the new config generation, for each app and node on which a rollout is
-    /// monitoring the new one, counted since that stage of the rollout began.
+    /// For each app and node on which a rollout is monitoring a new config generation: the traffic statistics of the
+    /// old and the new generation since that rollout stage began.
     pub(crate) windows: BTreeMap<(AppName, NodeId), BakeWindow>,
     /// The last observed state of the external load balancers.
     pub(crate) balancers: Arc<Vec<ObservedBalancer>>,
@@ -53,13 +53,13 @@ pub(crate) struct BakeWindow {
     /// and the new config generation.
     pub(crate) node_requests: u64,
     pub(crate) baseline: Baseline,
-    /// Whether, during a rollout, the app has stopped receiving traffic not only on the node being updated, but also on
-    /// the nodes that serve only the old config generation.
+    /// Whether the app's traffic has also stopped on the nodes that serve only the old config generation, and not just
+    /// on the node that the rollout is updating.
     pub(crate) others_silent: bool,
 }
 
-/// An app's load per minute on a node before a rollout shifted the current share of traffic to the new config
-/// generation there, used as the baseline for comparison.
+/// An app's load per minute on a node, measured before a rollout's latest traffic shift on that node. It is the
+/// baseline against which the new config generation is compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Baseline {
     pub(crate) requests: u64,
@@ -122,8 +122,8 @@ pub(crate) struct ObservedNode {
     /// Whether the node is shutting down, so that external load balancers should send it no new traffic.
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
-    /// Whether the node does not respond to the leader's Raft messages, although its own status reports arrive. This is
-    /// set only for the health of the fleet.
+    /// Whether the node does not respond to the leader's Raft messages, although its own status reports arrive. It is
+    /// set only when the fleet's health is computed.
     pub(crate) is_unreachable: bool,
     pub(crate) generations: Generations,
     /// Cumulative traffic counters of the old and new config generations that a rollout compares.
@@ -161,8 +161,8 @@ pub(crate) struct GenerationReport {
     pub(crate) readiness: Readiness,
     /// Percentage of the app's clients on the node that the config generation serves; 0 unless it is `Serving`.
     pub(crate) percent: u8,
-    /// Why the config generation is not ready on the node or was rejected; empty if it is healthy. If the text is not
-    /// empty for a serving generation, that generation takes traffic but is unhealthy.
+    /// Why the config generation is not ready on the node or was rejected; empty if it is healthy. A serving generation
+    /// with a non-empty text still receives traffic, but is unhealthy.
     pub(crate) detail: String,
     pub(crate) warnings: Vec<String>,
     /// SHA-256 of the canonical form of the app spec from which the node compiled its proxy configuration.
@@ -211,7 +211,7 @@ pub(crate) struct ProbeReport {
     pub(crate) name: String,
     pub(crate) kind: ProbeKind,
     pub(crate) state: ProbeState,
-    /// Why the health probe is not passing; empty if it is.
+    /// Why the readiness or liveness probe is not passing; empty if it passes.
     pub(crate) detail: String,
 }
 

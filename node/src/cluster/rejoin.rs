@@ -1,5 +1,5 @@
-//! Rejoins a node under a new id when it must no longer use its store. It joins either its own cluster, or one that a
-//! recovery has split from it.
+//! Rejoins a node under a new id when it must no longer use its Raft store. The node joins either its own cluster, or
+//! one that a disaster recovery has split off from that cluster.
 //!
 //! The store is moved aside, and the leader replaces the old id with a new one that keeps the node's settings and apps.
 //! The decision is persisted before anything is moved, so a node that is killed midway resumes where it stopped.

@@ -52,7 +52,7 @@ pub(crate) struct Report {
     pub(crate) generations: GenerationReports,
 }
 
-/// The state of a node's config generations in a report, either in full or as a delta.
+/// The state of a node's config generations in its status report to the leader: unchanged, a delta, or in full.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum GenerationReports {
     /// The state of the node's config generations has not changed since its previous report to the leader.

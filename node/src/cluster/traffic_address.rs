@@ -16,8 +16,8 @@ use crate::config::Config;
 /// Time between two DNS lookups of the host name that this node advertises as its address.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps `address`, at which load balancers reach this node's apps, up to date. While the name does not resolve, the
-/// last address stays.
+/// Keeps `address`, at which load balancers reach this node's apps, up to date by resolving the node's advertised host
+/// name. While that name does not resolve, the last address is kept.
 pub(crate) async fn run(config: Arc<Config>, address: watch::Sender<String>) -> anyhow::Result<()> {
     let name = &config.cluster_advertise;
     if !config.is_traffic_advertise_derived || name.parse::<SocketAddr>().is_ok() {

@@ -1,7 +1,7 @@
 //! Resolves the relative paths in `node.toml` against the directory of that file.
 //!
-//! Versions before 0.3 resolved them against the working directory. What exists only there is still used, so that an
-//! upgraded node keeps its data and its certificates.
+//! Versions before 0.3 resolved them against the working directory. A file or directory that exists only at that old
+//! location is still used, so that an upgraded node keeps its data and its certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -9,11 +9,13 @@ use flotilla_raft_store::Store;
 
 use super::ConfigFile;
 
-/// Directories of the paths that name an open file descriptor, such as `/dev/stdin`, rather than a file's location.
+/// The directories whose entries, such as `/dev/stdin`, name an open file descriptor rather than the location of a
+/// file.
 const DESCRIPTOR_DIRECTORIES: [&str; 3] = ["/dev", "/dev/fd", "/proc/self/fd"];
 
 impl ConfigFile {
-    /// Makes the relative paths of the settings relative to the directory of `file`, from which they were read.
+    /// Resolves the relative paths in the node config against the directory of `file`, the config file from which it
+    /// was read.
     pub(super) fn with_paths_relative_to(mut self, file: &Path) -> Self {
         let is_location =
             |base: &&Path| !DESCRIPTOR_DIRECTORIES.iter().any(|other| Path::new(other) == *base);

@@ -175,8 +175,8 @@ fn demand(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Demand {
     total
 }
 
-/// Returns a cluster state change (`Scale`) for each autoscaled app whose desired replica count, or number of replicas
-/// that no node has capacity for, has changed.
+/// Returns a `Scale` command for each autoscaled app for which one of two numbers has changed: its desired replicas, or
+/// the replicas that no node has capacity for.
 pub(crate) fn scale(
     fleet: &Fleet,
     observed: &ObservedState,

@@ -9,9 +9,9 @@ use flotilla_spec::Listen;
 /// each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeClass {
-    /// The change adds the app to a node that did not run it before.
+    /// Applying the new app spec adds the app to a node that did not run it before.
     New,
-    /// The change removes the app from the node.
+    /// The change to the app's spec removes the app from the node.
     Leave,
     /// The node applies the app change by replacing the configuration in place; its listening ports stay open.
     InPlace,
@@ -39,7 +39,7 @@ impl ChangeClass {
     }
 }
 
-/// The effect of an app change on one node, and the ports that it affects.
+/// How a change to an app's spec affects one node, and which of the node's ports it affects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NodeChange {
     pub(crate) node: NodeId,

@@ -93,8 +93,8 @@ impl DirtySet {
         }
     }
 
-    /// Returns the next `batch_size` apps for the rollout coordinator's periodic replanning of all apps, which starts
-    /// over after the last app.
+    /// Returns the next `batch_size` apps for the rollout coordinator's periodic resync, which replans every app in
+    /// turn and wraps around after the last one.
     pub(crate) fn next_resync_batch(&mut self, fleet: &Fleet, batch_size: usize) -> Vec<AppName> {
         let from = self.resync_cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
         let next = fleet.apps.range((from, Bound::Unbounded)).take(batch_size);

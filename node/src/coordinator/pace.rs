@@ -1,4 +1,5 @@
-//! How fast a rollout moves: the size of its waves, and whether it skips canary steps, bakes and promotion. Performs no I/O.
+//! Decides how fast a rollout proceeds: how many nodes it updates at once, and whether it skips canary steps,
+//! observation periods (bake times) and manual promotion. Performs no I/O.
 
 use flotilla_raft_store::{
     AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction, SchemaVersion,
@@ -45,8 +46,8 @@ pub(crate) fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId
 }
 
 /// Whether the rollout to `generation` waits only for readiness, and skips canary traffic percentages, observation
-/// periods and manual approval. That holds for a rollback, and after an operator has requested that they be skipped (a
-/// full promotion).
+/// periods and manual approval. This is the case for a rollback, and after an operator has requested that those steps
+/// be skipped (a full promotion).
 pub(crate) fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
     let rollout = fleet.rollouts.get(&(app.clone(), generation));
     rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
@@ -63,9 +64,9 @@ pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer: action })
 }
 
-/// Like [`expedite`], returns the command that makes a rollout skip its canary steps and observation periods, for an
-/// app whose traffic is paused. Those periods would see no requests, and could outlast the pause. Returns `None` if the
-/// spec requires a manual promotion.
+/// Like [`expedite`], but for a paused app: returns the command that makes its rollout skip the canary steps and
+/// observation periods, which would see no requests and could outlast the pause. Returns `None` if the spec requires a
+/// manual promotion.
 pub(crate) fn expedite_paused(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let generation = fleet.generation(&changed.app, changed.generation).ok()?;
     expedite(fleet, changed).filter(|_| generation.spec.rollout.auto_promote)

@@ -127,7 +127,7 @@ pub(crate) fn is_eligible(placement: &Placement, member: &Member, has_app: bool)
         && placement.require.iter().all(|(label, value)| member.labels.get(label) == Some(value))
 }
 
-/// Ranks the eligible nodes for one app.
+/// Ranks the nodes that are eligible to run an app, to decide where the app is placed.
 struct NodeRanker<'a> {
     spec: &'a AppSpec,
     eligible: &'a BTreeMap<NodeId, &'a Member>,
@@ -162,9 +162,9 @@ impl NodeRanker<'_> {
         chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
     }
 
-    /// Returns the cost of placing an app on a node. A node's load is its number of listening ports. If the node is not
-    /// yet chosen for the app, the app's ports are added, to make it comparable with the nodes that already run the
-    /// app.
+    /// Returns the cost of placing an app on a node, which includes the node's load, measured in listening ports.
+    /// `chosen` holds the nodes already chosen for the app. For any other node, the app's ports are added to the load,
+    /// so that the costs are comparable.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
         let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);

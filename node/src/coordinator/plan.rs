@@ -206,8 +206,8 @@ struct AppView<'a> {
     placement_inputs: &'a OnceCell<PlacementInputs>,
 }
 
-/// The inputs for choosing an app's nodes that are the same for all apps in a planning round. They are computed lazily,
-/// because they are rarely needed.
+/// Node liveness and load, used to place apps on nodes and shared by all apps in one planning round. They are computed
+/// lazily, because they are rarely needed.
 struct PlacementInputs {
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
@@ -281,8 +281,8 @@ impl<'a> AppView<'a> {
         self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
     }
 
-    /// Whether the node still has apps placed on it but no longer counts as a replica of them, because it has been down
-    /// for too long, or is draining and still serving.
+    /// Whether the node still has apps placed on it but no longer counts towards their replica counts, because it has
+    /// been down for too long, or is draining but still serving.
     fn is_excluded(&self, node: NodeId) -> bool {
         let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
         (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)

@@ -1,8 +1,8 @@
-//! Measures the traffic of a rollout's two generations since a node got its current traffic share.
+//! Measures the traffic of a rollout's old and new config generation since a node got its current traffic share.
 //!
-//! This is soft state on the leader: nodes report cumulative counters, and the gate compares their increase since the
-//! step began. A new leader opens new windows, and a bake counts only for the length of its window, so unobserved time
-//! never promotes a generation.
+//! This is soft state on the leader: nodes report cumulative counters, and the rollout's canary analysis compares their
+//! increase since the step began. A new leader starts new measurement windows, and only time inside a window counts
+//! towards a step's observation period. So time that no leader observed never promotes a generation.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,7 +33,7 @@ struct OpenWindow {
     was_suspended: bool,
     new: GenerationStats,
     /// Traffic counters of the old config generation on every node, taken when the rollout began monitoring the current
-    /// traffic split. They provide the baseline for a node whose traffic all goes to the new generation, which is
+    /// traffic split. A node that sends all its traffic to the new generation has no baseline of its own, so it is
     /// compared with the old generation on the other nodes.
     old: BTreeMap<NodeId, GenerationStats>,
     /// The app's lowest recent request rate on each node that the rollout had not updated yet. It is recorded as a

@@ -32,7 +32,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed write of a target's discovered endpoints to the disk cache.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// A directory with one file of endpoints for each discovered target.
+/// The disk cache of service discovery: a directory with one file of last known endpoints for each target.
 pub(super) struct Cache {
     directory: PathBuf,
     created: Instant,

@@ -49,11 +49,12 @@ enum Address {
 /// The TLS settings for the API of a discovery source. Certificates and keys are the contents of PEM files.
 #[derive(Default)]
 pub(super) struct TlsSettings {
-    /// The trusted CAs; `None` = the system's trust store.
+    /// The CA certificates that are trusted when connecting to a service discovery API; `None` = the system's trust
+    /// store.
     pub(super) ca: Option<Vec<u8>>,
-    /// The client certificate chain and its private key.
+    /// The client certificate chain and private key, in PEM, for mTLS to the API of a service discovery source.
     pub(super) identity: Option<(Vec<u8>, Vec<u8>)>,
-    /// The name that the server's certificate must have; `None` = the host of the URL.
+    /// The name that the service discovery server's TLS certificate must have; `None` = the host of the URL.
     pub(super) server_name: Option<String>,
 }
 
@@ -184,7 +185,7 @@ pub(super) fn percent_encode(value: &str) -> impl fmt::Display {
     utf8_percent_encode(value, NON_ALPHANUMERIC)
 }
 
-/// Reads a file with credentials or settings. The error names the file.
+/// Reads a file with credentials or settings for a service discovery source. The error includes the file's path.
 pub(super) fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
     fs::read(path).with_context(|| format!("failed to read {}", path.display()))
 }
@@ -196,8 +197,8 @@ pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
         .with_context(|| format!("{} is empty or not a text file", path.display()))
 }
 
-/// Returns the message in the body of an error response as one short line, without the token. Kubernetes and Docker
-/// send JSON with a `message`, and Consul sends text.
+/// Returns the message in the body of an error response as one short line, with the authentication `token` redacted.
+/// Kubernetes and Docker send JSON with a `message`, and Consul sends text.
 fn error_message(body: &[u8], token: Option<&str>) -> String {
     let json = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
     let text = json["message"].as_str().map_or_else(|| String::from_utf8_lossy(body), Into::into);

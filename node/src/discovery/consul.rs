@@ -27,8 +27,9 @@ mod instances;
 
 /// How long Consul may hold a blocking query. This bounds the time to detect a dead connection.
 const WAIT: Duration = Duration::from_secs(30);
-/// How long Consul may hold a blocking query if the result can change without its index: instances have host names,
-/// which are resolved after each query, or there are none, which may be due to the token's policy.
+/// How long Consul may hold a blocking query when the result can change although Consul's index does not. That happens
+/// if instances have host names, which are resolved after each query, or if the list of instances is empty, which may
+/// be due to the token's ACL policy.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
 /// Minimum interval between two Consul queries, which limits the load when a service changes constantly.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(250);

@@ -32,7 +32,8 @@ const ROOTLESS_SOCKETS: [&str; 2] = ["docker.sock", "podman/podman.sock"];
 /// Maximum number of containers that are inspected concurrently.
 const INSPECTIONS_MAX: usize = 16;
 
-/// For each container id: its endpoint, `None` if it is not healthy, or the reason why it has no endpoint.
+/// The discovered endpoint of each Docker container, by container id. `Ok(None)` means that the container is not
+/// healthy; `Err` says why it has no endpoint.
 type Containers = BTreeMap<String, Result<Option<SocketAddr>, String>>;
 
 pub(super) struct DockerWatcher {

@@ -1,4 +1,5 @@
-//! The loop that all discovery sources share: publish, retry with backoff, and report outages.
+//! The loop that all service discovery sources share: it publishes the discovered endpoints, retries with backoff, and
+//! reports outages.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -12,7 +13,8 @@ use tracing::{info, warn};
 use super::{Transport, cache::Cache};
 use crate::telemetry::metrics;
 
-/// How long a starting node waits for the first response of a discovery source before it uses the stored endpoints.
+/// How long a starting node waits for the first response from a service discovery source before it falls back to the
+/// endpoints cached on disk.
 const FIRST_RESPONSE_WAIT: Duration = Duration::from_secs(1);
 /// Backoff after the first failure of a discovery source; doubled for each further one, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -28,10 +30,11 @@ pub(super) type Snapshot = Result<Vec<DiscoveredEndpoint>, String>;
 pub(super) trait Watcher: Sized + Send + 'static {
     /// The name of the discovery source in targets, logs and metrics.
     const SOURCE: &'static str;
-    /// The node's settings for the discovery source.
+    /// The type of the node's settings for this service discovery source.
     type Settings: Send + Sync;
 
-    /// Parses `query`, the part of the target after the name of the source. Performs no I/O.
+    /// Creates the service discovery watcher for one upstream target. `query` is the part of the target's address after
+    /// the name of the discovery source. Performs no I/O.
     fn new(settings: &Self::Settings, query: &str, transport: Transport) -> Result<Self, String>;
 
     /// Returns the current endpoints: without waiting for a change on the first call and after an error, and otherwise
@@ -163,12 +166,12 @@ impl Drop for Outage {
 /// Exponential backoff between the attempts to reach a discovery source.
 #[derive(Default)]
 struct Backoff {
-    /// The time of the latest failure, and the delay that followed it.
+    /// The time of the service discovery source's latest failure, and the backoff delay that followed it.
     last: Option<(Instant, Duration)>,
 }
 
 impl Backoff {
-    /// Records a failure at `now`, and returns the delay before the next attempt.
+    /// Records that a service discovery source failed at `now`, and returns the backoff delay before the next attempt.
     fn next(&mut self, now: Instant) -> Duration {
         let recent = self.last.filter(|(at, _)| now - *at < BACKOFF_RESET);
         let delay = recent.map_or(BACKOFF_MIN, |(_, delay)| (delay * 2).min(BACKOFF_MAX));
@@ -184,7 +187,8 @@ pub(super) struct RateLimit {
 }
 
 impl RateLimit {
-    /// Waits until a request may start, and delays the following one until `interval` has passed.
+    /// Waits until the next request to the service discovery source may start, and delays the one after it until
+    /// `interval` has passed.
     pub(super) async fn acquire(&mut self, interval: Duration) {
         if let Some(at) = self.next_at {
             sleep_until(at).await;

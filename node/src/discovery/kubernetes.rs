@@ -48,7 +48,7 @@ pub(super) struct KubernetesWatcher {
 /// The response to a Kubernetes watch request: a stream of JSON events, one per line.
 struct Watch {
     body: ResponseBody,
-    /// Received bytes that have not been parsed yet.
+    /// Bytes of the Kubernetes watch response that have been received but not parsed yet.
     buffer: BytesMut,
     deadline: Instant,
     /// The URL of the API server, for error messages.

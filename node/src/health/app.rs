@@ -1,5 +1,5 @@
-//! The health of an app, judged on the nodes that have a current report. A node that is down is a problem of that node,
-//! and does not degrade its apps.
+//! Computes the health of an app from the nodes that have a current status report. A node that is down is reported as a
+//! node problem, and does not make its apps degraded.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{App, Fleet, Rollout};
@@ -59,7 +59,8 @@ pub(super) fn assess<'a>(
 }
 
 impl<'a> AppAssessment<'a> {
-    /// Whether the app is expected to serve clients. Otherwise failing targets are not a problem.
+    /// Whether the app is expected to serve clients: it is not deleted, paused or in maintenance. Failing upstream
+    /// targets count as a problem only while this is true.
     pub(super) fn is_in_service(&self) -> bool {
         !self.app.deleted && self.suspension.pause.is_none() && self.suspension.maintenance.is_none()
     }

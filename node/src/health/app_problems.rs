@@ -1,5 +1,5 @@
-//! The problems of apps and rollouts that no node or target explains. Apps with the same reason share one problem, as
-//! when another process holds a port that they all listen on.
+//! Reports health problems of apps and rollouts that are not explained by a node or target problem. Apps that fail for
+//! the same reason are grouped into one problem, for example when another process holds a port that they all listen on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

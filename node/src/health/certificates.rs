@@ -1,4 +1,5 @@
-//! The problems of the certificates that the cluster stores or orders: one for each certificate.
+//! Reports health problems of the certificates that the cluster stores or orders through ACME, one problem per affected
+//! certificate.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -12,7 +13,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const EXPIRY_WARNING_DAYS: u64 = 14;
 const EXPIRY_CRITICAL_DAYS: u64 = 3;
 
-/// A certificate that has expired or is about to.
+/// A health warning that a certificate has expired or is about to expire.
 pub(crate) struct Expiry {
     /// The part of an expiry message that follows the certificate's name: `has expired`, `expires in 5 days`.
     pub(crate) text: String,

@@ -1,4 +1,4 @@
-//! The health of one app on one node, and its cause.
+//! Determines the health of one app on one node, and the reason for it.
 
 use std::collections::BTreeMap;
 
@@ -35,14 +35,15 @@ pub(super) enum InstanceState {
     Pending,
 }
 
-/// The cause of an app's state on a node, which decides whether it is reported as a problem of the node, the targets or
-/// the app.
+/// Why an app is in its current health state on a node. The cause determines whether a problem is attributed to the
+/// node, the upstream targets or the app.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     None,
-    /// The node is down, or its disk fails.
+    /// The app is unhealthy on the node because the node is down or its disk is failing.
     Node,
-    /// The node was drained and then stopped, although no other node could take over the app.
+    /// The app is unhealthy because the node was drained and then stopped, although no other node could take over the
+    /// app.
     DrainedNode,
     Targets,
     App,
@@ -53,17 +54,18 @@ pub(super) enum Cause {
 pub(super) struct TargetFault<'a> {
     pub(super) report: &'a TargetReport,
     pub(super) state: TargetState,
-    /// A pool of the target that receives traffic and has no healthy target, if there is one.
+    /// The name of a pool that contains this upstream target, receives traffic and has no healthy target, if there is
+    /// such a pool.
     pub(super) empty_pool: Option<&'a str>,
 }
 
-/// The state of a target on one node, from best to worst.
+/// The health of an upstream target as seen by one node. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TargetState {
     Up,
     /// Some of the target's endpoints fail their checks or their requests.
     PartlyUp,
-    /// The target's first address lookup or health check has not finished.
+    /// The upstream target's first address lookup or health check has not finished.
     Pending,
     Down,
 }
@@ -194,7 +196,7 @@ fn judge(
 #[derive(Default)]
 struct TargetSummary<'a> {
     faults: Vec<TargetFault<'a>>,
-    /// Number of pools that receive traffic and have targets.
+    /// Number of the app's upstream pools that receive traffic and have targets.
     pools: usize,
     /// The pools that receive traffic and have no healthy target.
     empty_pools: Vec<&'a str>,

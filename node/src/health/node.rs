@@ -24,7 +24,7 @@ pub(super) enum NodeStatus<'a> {
     /// unknown.
     Unknown(&'static str),
     Down,
-    /// The node announced its shutdown.
+    /// The node has announced to the leader that it is shutting down.
     Stopped,
 }
 

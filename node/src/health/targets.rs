@@ -1,4 +1,4 @@
-//! The problems of targets: one for each address, however many apps use it.
+//! Reports health problems of upstream targets: one problem per target address, however many apps use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

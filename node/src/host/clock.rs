@@ -1,7 +1,9 @@
-//! A node's two clocks. They are read only here; all other code takes the time as an argument.
+//! A node's two clocks: the cluster's monotonic clock and the wall clock. They are read only in this module; all other
+//! code takes the time as an argument.
 //!
-//! [`FleetClock`] measures durations: bakes, deadlines, drains and cooldowns. Wall-clock changes do not affect it, on
-//! the current leader or on a previous one. Wall-clock time is used only for display and for certificates.
+//! [`FleetClock`] measures durations: rollout observation periods, deadlines, drains and cooldowns. Wall-clock changes
+//! do not affect it, on the current leader or on a previous one. Wall-clock time is used only for display and for
+//! certificates.
 
 use std::{
     sync::{Mutex, PoisonError},

@@ -1,4 +1,5 @@
-//! Parses token files as editors and shells save them.
+//! Parses files that hold a join or access token, tolerating the encodings and trailing newlines that editors and
+//! shells produce.
 
 use anyhow::anyhow;
 use flotilla_api::Token;

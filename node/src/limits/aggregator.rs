@@ -1,6 +1,8 @@
-//! The aggregator of fleet-wide limits: adds up the nodes' reports and replies to them. Performs no I/O.
+//! The aggregator of fleet-wide rate and concurrency limits: sums the usage that nodes report, and replies to each
+//! report. Performs no I/O.
 //!
-//! Every node has one, and replies to whoever reports to it. Times are durations since the node started.
+//! Every node runs an aggregator, which replies to any node that reports to it. Times are durations since the node
+//! started.
 
 use std::{
     cmp::Reverse,
@@ -27,13 +29,13 @@ pub(super) use rates::{Forward, Rates};
 /// limits treats it as unreachable. Its unused concurrency permits then go to the other nodes, but its fraction of each
 /// rate limit stays reserved for it.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long the permits of a fleet-wide concurrency limit that a node was using stay reserved after it has lost contact
-/// with the node that allocates them, unless it is known to be dead. The sessions of a node that has only stalled are
-/// still open at their upstream targets.
+/// How long the permits of a fleet-wide concurrency limit stay reserved for a node after it has lost contact with the
+/// aggregator, the node that allocates permits. They stay reserved because a node that has only stalled still has its
+/// sessions open at the upstream targets. This does not apply to a node that is known to be dead.
 const RESERVE_TIME: Duration = Duration::from_secs(10);
-/// How long a node grants no additional permits after it has taken over dividing the cluster-wide concurrency limits
-/// among the nodes. After a binary upgrade, a node's old process is unreachable for other nodes, and this gives it time
-/// to report the permits that it still holds.
+/// How long a node grants no additional concurrency permits after it becomes the aggregator, which allocates the
+/// permits of cluster-wide limits to all nodes. After a binary upgrade, other nodes cannot connect to a node's old
+/// process, so this delay gives that process time to report the permits that it still holds.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 
 /// The state of the cluster-wide rate and concurrency limits on the node that aggregates all nodes' usage.
@@ -42,18 +44,18 @@ pub(super) struct Aggregator {
     pub(super) rates: Rates,
     leases: Leases,
     contacts: BTreeMap<Process, Contact>,
-    /// The nodes that a peer can reach but that have not yet reported their usage of fleet-wide limits to this
-    /// coordinating node, each with its deadline for doing so. They count as reachable, and may still hold concurrency
-    /// permits from the previous coordinating node.
+    /// The nodes that have not yet reported their usage of fleet-wide limits to this node, which aggregates the
+    /// reports, although a peer can reach them. Each has a deadline for its first report. They count as reachable, and
+    /// may still hold concurrency permits from the previous aggregating node.
     expected: BTreeMap<NodeId, Duration>,
-    /// When this node, which sums all nodes' usage of cluster-wide rate and concurrency limits, began receiving usage
-    /// reports after a period without any.
+    /// When this node, as the aggregator of cluster-wide rate and concurrency limits, last went from receiving no usage
+    /// reports to receiving some.
     active_since: Duration,
     /// The proxy processes that have stopped reporting their usage of cluster-wide concurrency limits, each with the
     /// time until which the permits that it was using stay reserved.
     silent: BTreeMap<Process, Duration>,
-    /// The process that currently sums all nodes' usage of fleet-wide limits, and the concurrency permits in use on its
-    /// node. Recorded by the standby node, which takes over if that process fails.
+    /// The current aggregator (the process that sums all nodes' usage of fleet-wide limits), and the concurrency
+    /// permits in use on its node. The standby node records this so that it can take over if the aggregator fails.
     pub(super) predecessor: Option<(Process, Vec<LeaseReport>)>,
 }
 
@@ -134,8 +136,8 @@ impl Aggregator {
         self.release_reserved(|process, _| process.node == node);
     }
 
-    /// Returns the permits of fleet-wide concurrency limits that a proxy process was using when it last reported its
-    /// usage to this node, which coordinates those limits.
+    /// Returns the permits of fleet-wide concurrency limits that the proxy process `process` was using, according to
+    /// its last usage report.
     pub(super) fn in_use_by(&self, process: Process) -> Vec<LeaseReport> {
         self.leases.in_use_by(process)
     }
@@ -172,8 +174,8 @@ impl Aggregator {
             .map(|(process, _)| *process)
     }
 
-    /// Returns the nodes that should report their usage of cluster-wide concurrency limits immediately, because
-    /// requests are waiting for the permits of those limits to be redistributed among the nodes.
+    /// Takes the set of nodes that should report their usage of cluster-wide concurrency limits immediately, because
+    /// requests are waiting for permits to be redistributed among the nodes.
     pub(super) fn take_urgent(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.leases.urgent)
     }

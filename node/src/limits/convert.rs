@@ -1,4 +1,4 @@
-//! Converts the messages of the exchange of fleet-wide limits to and from protobuf.
+//! Converts between protobuf and the messages that nodes exchange to enforce fleet-wide rate and concurrency limits.
 
 use flotilla_api::v1::{self, limits_request::Body as BodyPb};
 use flotilla_proxy::shared_limits::{

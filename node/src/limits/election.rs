@@ -1,7 +1,7 @@
-//! Selects the aggregator of fleet-wide limits among the nodes that are reachable. Performs no I/O.
+//! Selects the aggregator, the node that coordinates fleet-wide limits, from the reachable nodes. Performs no I/O.
 //!
-//! There is no vote. Nodes that can all reach each other come to the same choice, and an aggregator keeps its role as
-//! long as it has the most followers, so a node that restarts without state does not take over.
+//! There is no vote: nodes that can all reach each other make the same choice. An aggregator keeps its role as long as
+//! more nodes report to it than to any other, so a node that restarts without state does not take over.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,5 @@
-//! The messages of the exchange of fleet-wide limits. `limits.proto` describes their fields on the wire.
+//! The messages that nodes exchange to enforce fleet-wide rate and concurrency limits. `limits.proto` describes their
+//! fields on the wire.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use flotilla_raft_store::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process {
     pub node: NodeId,
-    /// A random id that distinguishes the processes of one node.
+    /// A random id that distinguishes this OS process from other processes of the same node.
     pub incarnation: u64,
 }
 
@@ -27,8 +28,8 @@ pub enum Body {
     Probe,
     Report(NodeReport),
     Copy(BucketCopy),
-    /// The permits of cluster-wide concurrency limits in use on the node that allocates those permits. It sends them to
-    /// the standby node that would take over the allocation.
+    /// The node that allocates the permits of cluster-wide concurrency limits reports its own permits in use to its
+    /// standby, which takes over the allocation if that node fails.
     PermitsInUse(Vec<LeaseReport>),
     /// Notifies a node that the number of permits allocated to it under a cluster-wide concurrency limit has changed.
     /// To fetch the new number, it reports its usage to the node that allocates the permits.
@@ -42,8 +43,9 @@ pub struct NodeReport {
     /// Sequence number of a process's usage report on fleet-wide limits. It increases with every report, so that the
     /// receiver can ignore a delayed one.
     pub sequence: u64,
-    /// The nodes that the sender of this usage report could reach when it chose which node coordinates cluster-wide
-    /// limits. Set if the report lists all of the sender's concurrency permits; `None` if it lists only changes.
+    /// The nodes that the sender of this usage report could reach when it selected the aggregator, the node that
+    /// coordinates cluster-wide limits. `Some` in a full report of the sender's concurrency permits; `None` in a report
+    /// that lists only changes.
     pub reachable: Option<BTreeSet<NodeId>>,
     /// Whether the node that sent this report on fleet-wide limits is shutting down, and so must not become the standby
     /// for the aggregator, the node that coordinates those limits.
@@ -57,12 +59,14 @@ pub struct NodeReport {
 pub struct BucketCopy {
     /// The id of the cluster-wide rate limit whose buckets are copied to another node.
     pub id: u64,
-    /// The time in which the rate limit replenishes one request, in nanoseconds.
+    /// The token refill interval of the rate limit: the time to replenish one request, in nanoseconds.
     pub interval: u64,
     pub max_keys: u32,
-    /// The hash of each rate limit key, and the nanoseconds until its bucket is fully replenished.
+    /// The token buckets of a rate limit, as pairs of a key's hash and the nanoseconds until its bucket is fully
+    /// replenished.
     pub debts: Vec<(u64, u64)>,
-    /// The nanoseconds until all buckets that were charged at a lowered rate are fully replenished.
+    /// Time in nanoseconds until all token buckets that were charged while the rate limit was temporarily lowered are
+    /// fully replenished.
     pub reduced_for: u64,
 }
 
@@ -70,21 +74,20 @@ pub struct BucketCopy {
 #[derive(Clone, Debug)]
 pub struct Response {
     pub candidate: Candidate,
-    /// The reply to a node's report of its usage of cluster-wide rate and concurrency limits, from the node that sums
-    /// that usage; `None` if the message was not such a report, or if the sender must first report its full usage
-    /// rather than only changes.
+    /// The reply of the aggregator (the node that sums the usage of fleet-wide limits) to a usage report. `None` if the
+    /// message was not a usage report, or if the sender must first report its full usage rather than only changes.
     pub reply: Option<Reply>,
 }
 
-/// The facts about a node by which the aggregator of fleet-wide limits is selected.
+/// The attributes of a node that are used to select the aggregator, the node that coordinates fleet-wide limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub process: Process,
     /// Number of nodes, including this one, that report their usage of cluster-wide rate and concurrency limits to this
     /// node; 0 unless this node has chosen itself to collect those reports.
     pub followers: u32,
-    /// Whether the node holds the token buckets of the cluster-wide rate limits, because it is or was the node that
-    /// maintains them for all nodes, or that node's standby.
+    /// Whether the node holds the token buckets of the cluster-wide rate limits. It does if it is or was the
+    /// aggregator, which maintains them for all nodes, or the aggregator's standby.
     pub has_state: bool,
     /// Whether the node's process is shutting down, and so must not be selected as the aggregator of cluster-wide
     /// limits.

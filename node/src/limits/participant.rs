@@ -1,6 +1,7 @@
-//! One process's tasks in the exchange of fleet-wide limits: selecting the aggregator, reporting to it, and acting as it.
+//! The tasks with which one process takes part in enforcing fleet-wide rate and concurrency limits: selecting the
+//! aggregator (the process that sums all nodes' usage), reporting to it, and acting as the aggregator if selected.
 //!
-//! The transport is an argument, so that the simulation runs this code.
+//! The transport is an argument, so that the simulation can run this code.
 
 use std::{
     collections::BTreeSet,
@@ -37,9 +38,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(700);
 /// cluster-wide limits. Also the interval at which the aggregator polls the nodes that send it no usage reports.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Number of requests waiting for the same reply from the node that coordinates fleet-wide rate limits at which this
-/// node counts as busy. A busy node sends that node its usage of the limits at intervals of at least
-/// [`BUSY_REPORT_SPACING`].
+/// This node counts as busy once this many requests are waiting for the same reply from the aggregator, the node that
+/// coordinates fleet-wide rate limits. A busy node leaves at least [`BUSY_REPORT_SPACING`] between its usage reports to
+/// the aggregator.
 const BUSY_WAITING_MIN: usize = 4;
 /// Minimum time between two usage reports of a busy node to the node that aggregates fleet-wide limits. A report costs
 /// far more CPU time than a request, so the requests that wait for a decision are collected for this long.
@@ -58,8 +59,8 @@ pub struct Participant {
     sequence: AtomicU64,
     has_state: AtomicBool,
     is_leaving: AtomicBool,
-    /// Signals that the node selected to aggregate the usage of fleet-wide limits has failed or given up that role, so
-    /// that one must be selected again.
+    /// Signals that a new aggregator (the node that sums the usage of fleet-wide limits) must be selected, because the
+    /// current one has failed or stepped down.
     select_again: Notify,
     /// Signals that the number of permits allocated to this process under a cluster-wide concurrency limit has changed.
     leases_changed: Notify,
@@ -119,8 +120,8 @@ impl Participant {
         self.selection.borrow().as_ref().map(|selection| selection.aggregator.node)
     }
 
-    /// Returns the nodes that report their usage of cluster-wide limits to this process, if it has selected itself as
-    /// the one that aggregates that usage.
+    /// If this process has selected itself as the aggregator of cluster-wide limits (the one that sums all nodes'
+    /// usage), returns the nodes that report their usage to it; otherwise returns an empty set.
     pub fn followers(&self) -> BTreeSet<NodeId> {
         if self.is_aggregator() { self.state().followers() } else { BTreeSet::new() }
     }

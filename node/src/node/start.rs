@@ -39,7 +39,7 @@ const NEW_STORE_BYTES: u64 = 4 << 20;
 struct LocalState {
     /// The node's cluster identity; `None` if the node has no Raft store.
     identity: Option<Identity>,
-    /// The node's attempt to rejoin a cluster under a new id, if one was started and has not finished.
+    /// This node's unfinished attempt to rejoin a cluster under a new id, if any.
     rejoin: Option<Rejoin>,
     /// The cluster state that this node last served (its last known good state); `None` if none is saved for the node's
     /// cluster.

@@ -1,8 +1,8 @@
 //! Sends readiness and watchdog notifications to systemd (sd_notify(3)).
 //!
-//! The main process of the service is always the first one, see `upgrade::supervisor`. systemd neither waits for nor
-//! notices the exit of a process that it did not start, so with `MAINPID=` an upgraded node would be stopped without a
-//! drain.
+//! The node's first process remains the service's main process across binary upgrades; see `upgrade::supervisor`.
+//! systemd neither waits for nor notices the exit of a process that it did not start, so with `MAINPID=` an upgraded
+//! node would be stopped without draining its connections.
 
 use std::{
     os::{

@@ -58,8 +58,8 @@ pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much longer the old process of a binary upgrade waits than the new process's own timeout for preparing the apps,
-/// so that the new process can report why it timed out.
+/// Grace period that the old process of a binary upgrade adds to the new process's timeout for preparing the apps, so
+/// that the new process can report why it timed out.
 const PREPARE_GRACE: Duration = Duration::from_secs(5);
 /// How long the new process of a binary upgrade may take to open the Raft store and start serving. The node is not a
 /// Raft member meanwhile.
@@ -78,8 +78,8 @@ pub(super) struct UpgradeState {
     /// which process serves traffic.
     supervisor: Pid,
     is_in_progress: bool,
-    /// Whether this process is taking over from the old process of a binary upgrade, which reopens the Raft store if
-    /// this process cannot use it.
+    /// Whether this process is taking over from the old process of a binary upgrade. If this process then cannot use
+    /// the Raft store, the old process reopens it.
     pub(super) is_taking_over: bool,
     events: mpsc::Sender<UpgradeEvent>,
     incoming: mpsc::Receiver<UpgradeEvent>,
@@ -230,8 +230,8 @@ impl Node {
         })
     }
 
-    /// Hands the listening sockets and the Raft store over to the new process of a binary upgrade. If the inner result
-    /// is an error, the handover has failed, and this process has reopened its store and restarted its tasks.
+    /// Hands the listening sockets and the Raft store over to the new process of a binary upgrade. `Ok(Err(_))` means
+    /// that the handover has failed, and that this process has reopened its store and restarted its tasks.
     async fn hand_over(&mut self, new_process: NewProcess) -> anyhow::Result<Result<NewProcess, String>> {
         let started = Instant::now();
         // One set of sockets for the new process, and one for this process in case it has to resume.
@@ -338,8 +338,8 @@ impl Node {
         Ok(is_supervisor.then_some(signals))
     }
 
-    /// In the old process of a binary upgrade, applies the new process's bans, pauses and maintenance. A paused app is
-    /// switched to its current version before its queued requests are released.
+    /// In the old process of a binary upgrade, applies the client bans, app pauses and maintenance settings that the
+    /// new process has. A paused app is switched to its current version before its queued requests are released.
     async fn follow_restrictions(&self) -> Infallible {
         let (config, restrictions) = (&self.shared.config, &self.shared.restrictions);
         let (mut updater, mut fleet) = (self.paused_app_updater(), Fleet::default());
@@ -438,7 +438,8 @@ impl NewProcess {
         }
     }
 
-    /// Kills the new process after an error on the IPC channel, and returns a message that explains the failure.
+    /// Kills the new process of a binary upgrade after an error on the IPC channel, and returns a message that explains
+    /// the failure.
     fn abort_after_io_error(mut self, error: &io::Error, stage: &str) -> String {
         let program = self.program.display().to_string();
         match error.kind() {

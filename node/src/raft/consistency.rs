@@ -1,10 +1,10 @@
-//! Detects what Raft assumes cannot happen: a store restored from an old copy, replicas with divergent histories, and a
-//! cluster created by `cluster recover` while the original is still running.
+//! Detects violations of Raft's assumptions: a store restored from an old copy, replicas with divergent histories, and
+//! a cluster created by `cluster recover` while the original is still running.
 //!
 //! Every member compares itself with the others, once before it takes part in Raft and periodically afterwards. `poll`
-//! queries the peers, `decide` turns their responses into a decision, and this file executes it. `progress` records
-//! each voter's high-water mark, and `log_check` rejects Raft messages that contradict a log before they reach
-//! openraft.
+//! queries the peers, `decide` turns their responses into a decision, and this file executes it. `progress` records the
+//! highest log index that each voter is known to have stored, and `log_check` rejects Raft messages that contradict a
+//! log before they reach openraft.
 
 use std::{
     collections::BTreeMap,
@@ -62,8 +62,8 @@ struct State {
     differences: BTreeMap<NodeId, Difference>,
     digest: Option<v1::StateDigest>,
     next_digest: Option<Instant>,
-    /// Whether the cluster had a Raft leader, as seen by this node, during any of its periodic checks that compare its
-    /// Raft state with that of its peers.
+    /// Whether this node has seen a Raft leader during any of its periodic consistency checks, which compare its Raft
+    /// state with that of its peers.
     had_leader: bool,
     /// The action decided on when this node last compared its Raft state with its peers to detect lost or divergent
     /// data; `None` before the first comparison.

@@ -96,8 +96,8 @@ impl LeadershipState {
         drop(self.transfer_lock.lock().await);
     }
 
-    /// Whether the last leader contact is recent enough to report that leader to others. After a longer gap, a new
-    /// leader would have been elected.
+    /// Whether this node's last contact with the Raft leader is recent enough to report it to others as the current
+    /// leader. After a longer gap, a new leader would have been elected.
     pub(crate) fn has_recent_leader_contact(&self) -> bool {
         self.since_leader_contact().is_some_and(|idle| idle < 2 * self.timings.election_max)
     }
@@ -126,8 +126,8 @@ impl Replica {
         }
     }
 
-    /// Records that a message arrived from a leader, unless this node knows a newer vote. The message itself may still
-    /// be rejected.
+    /// Records the time of a message from a Raft leader, unless this node already has a newer Raft vote (term and
+    /// leader). The message itself may still be rejected.
     pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
             *self.leadership.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =

@@ -19,7 +19,7 @@ use crate::raft::{liveness::Liveness, replica::Replica};
 
 /// Maximum number of voters. More would slow down every commit, and only tolerate unrealistic failures.
 pub(crate) const VOTERS_MAX: usize = 5;
-/// A learner that is within this many entries of the leader's log has caught up.
+/// Maximum number of entries by which a learner may lag behind the leader's Raft log and still count as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 100;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -73,7 +73,7 @@ pub(crate) struct VoterCandidate {
     pub(crate) lost: bool,
     /// Whether the member's drain has finished and it is to leave the cluster.
     pub(crate) leaving: bool,
-    /// Whether an operator wants the member to be a voter.
+    /// The operator's preference for whether this cluster member is a Raft voter.
     pub(crate) preference: VoterPreference,
 }
 
@@ -401,9 +401,9 @@ mod tests {
         assert_eq!(plan(&candidates, &current), set_voters(&[1]));
     }
 
-    /// Applies planned Raft membership changes to a test cluster until none is left, and returns them. Each member is
-    /// `id zone`, optionally followed by `down`, `lost`, `slow`, `leaves`, `promoted` or `demoted`. The first voter is
-    /// the leader.
+    /// Applies planned Raft membership changes to a test cluster until none is left, and returns them. Each string in
+    /// `members` has the form `id zone`, optionally followed by `down`, `lost`, `slow`, `leaves`, `promoted` or
+    /// `demoted`. The first of `voters` is the leader.
     fn simulate(members: &[&str], voters: &[u64]) -> Vec<String> {
         let mut candidates = BTreeMap::new();
         for line in members {

@@ -26,10 +26,10 @@ pub(crate) use connector::Connector;
 /// Maximum size of a message between nodes. The largest is a node's first status report to a leader, which lists every
 /// upstream target of every app. Raft log entries stay below the 4 MiB that Flotilla 0.1 accepts.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Recipient id of a message that is meant for whichever node listens at an address.
+/// A wildcard node id, used as the recipient of a peer message that any node at the destination address may accept.
 pub(crate) const ANY_NODE: NodeId = NodeId(0);
 
-/// This member's connections to the other members.
+/// This node's connections to the other members of the Raft cluster.
 pub(crate) struct Peers {
     pub(crate) cluster: ClusterId,
     pub(crate) me: NodeId,

@@ -1,4 +1,5 @@
-//! A node's Raft member: its store, its part in consensus, and its connections to the other members.
+//! This node's Raft replica: its store, its participation in consensus, and its connections to the other cluster
+//! members.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -34,7 +35,7 @@ use crate::{
     telemetry::metrics,
 };
 
-/// How often to check whether the log needs a snapshot.
+/// How often a node checks whether its Raft log has grown enough to need a snapshot.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of heartbeat intervals without contact after which a voter no longer counts toward the quorum.
 const QUORUM_TIMEOUT_HEARTBEATS: u32 = 10;
@@ -219,7 +220,7 @@ impl Replica {
         Clocks { wall: clock::now(), fleet: self.now() }
     }
 
-    /// The error with which a process exits if another one already uses its node id.
+    /// Returns the error message with which this process exits if another process already uses its node id.
     pub(crate) fn duplicate_identity_error(&self) -> String {
         format!(
             "another process is already running as node {} ({}) of this cluster: this data directory was copied from its \

@@ -1,4 +1,5 @@
-//! Lets a pause count and abort the requests and sessions that old processes still drain after binary upgrades.
+//! Lets `app pause` count and abort the requests and sessions that old processes are still draining after binary
+//! upgrades.
 //!
 //! Each draining process listens on the first free one of a few local sockets, and the serving process queries all of
 //! them. A query and its reply are one JSON value each. The processes may be of different versions, so unknown fields

@@ -1,7 +1,7 @@
-//! Saves the bans, pauses and maintenance in the data directory, so that they survive a restart of the whole fleet and
-//! a binary upgrade.
+//! Saves client bans, app pauses and maintenance periods in the data directory, so that they survive a restart of the
+//! whole fleet and a binary upgrade.
 //!
-//! Only the time for which a node was stopped is measured with the wall clock.
+//! Their expiry depends on the wall clock only for measuring how long the node was stopped.
 
 use std::{
     convert::Infallible,
@@ -28,8 +28,8 @@ use super::{
 use crate::host::data_dir;
 
 const FILE: &str = "restrictions";
-/// After saving the bans to disk, the node waits this many times as long as the save held their lock before it saves
-/// again. The lock time grows with the number of bans.
+/// Throttles saving the client bans to disk: the pause after a save is this multiple of the time for which the save
+/// held the lock on the bans. That time grows with the number of bans.
 const PAUSE_FACTOR: u32 = 10;
 /// Shortest and longest delay between two saves of the bans, app pauses and maintenance to disk, while they keep
 /// changing.
@@ -59,8 +59,8 @@ fn read(dir: &Path) -> Option<SavedRestrictions> {
     saved.ok()
 }
 
-/// Merges the bans, app pauses and maintenance entries that a node has saved into the current ones, after shortening
-/// them by the time since they were saved. Blocks the thread.
+/// Restores the client bans, app pauses and maintenance entries that the node saved to disk, and merges them with the
+/// current ones. The time since they were saved is subtracted from their remaining durations. Blocks the thread.
 pub(crate) fn restore(
     restrictions: &Restrictions,
     SavedRestrictions { saved_ms, mut runs }: SavedRestrictions,

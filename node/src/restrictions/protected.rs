@@ -1,4 +1,4 @@
-//! Parses networks, and finds those that must not be banned by accident. Performs no I/O.
+//! Parses the IP networks of client bans, and finds networks that must not be banned by accident. Performs no I/O.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -1,7 +1,8 @@
-//! Sends bans, pauses and maintenance to the other members.
+//! Replicates client bans, app pauses and maintenance entries to the other cluster members.
 //!
-//! One task per peer sends this node's own writes at once. It also fetches the peer's version vector periodically, and
-//! sends whatever the peer lacks, whichever node wrote it. A node with an empty map sends nothing.
+//! One task per peer sends this node's own writes immediately. It also fetches the peer's version vector periodically,
+//! and sends any entries that the peer lacks, regardless of which node wrote them. A node that has no entries sends
+//! nothing.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -31,8 +32,8 @@ use crate::raft::{
 /// Maximum number of entries (client bans, paused apps and apps in maintenance mode) in one replication message between
 /// nodes.
 const BATCH_MAX: usize = 20_000;
-/// Maximum number of replicated entries, such as client bans, that a starting node fetches from a peer, in addition to
-/// the active app pauses and maintenance periods.
+/// Maximum number of replicated entries, such as client bans, that a starting node fetches from a peer. Active app
+/// pauses and maintenance periods do not count towards it.
 const FETCH_MAX: usize = 5_000;
 /// Number of peers from which a starting node fetches client bans, app pauses and maintenance entries.
 const FETCH_PEERS_MAX: usize = 8;
@@ -42,8 +43,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a node in a small cluster compares its replicated client bans, app pauses and maintenance periods
 /// with those of each peer, to repair differences.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum average time between two comparisons of this node's client bans, app pauses and maintenance periods with
-/// those of any peer. In a large fleet, each peer is therefore checked less often.
+/// Minimum average interval between anti-entropy rounds across all peers. Each round compares this node's client bans,
+/// app pauses and maintenance periods with those of one peer, so in a large fleet each peer is checked less often.
 const REPAIR_SPACING: Duration = Duration::from_millis(100);
 /// How long a node waits for the client bans, app pauses and maintenance settings received from a peer to be saved to
 /// disk, before it acknowledges them anyway.
@@ -66,8 +67,8 @@ pub(super) struct PeerProgress {
     /// The sequence number up to which a peer node has acknowledged this process's replicated changes to client bans,
     /// app pauses and maintenance periods.
     confirmed: u64,
-    /// The sequence number of this process's latest change to client bans, app pauses and maintenance mode, as of the
-    /// start of the last failed call to replicate them to the peer.
+    /// The highest local sequence number that the last failed replication call to this peer was meant to deliver.
+    /// Sequence numbers count this process's changes to client bans, app pauses and maintenance mode.
     failed: u64,
 }
 

@@ -1,5 +1,6 @@
-//! The periodic work on bans, pauses and maintenance: adds the proxy's automatic bans to the map, forgets entries that
-//! are no longer needed, and keeps the nodes' own addresses from being banned.
+//! The periodic upkeep of the replicated map of client bans, app pauses and maintenance periods: adds the proxy's
+//! automatic bans to the map, drops entries that are no longer needed, and keeps the nodes' own addresses from being
+//! banned.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -26,11 +27,11 @@ const AUTOMATIC_INTERVAL: Duration = Duration::from_millis(200);
 const FORGET_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum pause after a scan for old ban, pause and maintenance entries, as a multiple of the time that the scan took.
 const FORGET_PAUSE_FACTOR: u32 = 20;
-/// Interval between full syncs of client bans, app pauses and maintenance entries from the other nodes. A full sync
-/// repairs what the incremental sync by version vectors misses: an entry that was skipped in favour of a newer one,
-/// which was then lost when the node that held it failed.
+/// Interval between full syncs of client bans, app pauses and maintenance entries from the other nodes. The incremental
+/// sync by version vectors skips an entry that a newer one supersedes. If the newer entry is then lost because the node
+/// that held it fails, only a full sync fetches the skipped one.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(600);
-/// How often the host names of the nodes are resolved again.
+/// How often the host names of the cluster's nodes are resolved again, to exempt their addresses from automatic bans.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the background tasks for client bans, app pauses and maintenance periods until the future is dropped:
@@ -164,8 +165,8 @@ impl KnownApps {
     }
 
     /// Drops the client bans, pauses and maintenance entries of deleted apps, and entries that are no longer needed.
-    /// Removals for deleted apps are replicated so that offline nodes get them later, but only by the leader: one sent
-    /// by a lagging node could override an entry of a new app with the same name.
+    /// The removals for deleted apps are replicated, so that offline nodes get them later. Only the leader replicates
+    /// them, because a removal from a lagging node could override an entry of a new app with the same name.
     pub(super) fn forget(&self, transaction: &mut Transaction<'_>) {
         if self.is_leader {
             transaction.remove(|key, entry| self.is_gone(key, entry));

@@ -1,5 +1,5 @@
-//! The hosts for which apps request certificates from the fleet, and the names under which it stores them. Teams are
-//! granted certificates by these. Performs no I/O.
+//! Determines the hosts for which apps request certificates from the cluster, and the names under which the cluster
+//! stores those certificates. A team's certificate grants refer to these hosts and names. Performs no I/O.
 
 use std::collections::HashSet;
 

@@ -18,8 +18,8 @@ use super::{
 pub(crate) struct ConnectionInfo {
     pub(crate) remote: SocketAddr,
     pub(crate) credentials: ClientCredentials,
-    /// The local process or user that opened the connection, if any. It is not looked up if the client certificate
-    /// identifies the caller.
+    /// The local process or user that opened the connection to the node's API, if any. It is not looked up if the
+    /// client certificate identifies the caller.
     pub(crate) origin: Origin,
 }
 
@@ -41,7 +41,7 @@ pub(crate) enum ClientCredentials {
         is_node: bool,
         not_after: Timestamp,
     },
-    /// The client presented no certificate.
+    /// The API client presented no TLS certificate.
     Anonymous,
 }
 
@@ -84,8 +84,8 @@ pub(crate) enum Caller {
     /// An unauthenticated API caller. All callers are unauthenticated in a cluster without mTLS, and on a node that
     /// belongs to no cluster.
     Anyone,
-    /// A local caller, identified by uid, that is root or the user that the node runs as. Both could read the node's
-    /// private key anyway.
+    /// The API caller is a local process with this uid, which is either root or the node's own OS user. Both could read
+    /// the node's private key anyway.
     Machine(u32),
     /// The caller is a cluster member. Holds its node id, or `None` if it is not in this node's cluster state yet.
     Node(Option<NodeId>),
@@ -105,7 +105,7 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    /// The role that determines which API calls the caller may make, if it has one.
+    /// Returns the API caller's role, which determines the calls that it may make; `None` if it has no role.
     pub(crate) fn role(&self) -> Option<Role> {
         match self {
             Self::Anyone | Self::Machine(_) | Self::Node(_) => Some(Role::Admin),
@@ -122,19 +122,21 @@ impl Caller {
 pub(crate) enum AuthError {
     /// Authentication failed because the caller presented no client certificate.
     Certificate,
-    /// The caller presented no certificate, and is the local user with this uid: neither root nor the node's user.
+    /// Authentication failed because the caller presented no certificate, and runs on this machine as a Unix user that
+    /// is neither root nor the node's user. Holds that user's uid.
     Ownership(u32),
     /// Authentication failed because the caller's public key is not registered in this cluster: it belongs to another
     /// cluster, or was removed.
     KnownKey,
-    /// The caller's certificate has expired.
+    /// Authentication failed because the API caller's client certificate has expired.
     Time,
     /// The caller cannot be authenticated yet, although its credentials may be valid, because this node has not loaded
     /// the cluster's keys and users.
     Fleet,
-    /// The caller sent an HTTP request without a token.
+    /// Authentication failed because the HTTP API request has no token.
     Token,
-    /// The caller sent an HTTP request from another machine to an insecure cluster, which has no users.
+    /// Authentication failed because the HTTP API request came from another machine, and the cluster is insecure (no
+    /// mTLS) and so has no users to authenticate.
     Presence,
 }
 
@@ -146,7 +148,8 @@ pub(crate) struct Clocks {
     pub(crate) fleet: Timestamp,
 }
 
-/// Whether a local user is root or the node's user, and so could read the node's key anyway.
+/// Whether the Unix user `uid` is root or the user that the node runs as, and so could read the node's private key
+/// anyway.
 pub(crate) fn is_privileged(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }

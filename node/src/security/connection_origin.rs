@@ -1,11 +1,13 @@
-//! Determines whether a connection comes from a local program, which may act with the rights of its user.
+//! Determines whether a connection comes from a local program, which may act with the rights of its OS user.
 //!
-//! The uid of the client socket is not enough: a node connects to whatever a spec names, and relays untrusted traffic.
-//! So a socket is attributed to its user only if no node process holds it ([`processes`]). That covers every connection
-//! of this process, of its predecessor in a hot restart, of other nodes and of their command probes, in every version.
+//! The uid of the client socket is not enough: a node connects to any address that a spec names, and relays untrusted
+//! traffic. So a socket is attributed to its user only if no node process holds it ([`processes`]). This excludes every
+//! connection of this process, of its predecessor in a hot restart, of other nodes and of their command probes,
+//! whatever their version.
 //!
-//! [`Mark`]s add two things. They identify proxied connections of nodes that cannot be inspected, because those run as
-//! another user or in another container. And they let a node's own calls to another node opt in to its user's rights.
+//! Socket [`Mark`]s serve two further purposes. They identify proxied connections of nodes whose processes cannot be
+//! inspected, because they run as another user or in another container. They also let a node's own calls to another
+//! node opt in to the rights of the node's OS user.
 
 use std::net::SocketAddr;
 
@@ -32,8 +34,8 @@ pub(crate) enum Origin {
     Peer(u32),
     /// The connection comes from a proxy on this machine that is forwarding a client's traffic.
     Proxied,
-    /// The connection comes from a Flotilla node process on this machine that has not tagged its socket as carrying
-    /// proxied client traffic or node-to-node traffic, such as a node of version 0.2.
+    /// The connection comes from a Flotilla node process on this machine, but its socket is marked as neither proxied
+    /// client traffic nor node-to-node traffic. Nodes of version 0.2, for example, do not mark their sockets.
     Unmarked,
 }
 
@@ -59,7 +61,8 @@ impl Origin {
         }
     }
 
-    /// The uid of the local user on whose behalf the connection was opened, if known.
+    /// Returns the uid of the OS user whose process on this machine opened the incoming connection; `None` if it is
+    /// unknown or the connection may carry proxied traffic.
     pub(crate) fn user(self) -> Option<u32> {
         match self {
             Self::Program(uid) | Self::Peer(uid) => Some(uid),

@@ -302,8 +302,8 @@ impl ClientTls {
     }
 }
 
-/// Whether a cluster state requires callers of the node `node` to authenticate. Returns `None` if the state is from
-/// before the node joined: a new node replays the Raft log, and mTLS may have been enabled by a later entry.
+/// Whether callers of `node` must authenticate, according to a cluster state. Returns `None` if that state predates the
+/// node's join: a new node replays the Raft log, and a later entry may have enabled mTLS.
 fn is_secured(fleet: &Fleet, node: Option<NodeId>) -> Option<bool> {
     if fleet.trust.as_ref().is_some_and(|trust| !trust.is_open) {
         return Some(true);
@@ -312,7 +312,7 @@ fn is_secured(fleet: &Fleet, node: Option<NodeId>) -> Option<bool> {
     (has_joined && !fleet.cluster.id.0.is_empty()).then_some(false)
 }
 
-/// The certificates of the cluster's CAs, and the cross-signed certificate of the newest.
+/// Returns the certificates of the cluster's CAs, and the newest CA's cross-signed certificate.
 fn ca_certificates(trust: &Trust) -> (Vec<Blob>, Blob) {
     let cas = trust.authorities.iter().map(|ca| ca.certificate.clone()).collect();
     (cas, trust.authorities.last().map(|newest| newest.cross.clone()).unwrap_or_default())

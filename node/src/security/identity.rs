@@ -42,7 +42,7 @@ pub(crate) struct NodeSecret {
 pub(crate) struct Certificates {
     /// The certificate of this node (X.509, DER).
     pub(crate) own: Blob,
-    /// The certificates of the CAs that sign for nodes and users of the cluster (X.509, DER).
+    /// The certificates of the CAs that issue the cluster's node and user certificates (X.509, DER).
     pub(crate) authorities: Vec<Blob>,
     /// The newest CA's certificate, cross-signed by the previous CA (X.509, DER). Empty if there was no previous CA.
     #[serde(default)]
@@ -60,7 +60,7 @@ pub(crate) struct Identity {
     /// TLS server configuration of the port for cluster RPCs. The handshake accepts every client, so that the
     /// authorization layer can return a helpful error.
     pub(crate) server: Arc<ServerConfig>,
-    /// TLS configuration for connections to other nodes. It accepts only members.
+    /// TLS configuration for outgoing connections to other nodes. It accepts only the certificates of cluster members.
     pub(crate) client: Arc<ClientConfig>,
 }
 
@@ -93,8 +93,8 @@ impl NodeSecret {
         digest(&self.public_key())
     }
 
-    /// The X25519 key that unwraps the data key for this node. It is derived from the node key, so only one file must
-    /// be protected.
+    /// Returns the X25519 key with which this node unwraps the cluster's data encryption key. It is derived from the
+    /// node's private key, so only one key file must be protected.
     pub(crate) fn exchange_key(&self) -> SecretKey {
         SecretKey::from_bytes(self.derive(b"flotilla exchange key\0"))
     }
@@ -163,8 +163,8 @@ impl Identity {
         Self::new(Arc::new(secret), certificates, members).map(Some)
     }
 
-    /// The fingerprints of the cluster's former CAs against which this node's certificate chain still verifies, in the
-    /// form that join tokens use to pin a CA.
+    /// Returns the fingerprints of the cluster's former CAs that can still verify this node's certificate chain. They
+    /// are in the format that join tokens use to pin a CA.
     pub(crate) fn verifying_pins(&self) -> Vec<String> {
         let Certificates { own, authorities, cross, predecessors } = &self.certificates;
         let der = |blob: &Blob| CertificateDer::from(blob.0.clone());

@@ -1,4 +1,4 @@
-//! Looks up node keys in the cluster state.
+//! Looks up the public keys of nodes in the cluster state.
 
 use std::sync::{Arc, PoisonError, RwLock};
 

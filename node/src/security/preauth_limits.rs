@@ -122,8 +122,8 @@ impl RateLimiter {
     }
 }
 
-/// The address under which a client is counted. IPv6 addresses are grouped by /64, because a client usually controls
-/// the whole prefix (RFC 4291 §2.5.4).
+/// Returns the address under which a client's unauthenticated connections are counted. IPv6 addresses are grouped by
+/// /64, because a client usually controls the whole prefix (RFC 4291 §2.5.4).
 fn source(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),

@@ -12,7 +12,7 @@ use nix::libc;
 
 /// Name of the threads of the control plane. Node processes of every version are recognized by it, so it must not change.
 pub(crate) const CONTROL_THREAD: &str = "flotilla-control";
-/// The kernel keeps this many bytes of a thread's name.
+/// Maximum length of a thread name, in bytes; the kernel truncates longer names.
 const THREAD_NAME_BYTES: usize = 15;
 
 /// The fields of `/proc/PID/stat` that are needed to recognize node processes and their descendants (proc(5)).

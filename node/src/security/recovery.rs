@@ -1,8 +1,9 @@
 //! The recovery key, which lets a new cluster decrypt the secrets and private keys in a backup.
 //!
-//! The cluster stores only the public key, an age recipient. Every backup contains the current data key encrypted to
-//! it, so a key rotation needs no further step. The private key never reaches a node: the CLI decrypts the data key and
-//! sends that, and the restore re-encrypts everything with the data key of the new cluster.
+//! The cluster stores only the public key, an `age` recipient. Every backup contains the current data encryption key,
+//! encrypted to that public key, so rotating the data key needs no further step. The private key never reaches a node:
+//! the CLI decrypts the data key and sends only the data key, and the restore re-encrypts everything with the data key
+//! of the new cluster.
 
 use age::x25519::Recipient;
 use anyhow::Context as _;

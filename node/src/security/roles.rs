@@ -13,7 +13,7 @@ pub(crate) enum Permission {
     Role(Role),
     /// Only nodes that are members of the cluster may make the API call.
     Member,
-    /// Cluster members may make the API call, and so may former members, which need it to detect that they were
+    /// Cluster members and former members may make the API call. Former members need it to detect that they were
     /// removed.
     MemberOrFormer,
 }
@@ -34,7 +34,7 @@ pub(crate) fn permission_for_path(path: &str) -> Permission {
     }
 }
 
-/// Whether a method is part of the API for users, that is, whether it requires a role.
+/// Whether a gRPC method is part of the user-facing API, that is, whether it requires a role.
 pub(crate) fn is_user_facing(method: Method) -> bool {
     match permission_for(method) {
         Permission::Role(_) => true,

@@ -15,7 +15,7 @@ const NONCE_BYTES: usize = 24;
 /// The key that encrypts and decrypts the secrets of a cluster, together with its predecessors.
 #[derive(Clone)]
 pub(crate) struct DataKey {
-    /// The current data encryption key, which encrypts all new values.
+    /// The cluster's current data encryption key, which encrypts all new values.
     newest: [u8; 32],
     /// The cluster's earlier data encryption keys, newest first. They are kept to decrypt older values.
     former: Vec<[u8; 32]>,
@@ -56,7 +56,7 @@ impl DataKey {
         Self::with_former(key_from_bytes(secret.unseal(&wrapped.0).map_err(|_| DecryptError)?)?, former)
     }
 
-    /// The cluster's current data encryption key, with which [`Self::with_former`] can decrypt all earlier ones.
+    /// The cluster's current data encryption key. It also decrypts all earlier data keys; see [`Self::with_former`].
     pub(super) fn newest(&self) -> [u8; 32] {
         self.newest
     }

@@ -1,6 +1,6 @@
-//! Decrypts the secrets and certificates of the fleet for the data plane: secrets into an in-memory directory, where it
-//! reads them like files, and certificates into a store. Nothing here touches a disk, so it works on one that is full or
-//! read-only.
+//! Decrypts the cluster's secrets and certificates for the data plane. Secrets go into an in-memory directory, from
+//! which the proxy reads them like files, and certificates into a certificate store. Nothing is written to disk, so
+//! this works even if the disk is full or read-only.
 
 use std::{
     collections::BTreeMap,

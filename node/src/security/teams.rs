@@ -1,8 +1,8 @@
-//! Authorizes the resources that a change refers to, and limits what a caller can see. The role table
-//! (`security/roles.rs`) has already allowed the call itself. Performs no I/O.
+//! Authorizes the resources that a change refers to, and limits what an API caller can see. It runs after the role
+//! check (`security/roles.rs`) has allowed the call itself. Performs no I/O.
 //!
-//! Two sets of rules apply to the resources of a spec. `grants` compares them with what a team was granted. `conflicts`
-//! compares them with what others already use; it is all that applies to deployers who are limited with `--app`.
+//! Two modules check the resources of a spec: `grants` against what the caller's team was granted, and `conflicts`
+//! against what others already use. Only `conflicts` applies to deployers who are limited to some apps with `--app`.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,9 @@
-//! When invitations and tokens expire, and which CA a token pins. Performs no I/O.
+//! Determines when invitations and tokens expire, and which CA a token pins. Performs no I/O.
 //!
-//! [`Invitation::until`] is on the fleet clock, which stops while no node runs. So an invitation also records its
-//! wall-clock expiry, as a note at the end of [`Invitation::by`]: `ann from 10.0.0.9 (until 2027-01-31T12:00:00.000Z,
-//! CA 1f3a9c07)`. Version 0.2 stores and displays that text, whereas a new field would lock its nodes out of the
-//! cluster.
+//! [`Invitation::until`] is on the cluster's monotonic clock, which stops while no node runs. So an invitation also
+//! records its wall-clock expiry, as a note at the end of [`Invitation::by`]: `ann from 10.0.0.9 (until
+//! 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`. Nodes of version 0.2 store and display that text, whereas a new field would
+//! lock them out of the cluster.
 
 use std::{
     net::IpAddr,
@@ -17,7 +17,8 @@ use tonic::Status;
 use super::{add_duration, caller::Clocks, identity::digest, preauth_limits::RateLimiter};
 use crate::error::status;
 
-/// Rate limits invalid tokens per second and client address. Above the limit, invalid tokens get a rate limit error.
+/// Limits how many invalid tokens each client address may present per second. Above the limit, an invalid token gets a
+/// rate limit error.
 static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
 const UNTIL: &str = " (until ";
 const PIN: &str = ", CA ";

@@ -31,7 +31,8 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 /// The TLS client certificate verifier of this node's cluster port, which accepts any well-formed certificate, or none.
 #[derive(Debug)]
 pub(super) struct OptionalClientVerifier {
-    /// The names of the accepted CAs, so that a client with several certificates selects the right one.
+    /// The names of the accepted CAs, which are sent in the TLS handshake so that a client with several certificates
+    /// selects the right one.
     hints: Vec<DistinguishedName>,
     provider: Arc<CryptoProvider>,
 }

@@ -64,7 +64,7 @@ impl BanList {
         Peer { restrictions: self.0, node, send }.run(|| cluster_size).await
     }
 
-    /// Saves the bans by calling `write` after each change, until the future is dropped.
+    /// Saves a simulated node's client bans by calling `write` after each change, until the future is dropped.
     pub async fn persist<F: Future<Output = io::Result<()>>>(self, write: impl Fn(SavedRestrictions) -> F) {
         file::persist_with(&self.0, write, CancellationToken::new()).await
     }

@@ -1,4 +1,4 @@
-//! The invariants that must hold once all faults have ended and the cluster has converged.
+//! The invariants that a simulation checks once all injected faults have ended and the cluster has converged.
 
 use flotilla_raft_store::{Fleet, GenerationState, NodeId, Promotion, RolloutState};
 use flotilla_spec::AppName;

@@ -32,7 +32,7 @@ fn greeter(path: &Path, greeting: &'static str) -> JoinSet<()> {
     task
 }
 
-/// A server that responds to each request with its name.
+/// Starts a test server that responds to each request with `name`.
 async fn web(name: &'static str) -> (String, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,4 +1,4 @@
-//! The use of the apps' rate limits and concurrency limits, for the API and the metrics.
+//! Reports the current usage of the apps' rate limits and concurrency limits, for the API and the metrics.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -7,7 +7,8 @@ use flotilla_proxy::{LimitKind, LimitUsage, PermitUsage, Proxy, config::LimitSco
 
 pub(crate) const RATE: &str = "rate";
 const PER_CLIENT: &str = "max_connections_per_ip";
-/// Number of keys that the API lists for each rate or concurrency limit, starting with the most heavily limited.
+/// Number of keys, such as client addresses, that the API lists for each rate or concurrency limit, starting with the
+/// most heavily limited.
 const TOP_KEYS: usize = 10;
 
 /// Returns the rate and concurrency limits of the apps that this node serves, with their usage on this node.

@@ -28,7 +28,8 @@ pub(crate) use rollouts::{RolloutOutcome, TrackedRollouts};
 const LATENCY_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// Name of the gauge of an app's desired replica count. Only scaled apps have a series.
+/// Name of the gauge of an app's desired replica count. Only apps that are scaled manually or automatically have a
+/// series.
 const REPLICAS_WANTED: &str = "flotilla_app_replicas_wanted";
 
 /// Name of the gauge of clients that are streaming this node's access log.
@@ -184,7 +185,7 @@ pub(crate) fn record_fsync(elapsed: Duration) {
     histogram!("flotilla_raft_fsync_duration_seconds").record(elapsed.as_secs_f64());
 }
 
-/// Counts a proposal by this leader. `result` is `applied`, `refused` (by the state machine) or `failed`.
+/// Counts a Raft proposal by this leader. `result` is `applied`, `refused` (by the state machine) or `failed`.
 pub(crate) fn record_proposal(result: &'static str, elapsed: Duration) {
     counter!("flotilla_raft_proposals_total", "result" => result).increment(1);
     if result != "failed" {
@@ -197,7 +198,7 @@ pub(crate) fn record_peer_rtt(peer: NodeId, elapsed: Duration) {
     gauge!("flotilla_raft_peer_rtt_seconds", "peer" => peer.to_string()).set(elapsed.as_secs_f64());
 }
 
-/// Counts a Raft snapshot. `kind` is `made` (on this node) or `received`.
+/// Counts a Raft snapshot in the metrics. `kind` is `made` (created on this node) or `received`.
 pub(crate) fn record_snapshot(kind: &'static str) {
     counter!("flotilla_raft_snapshots_total", "kind" => kind).increment(1);
 }

@@ -24,7 +24,8 @@ use client::{CollectorClient, ExportError, OtlpRequest, PartialSuccess};
 use settings::Destination;
 pub(crate) use settings::Settings;
 
-/// The longest delay that a collector can impose with `Retry-After`, so that a wrong value does not end the export.
+/// Upper bound on the retry delay that an OTLP collector can impose with `Retry-After`, so that a wrong value does not
+/// stop exports indefinitely.
 const THROTTLE_MAX: Duration = Duration::from_secs(3600);
 /// Timeout for an OTLP export request once the node is stopping.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -162,7 +163,7 @@ impl OtlpExporter {
     }
 }
 
-/// Whether an export failure has been logged since the last successful export.
+/// Whether an OTLP export failure has been logged since the last successful export.
 #[derive(Default)]
 struct FailureLogged(bool);
 

@@ -71,8 +71,9 @@ impl Default for TrafficHistory {
 }
 
 impl TrafficHistory {
-    /// Returns the traffic of the sampling intervals after interval number `after`, for the node that aggregates the
-    /// traffic of all nodes. `is_visible` decides whether the caller may see a generation of an app.
+    /// Returns this node's traffic in the sampling intervals that follow interval number `after`, for the node that
+    /// aggregates the traffic of all nodes. The callback `is_visible` returns whether the API caller may see a given
+    /// config generation of an app.
     pub(crate) fn steps_after(
         &self,
         after: u64,

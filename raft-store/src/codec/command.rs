@@ -1,4 +1,4 @@
-//! Protobuf encoding of commands.
+//! Protobuf encoding of Raft state machine commands.
 
 use std::time::Duration;
 

@@ -113,7 +113,7 @@ pub(super) mod wire {
         pub(crate) who: String,
         #[prost(string, tag = "4")]
         pub(crate) what: String,
-        /// Why the change was rejected; empty if it was applied.
+        /// Why the change to the cluster state was rejected; empty if it was applied.
         #[prost(string, tag = "5")]
         pub(crate) refusal: String,
     }

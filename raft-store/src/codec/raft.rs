@@ -33,7 +33,7 @@ struct VoteRecord {
     committed: bool,
 }
 
-/// One voter set of a membership configuration. A joint configuration has two.
+/// One set of voters in a Raft membership configuration. A joint configuration has two.
 #[derive(Clone, PartialEq, Message)]
 struct VotersRecord {
     #[prost(uint64, repeated, tag = "1")]

@@ -1,4 +1,5 @@
-//! Protobuf encoding of port reservations and deferred balancers, for commands and snapshots.
+//! Protobuf encoding, for Raft commands and snapshots, of state that a restore from backup leaves pending: port
+//! reservations, and external load balancers that refer to a node which has not joined yet.
 
 use flotilla_spec::AppName;
 

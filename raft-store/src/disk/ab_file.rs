@@ -172,8 +172,8 @@ fn encode(format: u8, sequence: u64, body: &[u8]) -> Result<Vec<u8>, SlotError> 
     Ok(bytes)
 }
 
-/// Decodes the format, sequence number and body of a record file; `None` if it is corrupt. The framing is the same in
-/// all formats, so an older binary can distinguish a newer format from corruption.
+/// Decodes the format version, sequence number and body of one of the Raft store's record files; `None` if it is
+/// corrupt. The framing is the same in all versions, so an older binary can distinguish a newer format from corruption.
 fn decode(bytes: &[u8]) -> Option<(u8, u64, &[u8])> {
     if bytes.len() != SLOT_BYTES || &bytes[..4] != MAGIC {
         return None;

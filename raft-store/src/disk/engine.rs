@@ -142,7 +142,7 @@ impl EngineWriter {
         delete(db, db.range(chunk::keys(0..upto.index + 1)).keys())
     }
 
-    /// Reads the whole log, verifying every checksum and that the indexes are contiguous.
+    /// Reads the whole Raft log from disk, and verifies every checksum and that the indexes are contiguous.
     pub(crate) fn scan(&self) -> Result<LogScan, EngineError> {
         let db = &self.engine.db;
         let mut scan =
@@ -172,7 +172,7 @@ impl EngineWriter {
 }
 
 impl Engine {
-    /// Calls `visit` with each Raft log entry until `visit` returns `false`.
+    /// Calls `visit` with each stored Raft log entry in the range `indexes`, until `visit` returns `false`.
     pub(crate) fn for_each_entry(
         &self,
         indexes: Range<u64>,

@@ -39,7 +39,7 @@ fn flip_bits(bytes: &[u8], mutations: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Checks that any record that decodes also survives an encode/decode round trip unchanged.
+/// Checks that any Raft store record that decodes also survives an encode/decode round trip unchanged.
 fn check_round_trip(bytes: &[u8]) {
     if let Ok(entry) = raft::decode_entry(bytes) {
         assert_eq!(raft::decode_entry(&raft::encode_entry(&entry)), Ok(entry));

@@ -86,7 +86,8 @@ impl MarkRecord {
 }
 
 impl Identity {
-    /// The `cluster/node` string that is stored in the log to detect a log that belongs to another node.
+    /// Returns the `cluster/node` string that is stored in the Raft log store, to detect a log that belongs to another
+    /// node.
     pub(super) fn owner(&self) -> Vec<u8> {
         format!("{}/{}", self.cluster, self.node).into_bytes()
     }

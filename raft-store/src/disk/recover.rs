@@ -103,7 +103,7 @@ pub(super) struct ReplayedStore {
     vote: Option<Vote>,
 }
 
-/// Opens the store in `dir`, applies its whole log in memory, and closes it.
+/// Opens the Raft store in `dir`, applies its whole log to a copy of the state in memory, and closes the store.
 pub(super) async fn replay(dir: &Path, options: StoreOptions) -> Result<ReplayedStore, OpenError> {
     let OpenedStore { identity, mut log, mut state_machine, fleet, status, .. } =
         Store::open(dir, options).await?;

@@ -1,4 +1,4 @@
-//! Sets aside stores that must no longer participate in Raft. They are moved to `lost-N` in the data directory and
+//! Moves Raft stores that must no longer participate in Raft to a subdirectory `lost-N` of the data directory. They are
 //! never deleted.
 
 use std::{
@@ -31,7 +31,8 @@ impl Store {
     }
 }
 
-/// Moves the store's files into a new `lost-N` directory, numbered above all existing ones, and returns its path.
+/// Archives the Raft store: moves its files into a new `lost-N` directory, numbered above all existing ones, and
+/// returns that directory's path.
 pub(super) fn move_store_aside(dir: &Path) -> io::Result<PathBuf> {
     let destination = dir.join(format!("{PREFIX}{}", store_numbers(dir)?.last().map_or(1, |last| last + 1)));
     std::fs::create_dir(&destination)?;

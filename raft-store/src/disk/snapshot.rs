@@ -31,7 +31,7 @@ const HEADER_BYTES: usize = 8 + 1 + 4 + 8;
 const DIGEST_BYTES: usize = 32;
 const RETAINED_MAX: usize = 2;
 
-/// The snapshots of one data directory, oldest first.
+/// The Raft snapshot files in a node's data directory, oldest first.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     dir: PathBuf,
@@ -132,14 +132,15 @@ impl Snapshots {
         self.prune_all_but(RETAINED_MAX)
     }
 
-    /// Deletes all but the current snapshot. Required after installing one from the leader, because the log does not
-    /// cover the range between an older snapshot and the installed one.
+    /// Deletes all Raft snapshots but the current one. Required after installing a snapshot from the leader, because
+    /// the log does not cover the range between an older snapshot and the installed one.
     pub(crate) fn prune_all_but_current(&self) -> io::Result<()> {
         self.prune_all_but(1)
     }
 
-    /// Index below which Raft log entries may be deleted. Two snapshots are retained: this is the end of the older one
-    /// if the log still has all entries between the two, and otherwise the end of the newer one.
+    /// Returns the index below which Raft log entries may be deleted. Two snapshots are retained. If the log still has
+    /// all entries between them, this is the first index after the older snapshot; otherwise it is the first index
+    /// after the newer one.
     pub(crate) fn purge_limit(&self, deleted: Option<&LogId>, last: Option<&LogId>) -> u64 {
         let next_indexes: Vec<u64> =
             self.retained().iter().map(|retained| next_index(&retained.meta)).collect();
@@ -182,8 +183,8 @@ impl Snapshots {
     }
 }
 
-/// Index below which log entries may be deleted. `next_indexes` has the first index that each snapshot does not
-/// contain, oldest snapshot first.
+/// Returns the index below which Raft log entries may be deleted. `next_indexes` has, for each snapshot, the first log
+/// index that it does not contain, oldest snapshot first.
 fn purge_limit(next_indexes: &[u64], deleted: Option<u64>, last: Option<u64>) -> u64 {
     let begin = deleted.map_or(0, |deleted| deleted + 1);
     let end = last.map_or(begin, |last| last + 1);

@@ -1,4 +1,4 @@
-//! Status of the store and its disk, which can be queried at any time from any thread.
+//! Status of the Raft store and its disk, which can be queried at any time from any thread.
 
 use std::{
     fmt, io,
@@ -73,7 +73,7 @@ impl StoreStatus {
         dir_size(&self.shared.dir)
     }
 
-    /// Space on this filesystem that an unprivileged process may still use, in bytes.
+    /// Returns the free space, in bytes, that an unprivileged process may use on the Raft store's filesystem.
     pub fn free_bytes(&self) -> io::Result<u64> {
         free_bytes(&self.shared.dir)
     }
@@ -109,9 +109,9 @@ impl StoreStatus {
         self.shared.log_bytes.load(Ordering::Relaxed) >= self.shared.snapshot_every_bytes
     }
 
-    /// Watches for store failure. The value becomes `Some(reason)` at the first failed read, write or sync. From then
-    /// on every operation fails and the store must be reopened, because the page cache is unreliable after a failed
-    /// fsync.
+    /// Returns a watch receiver for a failure of the Raft store. Its value becomes `Some(reason)` at the first failed
+    /// read, write or sync. From then on every operation fails and the store must be reopened, because the page cache
+    /// is unreliable after a failed fsync.
     pub fn poisoned(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.shared.poisoned.subscribe()
     }

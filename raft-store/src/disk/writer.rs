@@ -140,8 +140,8 @@ struct WriterThread {
     resources: WriterResources,
     state: Arc<WriterState>,
     entries_since_mark_sync: u64,
-    /// Since when the on-disk record of the highest acknowledged Raft log index has had changes that are not fsynced;
-    /// `None` if it has none.
+    /// When the on-disk record of the highest acknowledged Raft log index first changed after its last fsync; `None` if
+    /// it has no unsynced changes.
     mark_dirty_since: Option<Instant>,
 }
 

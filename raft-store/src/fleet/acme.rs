@@ -63,7 +63,7 @@ pub struct Challenge {
     pub answer: String,
 }
 
-/// A change to the ACME state.
+/// A change to the cluster's replicated ACME state, such as its CA settings or certificate orders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum OrderChange {
@@ -92,8 +92,8 @@ pub enum OrderChange {
         not_before: Timestamp,
         ends: bool,
     },
-    /// Records a failed ACME order attempt, and also sets [`Order::first_failed_at`], the time of the first failure,
-    /// which the otherwise identical `Fail` change does not.
+    /// Records a failed ACME order attempt like the `Fail` variant, but also sets [`Order::first_failed_at`], the time
+    /// of the first failure.
     RecordFailure {
         host: String,
         problem: String,

@@ -26,11 +26,11 @@ pub struct App {
     /// The app's version: the number of accepted changes to it, starting at 1. The CLI flag `--if-version` makes a
     /// change conditional on this number.
     pub version: u64,
-    /// The app's latest generation, created from its most recently applied spec.
+    /// The app's latest config generation, created from its most recently applied spec.
     pub wanted: GenerationId,
     /// The app's config generation that last completed a rollout; `None` until the first one has.
     pub serving: Option<GenerationId>,
-    /// Version history, oldest first, including the latest version. At most `HISTORY_MAX` entries.
+    /// The app's version history, oldest first, including the latest version. At most `HISTORY_MAX` entries.
     pub history: VecDeque<HistoryEntry>,
     /// Whether the app is marked as deleted. Its record is removed once none of its config generations is assigned to
     /// any node.
@@ -100,8 +100,8 @@ struct Proposal {
     version: u64,
     /// The app's initial version history, oldest first, used if the app does not exist yet.
     past: Vec<HistoryEntry>,
-    /// Whether the app's spec is restored from a backup, in which case the app gets the automatically allocated ports
-    /// recorded in the backup in preference to its current ones.
+    /// Whether the app is being restored from a backup. If so, the automatically allocated ports recorded in the backup
+    /// take precedence over the app's current ones.
     is_restored: bool,
 }
 
@@ -120,7 +120,8 @@ impl Fleet {
         self.generations.range(range).map(|((_, generation), record)| (*generation, record))
     }
 
-    /// Whether the app's last apply failed: its generation was rolled back, aborted, or never became ready.
+    /// Whether the latest change to the app failed: its config generation was rolled back, aborted, or never became
+    /// ready.
     pub fn has_failed_apply(&self, app: &App) -> bool {
         let wanted = self.generation(&app.spec.name, app.wanted);
         !app.deleted && wanted.is_ok_and(|wanted| wanted.state == GenerationState::Failed)

@@ -17,7 +17,7 @@ pub struct Audit {
     /// Raft log index of the audited change, which is also the revision of the cluster state that it produced.
     pub index: u64,
     pub time: Timestamp,
-    /// The user or machine that requested the change, and its source address.
+    /// The user or machine that requested the change in this audit log entry, and its source address.
     pub who: String,
     pub what: String,
     /// Why the cluster change in this audit log entry was rejected; empty if it was applied.

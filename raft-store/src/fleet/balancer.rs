@@ -1,4 +1,5 @@
-//! Settings of the external load balancers that the fleet keeps up to date with where apps are served.
+//! Settings of the external load balancers whose backend lists the cluster keeps in sync with the nodes that serve each
+//! app.
 //!
 //! What was pushed to a balancer, and its observed state, are soft state on the leader and are not stored here.
 
@@ -64,7 +65,7 @@ pub struct Haproxy {
     pub backend: String,
     /// Name prefix of the HAProxy servers that the cluster manages; all other servers are left untouched.
     pub prefix: String,
-    /// Parameters of a server that is added at run time, written as in HAProxy's configuration file.
+    /// Parameters of each HAProxy server that the cluster adds at run time, written as in HAProxy's configuration file.
     pub options: String,
 }
 
@@ -102,8 +103,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Whether every node listens on this port for connections from an external load balancer, so that apps cannot use
-    /// the port.
+    /// Whether the port is reserved for an external load balancer: every node listens on it for that load balancer's
+    /// connections, so apps cannot use it.
     pub(super) fn is_balancer_port(&self, port: u16) -> bool {
         self.balancers.values().any(|balancer| balancer.kind.port() == Some(port))
     }

@@ -1,8 +1,9 @@
-//! Node drains and their phases: lame duck, quiet, draining, empty.
+//! Node drains and their phases. Load balancers are notified (lame duck), new sessions stop arriving (quiet), and the
+//! node closes its connections (draining), until none is left (empty) or the deadline passes (cut).
 //!
 //! Until the drain ends, the node keeps its apps and keeps accepting connections, so the drain can be cancelled at any
-//! time and a balancer that reacts slowly loses no requests. The coordinator decides when the next phase starts; this
-//! module only ensures that phases move forward.
+//! time and a load balancer that reacts slowly loses no requests. The rollout coordinator on the leader decides when
+//! the next phase starts; this module only ensures that phases move forward.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -91,9 +92,9 @@ impl Member {
 }
 
 impl Fleet {
-    /// Starts draining a node. Repeating the command updates the deadline and how long the node must receive no new
-    /// session before it closes connections, but does not restart the drain. If `cut` is set, the drain ends
-    /// immediately, for a node that is permanently down.
+    /// Starts draining a node. Repeating the command does not restart the drain, but updates `deadline` and `quiet`,
+    /// the time without new sessions after which the node closes connections. If `cut` is set, the drain ends
+    /// immediately; this is for a node that is permanently down.
     pub(super) fn drain_node(
         &mut self,
         at: LogPosition,

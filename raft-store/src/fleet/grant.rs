@@ -31,7 +31,7 @@ pub enum Grant {
     Named(GrantKind, String),
 }
 
-/// The kinds of resources that are granted to a team by name.
+/// The kinds of named resources that a team can be granted permission to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GrantKind {

@@ -1,8 +1,8 @@
-//! Compares the state of two replicas. Performs no I/O.
+//! Compares the cluster state of two Raft replicas, to detect diverged histories. Performs no I/O.
 //!
 //! Raft assumes that storage is never rolled back. When disks are restored from snapshots, two histories can use the
-//! same log ids for different commands. Events distinguish them: each carries its log index and the leader's timestamp,
-//! and every election records one.
+//! same log ids for different commands. The cluster's event log distinguishes such histories: each event carries its
+//! log index and the leader's timestamp, and every election records an event.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub struct EventId {
     pub time: Timestamp,
 }
 
-/// The changes in one copy of the cluster state since its history diverged from that of another copy.
+/// The changes that exist in only one of two diverged copies of the cluster state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LostChanges {
     /// Apps that were applied after two copies of the cluster state diverged, and that are missing or have a different
@@ -26,8 +26,8 @@ pub struct LostChanges {
     pub specs: Vec<Arc<AppSpec>>,
     /// Apps that were deleted after two copies of the cluster state diverged, and that still exist in the other copy.
     pub deleted: Vec<AppName>,
-    /// The events logged since two copies of the cluster state diverged, oldest first. They describe the changes to
-    /// things other than app specs.
+    /// The cluster events logged since two copies of the cluster state diverged, oldest first. They record changes
+    /// other than those to app specs.
     pub events: Vec<Arc<Event>>,
 }
 
@@ -52,8 +52,8 @@ impl Fleet {
         self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id())
     }
 
-    /// Whether this cluster's event log definitely never contained the given event. False if the event is older than
-    /// all retained events, because it may have been dropped.
+    /// Whether the given event is known never to have been in this cluster's event log. Returns false for an event
+    /// older than all retained events, because it may have been dropped.
     pub fn lacks_event(&self, id: EventId) -> bool {
         let skipped = self.recovery.last.map(|last| last.index + 1..=last.index + RECOVERY_INDEX_GAP);
         if skipped.is_some_and(|skipped| skipped.contains(&id.index)) {
@@ -92,8 +92,9 @@ impl Fleet {
         state.digest()
     }
 
-    /// Returns the changes in this copy of the cluster state that a diverged copy, `current`, lacks. If their event
-    /// logs no longer reach back to the point where they diverged, every app that differs is listed.
+    /// Returns the changes that exist in this copy of the cluster state but not in `current`, a copy that has diverged
+    /// from it. If the two event logs no longer reach back to the point of divergence, every app that differs is
+    /// listed.
     pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
         let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);

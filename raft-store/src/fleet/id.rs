@@ -30,8 +30,8 @@ macro_rules! id {
 }
 
 id! {
-    /// Identity of a member: 1 for the node that created the cluster, for others the log index at which they joined.
-    /// Never reused, and not an address.
+    /// The id of a cluster member: 1 for the node that created the cluster, and for any other node the Raft log index
+    /// at which it joined. Ids are never reused, and are independent of network addresses.
     NodeId
 }
 id! {
@@ -59,7 +59,8 @@ impl Timestamp {
 pub struct WallClockOffset(pub i64);
 
 impl WallClockOffset {
-    /// The offset between simultaneous readings of the cluster's monotonic clock (`time`) and the wall clock.
+    /// Computes the offset from the cluster's monotonic clock to the wall clock, given simultaneous readings of both:
+    /// `time` and `wall_clock`.
     pub fn between(time: Timestamp, wall_clock: Timestamp) -> Self {
         let millis = |stamp: Timestamp| i64::try_from(stamp.0).unwrap_or(i64::MAX);
         Self(millis(wall_clock) - millis(time))

@@ -1,4 +1,4 @@
-//! Invariants that hold for a fleet after any sequence of commands. Tests check them after each command.
+//! Invariants that hold for the cluster state after any sequence of commands. Tests check them after each command.
 
 use std::collections::{BTreeMap, BTreeSet};
 

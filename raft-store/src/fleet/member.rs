@@ -63,7 +63,7 @@ pub enum VoterPreference {
     /// spread across zones.
     #[default]
     Open,
-    /// The node should be a voter, replacing an automatically chosen one if necessary.
+    /// The node should be a Raft voter, replacing an automatically chosen one if necessary.
     Preferred,
     /// The node must not be a Raft voter.
     Never,

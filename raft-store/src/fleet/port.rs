@@ -52,9 +52,10 @@ pub struct PortOwners {
     pub apps: BTreeSet<AppName>,
     /// For each host name on a shared port, the app that receives its traffic; see [`flotilla_spec::claims`].
     pub hosts: BTreeMap<String, AppName>,
-    /// Host names on the port that are moving from one app to another, each with all apps that list it in a config
-    /// generation. The app with the newest such generation owns the name, both in the cluster state and on the node. An
-    /// older generation serves the name until the newest one starts serving, and again if the newest one is removed.
+    /// The host names on the port that are moving from one app to another. Each name maps to all apps that list it in
+    /// one of their config generations. The app with the newest such generation owns the name, both in the cluster
+    /// state and on the node. An older generation serves the name until the newest one starts serving, and again if the
+    /// newest one is removed.
     pub moving: BTreeMap<String, BTreeSet<AppName>>,
 }
 
@@ -233,9 +234,9 @@ impl Fleet {
         Err(Rejection::CannotShare { port: *port, node: self.node_name(*node), app, owner, why: reason })
     }
 
-    /// Checks whether an app may share a port with the apps that already use it, and returns the host names that move
-    /// to it from apps that will stop serving them. The error holds the conflicting app and the reason, which is `None`
-    /// if both apps are configured as the port's catch-all for unmatched hosts.
+    /// Checks whether an app may share a port with the apps that already use it. Returns the host names that the app
+    /// takes over from apps that will stop serving them. The error holds the conflicting app and the reason; the reason
+    /// is `None` if both apps are configured as the port's catch-all for unmatched hosts.
     fn check_shared(
         &self,
         claims: &PortClaims,
@@ -326,8 +327,8 @@ impl Fleet {
         held.chain(for_datagrams).chain(for_http3)
     }
 
-    /// Whether an app's new spec stops serving a host name on a port. If so, other apps are barred from using that name
-    /// on the port only until the new spec's config generation takes over the app's traffic.
+    /// Whether an app's new spec stops serving a host name on a port. If so, the name becomes available to other apps
+    /// on that port once the new spec's config generation has taken over the app's traffic.
     fn releases_host(&self, claims: &PortClaims, key: PortKey, app: &AppName, host: &str) -> bool {
         if let Some((spec, placed)) = claims.changed.get(app) {
             let entries = spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == key.1);
@@ -357,9 +358,9 @@ impl Fleet {
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
-    /// Returns the apps that will take over host names which `app` still serves but has dropped from its latest config
-    /// generation, each with one such name. The rollout of `app` can wait for the returned apps without a deadlock,
-    /// because none of them waits for it.
+    /// Returns the apps that will take over host names from `app`, each with one such name. `app` still serves these
+    /// names, but its latest config generation no longer lists them. Its rollout can wait for the returned apps without
+    /// a deadlock, because none of them waits for `app`.
     pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
         let mut next_owners = self.all_next_host_owners(app);
@@ -385,8 +386,8 @@ impl Fleet {
         next_owners
     }
 
-    /// Returns the host names that an app's older config generations list but another app has taken over, each with the
-    /// app that now has it.
+    /// Returns the host names that another app has taken over from `app`, each mapped to its new owner. Older config
+    /// generations of `app` still list these names.
     pub(super) fn lost_hosts(&self, app: &AppName) -> BTreeMap<String, AppName> {
         let lost = self.moving_hosts_of(app).flat_map(|(key, owners, host)| {
             let others = owners.claimants(host).filter(move |other| *other != app);
@@ -579,8 +580,8 @@ impl Fleet {
         }
     }
 
-    /// Releases an app's ownership of the given listening ports on a node, except those that another of its config
-    /// generations still uses there.
+    /// Releases an app's ownership of the given listening ports on a node, except for ports that another config
+    /// generation of the app still uses on that node.
     pub(super) fn release_ports(&mut self, node: NodeId, spec: &AppSpec, ports: &[u16]) {
         let app = &spec.name;
         for (listen, port) in spec.listen.iter().zip(ports) {

@@ -1,4 +1,5 @@
-//! The recent purges of the nodes' HTTP caches. The log orders them, so a node that was absent can apply those it missed.
+//! The recent purges of the nodes' HTTP caches. They are ordered by the Raft log, so a node that was down can apply the
+//! purges that it missed.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::Fleet;
 use crate::{ApplyResult, Rejection, Reply};
 
-/// Number of purges that are kept. A node that has missed more clears its whole cache.
+/// Number of recent cache purges that the cluster state keeps. A node that has missed more clears its whole cache.
 const PURGES_MAX: usize = 256;
 
 /// A request to remove an app's cached responses on all nodes: those that match any of its URLs, prefixes or tags, or
@@ -20,21 +21,23 @@ pub struct CachePurge {
     pub urls: Vec<String>,
     pub prefixes: Vec<String>,
     pub tags: Vec<String>,
-    /// Whether the responses are only marked stale.
+    /// Whether the purge only marks the cached responses as stale, instead of removing them.
     pub is_soft: bool,
 }
 
 /// The most recent cache purges, and how many there have been.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CachePurges {
-    /// Number of purges since the cluster was created, which is also the sequence number of the last one.
+    /// Number of HTTP cache purges since the cluster was created, which is also the sequence number of the latest
+    /// purge.
     pub count: u64,
-    /// The last purges, oldest first.
+    /// The most recent HTTP cache purges, oldest first.
     pub recent: Vector<Arc<CachePurge>>,
 }
 
 impl CachePurges {
-    /// Returns the purges after the one with the sequence number `applied`; `None` if not all of them are known.
+    /// Returns the HTTP cache purges whose sequence numbers are above `applied`; `None` if some of them are no longer
+    /// retained, or if `applied` is above the latest sequence number.
     pub fn after(&self, applied: u64) -> Option<impl Iterator<Item = &CachePurge>> {
         let missed = usize::try_from(self.count.checked_sub(applied)?).ok()?;
         Some(self.recent.iter().skip(self.recent.len().checked_sub(missed)?).map(Arc::as_ref))

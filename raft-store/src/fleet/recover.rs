@@ -1,4 +1,5 @@
-//! Converts a fleet into the state of a new cluster, when `cluster recover` runs on one of its members.
+//! Converts the replicated state of a cluster into the state of a new cluster, when `cluster recover` runs on one of
+//! its members.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,8 +14,8 @@ use crate::{Identity, SchemaVersion};
 pub const FORMER_MAX: usize = 16;
 /// How long a former member of a cluster with mTLS may rejoin with its key.
 const REJOIN_BY_KEY_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How long a node with an empty disk may join from the address of a former member. An address is weaker evidence than
-/// a key, and may soon be reassigned to another machine.
+/// How long a node with an empty disk may join from the address of a former member. An address is weaker proof of
+/// identity than a key, and may soon be reassigned to another machine.
 const REJOIN_BY_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 
 impl Cluster {
@@ -119,8 +120,8 @@ impl Fleet {
         }
     }
 
-    /// Creates invitations for a former member to rejoin the cluster: one for its key and, in case its disk is lost,
-    /// one for its address.
+    /// Creates two invitations for a former member to rejoin the cluster: one that matches its public key, and one that
+    /// matches its address in case the key was lost with its disk.
     fn invite_to_rejoin(&mut self, at: LogPosition, node: NodeId) {
         let member = self.members[&node].clone();
         let Some(trust) = &mut self.trust else { return };
@@ -137,8 +138,8 @@ impl Fleet {
     }
 }
 
-/// Returns the names of the two invitations (stored permissions to join) with which a member removed by disaster
-/// recovery may rejoin the cluster: one matches its public key, the other its address.
+/// Returns the names of the two invitations (stored permissions to join) that let a member rejoin the cluster after
+/// disaster recovery removed it. One invitation matches the member's public key, and the other its address.
 fn rejoin_invitation_names(node: NodeId) -> [String; 2] {
     [format!("return-{node}"), format!("return-{node}-address")]
 }

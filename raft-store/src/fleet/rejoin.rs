@@ -1,4 +1,4 @@
-//! Members that rejoin under a new id, and alarms about the stores that they moved aside.
+//! Cluster members that rejoin under a new id, and alarms about the old Raft stores that they archived.
 //!
 //! A node whose store is stale, corrupt or diverged must never vote under its old id again. To the operator it is still
 //! the same machine, so its new id inherits all settings and assignments of the old one.
@@ -21,7 +21,7 @@ use crate::Reply;
 /// store that the evicted alarm refers to remains on its node.
 pub const ALARMS_MAX: usize = 256;
 
-/// The cluster's record of recoveries and of members that rejoined under a new id. Stored as JSON.
+/// The cluster's record of disaster recoveries, and of members that rejoined under a new id. Stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Recovery {

@@ -1,7 +1,9 @@
-//! Words events and audit entries as versions 0.1 and 0.2 did, while the cluster has members of those versions.
+//! Formats events and audit entries with the wording of versions 0.1 and 0.2, while the cluster has members of those
+//! versions.
 //!
-//! The texts are part of the replicated state. This keeps it equal on all members of a mixed cluster, and makes the log
-//! of a released version replay to the state that it had. It is the only place with the old wording.
+//! The texts are part of the replicated state. Using the old wording keeps that state identical on all members of a
+//! mixed-version cluster, and makes a Raft log written by a released version replay to its original state. Only this
+//! module has the old wording.
 
 use super::Fleet;
 use crate::{Rejection, SchemaVersion};
@@ -12,7 +14,7 @@ const RULES: &str = include_str!("released_wording.txt");
 const DEPTH_MAX: u8 = 6;
 
 impl Fleet {
-    /// Rewrites the text of an event or audit entry as the oldest Flotilla version in the cluster would word it, so
+    /// Rewrites the text of an event or audit entry in the wording of the oldest Flotilla version in the cluster, so
     /// that all Raft replicas store the same text.
     pub(super) fn worded_for_members(&self, text: String) -> String {
         if self.supported_schema_version() >= SchemaVersion::V0_3 {

@@ -1,4 +1,5 @@
-//! State from a backup that takes effect after the restore: port reservations, and balancers whose node has not joined.
+//! State from a backup that takes effect only after the restore: port reservations, and external load balancers that
+//! are managed through a node that has not joined yet.
 //!
 //! Both refer to nodes by name, because a new cluster gives its nodes new ids, and a restore may run while only the
 //! first node is a member.
@@ -25,8 +26,8 @@ pub enum RestoreChange {
     /// Reserves the ports that apps in a backup had been allocated dynamically (`port = 0`), so that they get them back
     /// after the restore. Replaces those apps' earlier reservations.
     ReservePorts { apps: BTreeMap<AppName, PortsByNode> },
-    /// Stores the settings of an external load balancer from a backup. They refer to a node that has not joined the
-    /// cluster yet, and take effect once it does.
+    /// Stores the settings of an external load balancer that are restored from a backup but refer to a node that has
+    /// not joined the cluster yet. They take effect when that node joins.
     DeferBalancer { name: String, deferred: DeferredBalancer },
 }
 
@@ -72,9 +73,9 @@ impl PortReservations {
         }
     }
 
-    /// Returns the port that a restored backup has reserved on a node for the app's listener at index `entry`. If the
-    /// app did not run on that node, returns the port that it used on another node, unless that port is reserved on
-    /// this node for another app.
+    /// Returns the port that a restore from backup has reserved on `node` for the app's listener at index `entry`. If
+    /// the app did not run on `node` before, returns the port that it used on another node, unless another app has
+    /// reserved that port on `node`.
     pub(super) fn preferred(&self, app: &AppName, node: &str, entry: usize) -> Option<u16> {
         let by_node = self.get(app)?;
         if let Some(ports) = by_node.get(node) {
@@ -89,8 +90,8 @@ impl PortReservations {
         !self.by_port.is_empty() && self.first_node_from(port, "").is_some()
     }
 
-    /// Returns the first node name, in sort order and not before `node`, on which the port is reserved for an app
-    /// restored from a backup.
+    /// Returns the name of the first node on which `port` is reserved for an app restored from a backup. Names are
+    /// searched in sort order, starting at `node`.
     fn first_node_from(&self, port: u16, node: &str) -> Option<&str> {
         let next = self.by_port.range((port, node.to_owned(), String::new())..).next();
         next.filter(|(found, ..)| *found == port).map(|(_, node, _)| node.as_str())
@@ -179,8 +180,8 @@ impl Fleet {
         named.find(|(node, _)| self.member(**node).is_ok()).map(|(node, _)| *node)
     }
 
-    /// Adds the external load balancers from a backup whose restore was deferred until the node that they are bound to
-    /// joined the cluster, if it has now joined.
+    /// Restores the deferred external load balancers from a backup. Each is bound to a node that was not a member at
+    /// the time of the restore, and is added once that node has joined the cluster.
     pub(super) fn add_deferred_balancers(&mut self, at: LogPosition) {
         for (name, deferred) in std::mem::take(&mut self.deferred_balancers) {
             let Some(node) = self.member_named(&deferred.node) else {

@@ -77,7 +77,7 @@ pub enum RolloutState {
     RolledBack,
     Completed,
     /// The rollout failed: either there was no earlier config generation to roll back to, so the new one is withdrawn,
-    /// or a node did not finish rolling back in time and is still expected to do so.
+    /// or a node missed the rollback deadline and is still expected to finish rolling back.
     Failed,
     /// A later change to the app replaced this rollout.
     Superseded,
@@ -179,8 +179,8 @@ impl Step {
         }
     }
 
-    /// Restarts, at `time`, the timer of a node's current rollout phase when a paused rollout resumes, because
-    /// observations from before the pause no longer apply.
+    /// Resets the start of a node's current rollout phase to `time` when a paused rollout resumes, because observations
+    /// from before the pause no longer apply. A node that had failed goes back to preparing.
     fn restart(&mut self, time: Timestamp) {
         match self {
             Self::Preparing { since } | Self::Shifting { since, .. } | Self::Monitoring { since, .. } => {
@@ -534,8 +534,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Removes a node from an unfinished rollout, so that the rollout does not wait for a node from which its config
-    /// generation is being removed.
+    /// Removes a node from the unfinished rollout of a config generation. Used when that generation is being removed
+    /// from the node, so that the rollout does not wait for the node.
     pub(super) fn leave_rollout(&mut self, node: NodeId, app: &AppName, generation: GenerationId) {
         if let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation))
             && !rollout.state.is_finished()

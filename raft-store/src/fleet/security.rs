@@ -14,14 +14,15 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use super::{ApplyResult, Availability, ClusterId, Fleet, LogPosition, Member, NodeId, Object, Timestamp};
 use crate::{Rejection, Reply};
 
-/// Maximum number of invitations in a cluster. All of them are searched for every joining node or user.
+/// Maximum number of invitations (stored permissions for a node or user to join) in a cluster. All of them are searched
+/// for every joining node or user.
 pub const INVITATIONS_MAX: usize = 256;
 /// Maximum number of secrets in a cluster. Every node holds all of them in memory. Further secrets are rejected.
 pub const SECRETS_MAX: usize = 1_024;
 /// Maximum number of cluster CAs: the old and the new one during a rotation.
 const CAS_MAX: usize = 2;
-/// Maximum number of extra certificate chains that a node sends in every TLS handshake for clients that still trust a
-/// retired CA, or the CA of a cluster whose backup was restored. The oldest are dropped.
+/// Maximum number of extra certificate chains that a node sends in every TLS handshake; the oldest are dropped. These
+/// chains are for clients that still trust a retired CA, or the CA of a cluster whose backup was restored.
 const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
 /// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
@@ -43,7 +44,8 @@ pub struct Trust {
     pub is_certified: bool,
     /// The cluster CAs. The last one signs new certificates; those issued by earlier ones are still trusted.
     pub authorities: Vec<ClusterCa>,
-    /// Keys of the nodes. The keys of nodes that left are retained, so that such a node can be notified of its removal.
+    /// The key records of the cluster's nodes, by node id. Those of nodes that have left are retained, so that such a
+    /// node can be notified of its removal.
     pub nodes: BTreeMap<NodeId, NodeKey>,
     pub users: BTreeMap<String, User>,
     pub invitations: BTreeMap<String, Invitation>,
@@ -54,7 +56,8 @@ pub struct Trust {
     /// therefore still decrypt data that was encrypted with them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_keys: Vec<Blob>,
-    /// The public key of the recovery key pair, an age recipient. Backups carry the data key encrypted to it.
+    /// The public key of the recovery key pair, in the recipient format of the age encryption tool. Backups contain the
+    /// cluster's data encryption key encrypted with this key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_recipient: Option<String>,
     /// The earlier clusters whose users were restored from a backup into this one, the latest first.
@@ -150,7 +153,7 @@ pub enum Role {
     Admin,
 }
 
-/// Permits a node or user that has no certificate yet to join or access the cluster.
+/// A stored permission for a node or user that has no certificate yet to join or access the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Invitation {
@@ -162,7 +165,7 @@ pub struct Invitation {
     pub by: String,
 }
 
-/// How an invited node or user is authenticated.
+/// How a node or user that is invited to the cluster proves its identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Invitee {
@@ -392,7 +395,7 @@ impl Invitation {
 }
 
 impl Fleet {
-    /// Creates a cluster with mTLS; this is the first command in its log.
+    /// Applies the first Raft command of a cluster that uses mTLS, which initializes the cluster state.
     pub(super) fn init_secured_cluster(
         &mut self,
         at: LogPosition,

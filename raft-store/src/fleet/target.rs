@@ -54,9 +54,9 @@ impl TargetSetting {
 }
 
 impl App {
-    /// Whether an upstream target may be manually drained or reweighted: it is in the app's spec, already has an
-    /// override, is an address that a host name in the spec may resolve to, or is the pattern `HOST:*`, which selects
-    /// the targets on that host that use the same port as their listener.
+    /// Whether an operator may drain `target` or change its weight. This is allowed if the target is in the app's spec,
+    /// already has an override, or is an address that a host name in the spec may resolve to. The pattern `HOST:*` is
+    /// also allowed: it selects the targets on that host that use the same port as their listener.
     pub fn may_set_target(&self, target: &str) -> bool {
         let is_host_name = |entry: &Target| {
             entry.address.parse::<SocketAddr>().is_err() && !entry.address.starts_with("unix:")
@@ -69,9 +69,9 @@ impl App {
                 .any(|(_, entry)| entry.address == target || may_resolve_to_target(entry))
     }
 
-    /// Returns the operator's drain and weight overrides of targets for the app's next spec, `next`. The current
-    /// overrides are kept. If `next` adds a port to a target that uses the listener's own port (`HOST:*`), the new port
-    /// inherits the drain and weight that all current ports of that host have in common.
+    /// Returns the operator's target overrides (drains and weights) to use with the app's next spec, `next`. All
+    /// current overrides are kept. If `next` adds a port for a target that uses the listener's port (`HOST:*`), the new
+    /// port inherits the drain and weight that all current ports of that host share.
     pub(super) fn overrides_for(&self, next: &AppSpec) -> BTreeMap<String, TargetSetting> {
         let current: BTreeSet<_> = same_port_hosts(&self.spec).collect();
         let mut by_host = BTreeMap::new();

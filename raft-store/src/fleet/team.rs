@@ -64,7 +64,7 @@ pub enum Quota {
     CacheMemory,
 }
 
-/// A resource that a team can own.
+/// An app, secret or certificate that a team can own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Object {
@@ -82,9 +82,10 @@ pub struct Owner {
     pub since: u64,
 }
 
-/// The Raft log indexes at which a team last applied an app and last removed a secret or certificate. They detect a
-/// race between the two changes, which are both authorized against an earlier cluster state. Otherwise an app could
-/// reference a deleted secret, and receive the secret of whoever takes that name next.
+/// The Raft log indexes of a team's last app apply and of its last removal of a secret or certificate.
+///
+/// Both kinds of change are authorized against an earlier cluster state, so they can race; the indexes detect that.
+/// Otherwise an app could reference a deleted secret, and receive the secret of whoever takes that name next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fence {
@@ -370,7 +371,8 @@ impl Fleet {
     }
 }
 
-/// What a change by a team member does to the apps, secrets and certificates that teams can own.
+/// Which apps, secrets or certificates a team member's change to the cluster state applies, stores or removes. Teams
+/// can own these resources.
 enum Effect {
     Apply(Vec<Object>),
     Put(Vec<Object>),

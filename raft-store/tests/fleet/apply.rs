@@ -1334,8 +1334,8 @@ fn module(digest: u8, change: ModuleChange) -> Change {
     Change::Module { module: flotilla_spec::ModuleDigest([digest; 32]), change }
 }
 
-/// Builds a cluster state change that uploads the data `packed` as one chunk of a WebAssembly module whose total size
-/// is `size` bytes.
+/// Builds a test change that uploads `packed` as one chunk of a WebAssembly module. `size` is the size of the whole
+/// module in bytes.
 fn part(digest: u8, size: u64, offset: u64, packed: &'static str) -> Change {
     let part = ModulePart { size: packed.len() as u64, packed: packed.into() };
     module(digest, ModuleChange::Add { size, offset, part })

@@ -92,7 +92,8 @@ fn module(number: u64) -> ModuleDigest {
     ModuleDigest([(number / 4 % 2) as u8; 32])
 }
 
-/// Generates random changes to WebAssembly modules that are two bytes long and are uploaded in one or two parts.
+/// Generates random cluster state changes to WebAssembly modules, such as uploads. Each module is two bytes long and is
+/// uploaded in one or two parts.
 fn arbitrary_module_change() -> impl Strategy<Value = Change> {
     (0..8_u64, 0..12_u64, 0..2_u64).prop_map(|(number, kind, offset)| {
         let begun = number;

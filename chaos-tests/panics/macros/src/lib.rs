@@ -1,4 +1,5 @@
-//! The test attribute of `flotilla-panics`.
+//! Provides the `#[test]` attribute macro of the `flotilla-panics` crate, which also fails a test on panics in
+//! background tasks and threads.
 
 use proc_macro::{Delimiter, Group, TokenStream, TokenTree};
 

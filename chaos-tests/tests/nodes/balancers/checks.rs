@@ -1,4 +1,4 @@
-//! Load balancers that poll: HAProxy's agent checks, TCP check ports and `/readyz`.
+//! Tests with load balancers that poll the nodes: HAProxy's agent checks, TCP health check ports and `/readyz`.
 
 use std::{net::SocketAddr, process::Command};
 

@@ -1,4 +1,4 @@
-//! Envoy, which subscribes to endpoints over xDS.
+//! Tests Envoy as an external load balancer that subscribes to endpoints over xDS.
 
 use std::{net::SocketAddr, process::Command};
 

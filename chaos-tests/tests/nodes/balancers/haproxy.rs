@@ -1,4 +1,4 @@
-//! HAProxy, synced through its runtime API.
+//! Tests with an external HAProxy load balancer, whose servers the cluster updates through the HAProxy runtime API.
 
 use std::{net::SocketAddr, process::Command};
 

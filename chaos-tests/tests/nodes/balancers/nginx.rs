@@ -1,4 +1,5 @@
-//! nginx on the same host as a node, synced through an included file.
+//! Tests nginx as an external load balancer on the same host as a node, which updates it through an included
+//! configuration file.
 
 use std::{path::Path, process::Command};
 

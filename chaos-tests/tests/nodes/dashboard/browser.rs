@@ -29,7 +29,7 @@ pub(crate) struct Browser {
     writer: pipe::Sender,
     reader: BufReader<pipe::Receiver>,
     last_call_id: u64,
-    /// The ID of the DevTools session that is attached to the page.
+    /// The ID of the Chrome DevTools Protocol session that is attached to the test browser's page.
     session: Option<String>,
     /// Errors that the page in the headless test browser reported: exceptions and Content Security Policy violations.
     pub(crate) errors: Vec<String>,

@@ -1,4 +1,4 @@
-//! Tests the pages that show what is configured and what changed, and the traffic history.
+//! Tests the dashboard pages that show the configuration, its changes, and the traffic history.
 
 use flotilla_chaos_tests::{
     load::Load,
@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{Browser, dashboard_url, fetch, go_to, save_screenshot, sign_in};
 use crate::PROGRAM;
 
-/// Text that would add an element to the page if it were parsed as HTML.
+/// An HTML injection probe for dashboard tests: text that would add an element to the page if it were not escaped.
 const MARKUP: &str = "<i id=markup>text</i>";
 
 async fn run(fleet: &TestFleet, command: &str) -> String {

@@ -12,7 +12,7 @@ use tokio::process::Child;
 use super::{TARGET_PORT, curl, manifest, spawn_server};
 
 const ADMIN_TOKEN: &str = "admin-token";
-/// How long the API server may take to start on a busy machine.
+/// How long the Kubernetes API server may take to start on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct ApiServer {

@@ -1,4 +1,4 @@
-//! `consul:` targets against a real Consul agent.
+//! Tests `consul:` targets against a real Consul agent.
 
 use std::{fs, net::Ipv4Addr};
 

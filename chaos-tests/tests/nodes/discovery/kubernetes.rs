@@ -1,4 +1,4 @@
-//! `k8s:` targets against a real API server, with the RBAC rules of `deploy/kubernetes.yaml`.
+//! Tests `k8s:` targets against a real Kubernetes API server, with the RBAC rules of `deploy/kubernetes.yaml`.
 
 use std::{fs, net::SocketAddr, path::Path, process::Stdio};
 

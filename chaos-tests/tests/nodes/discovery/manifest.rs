@@ -29,7 +29,8 @@ fn object(kind: &str) -> Value {
     objects.find(|object| object["kind"] == kind).unwrap()
 }
 
-/// Starts a pod of the `StatefulSet` on a test machine, with the volumes and variables in the manifest.
+/// Starts a pod of the `StatefulSet` on a test machine, with the volumes and environment variables that the Kubernetes
+/// manifest specifies.
 fn start_pod(ordinal: u8) -> Child {
     let (set, name) = (object("StatefulSet"), format!("flotilla-{ordinal}"));
     let (pod, mut script) = (&set["spec"]["template"]["spec"], String::new());
@@ -61,7 +62,7 @@ fn start_pod(ordinal: u8) -> Child {
         .unwrap()
 }
 
-/// Publishes the DNS records of the first `count` pods.
+/// Writes the host names of the first `count` simulated Kubernetes pods to `/etc/hosts`, in place of their DNS records.
 fn publish_names(count: u8) {
     let record = |ordinal| format!("{} flotilla-{ordinal}.flotilla\n", address(ordinal + 1));
     fs::write("/etc/hosts", (0..count).map(record).collect::<String>()).unwrap();

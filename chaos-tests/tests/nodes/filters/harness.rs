@@ -1,4 +1,5 @@
-//! Runs a proxy with filters between a client and targets, and records a transcript of what each side receives.
+//! A test harness that runs a proxy with WebAssembly filters between a client and upstream targets, and records a
+//! transcript of what each side receives.
 
 use std::{convert::Infallible, fmt::Write as _, fs, net::SocketAddr, path::Path, time::Duration};
 
@@ -17,7 +18,7 @@ use super::{
     targets::{self, RequestLog},
 };
 
-/// A request for the test client to send.
+/// An HTTP request that a WebAssembly filter test sends to the proxy.
 #[derive(Clone)]
 pub(crate) struct TestRequest {
     method: &'static str,
@@ -106,7 +107,8 @@ impl Harness {
         Some(Harness { proxy, env, request_log, transcript: String::new(), _targets: tasks })
     }
 
-    /// Sends a request, and records what the targets and the client received.
+    /// Sends a request through the proxy, and adds what the upstream targets and the client received to the test
+    /// transcript.
     pub(crate) async fn record_request(&mut self, request: TestRequest) {
         let TestRequest { method, path, headers, chunks } = &request;
         let headers = headers.iter().map(|(name, value)| format!("{name}: {value}\n"));

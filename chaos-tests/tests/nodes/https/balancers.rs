@@ -1,4 +1,4 @@
-//! The first ACME order of an app succeeds through real load balancers that send PROXY headers.
+//! Tests that an app's first ACME order succeeds through real load balancers that send PROXY protocol headers.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},

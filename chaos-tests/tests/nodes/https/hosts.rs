@@ -1,4 +1,5 @@
-//! Hosts and apps get their certificates independently of each other, and the fleet reports which certificate each uses.
+//! Tests that hosts and apps get their certificates independently of each other, and that the fleet reports which
+//! certificate each uses.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 

@@ -1,4 +1,5 @@
-//! One spec setting enables HTTP/3 on every node, and clients get a stateless reset after a process dies.
+//! Tests that a single spec setting enables HTTP/3 on every node, and that clients get a QUIC stateless reset after a
+//! node's process dies.
 
 use std::{
     fs,

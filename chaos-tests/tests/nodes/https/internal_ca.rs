@@ -1,4 +1,5 @@
-//! The fleet's internal CA issues certificates for private hosts, and client certificates for mTLS to targets.
+//! Tests that the fleet's internal CA issues certificates for private hosts, and client certificates for mTLS to
+//! targets.
 
 use std::{
     fs,

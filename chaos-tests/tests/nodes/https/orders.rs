@@ -1,4 +1,5 @@
-//! A host name in a spec is enough to get a certificate, even if nodes or the ACME server fail in the meantime.
+//! Tests that a host name in a spec is enough to get an ACME certificate, even if nodes or the ACME server fail during
+//! the order.
 
 use std::{net::SocketAddr, path::Path, process::Command, time::Duration};
 

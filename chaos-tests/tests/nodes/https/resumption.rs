@@ -1,4 +1,5 @@
-//! TLS sessions resume on every node, but only for the app and the client certificate policy that they began with.
+//! Tests that TLS sessions resume on every node, but only for the app and the client certificate policy that they began
+//! with.
 
 use std::{
     env, fs,

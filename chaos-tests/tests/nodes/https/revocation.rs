@@ -1,4 +1,4 @@
-//! Changes to client CAs and CRLs also close the affected connections of a process that is draining.
+//! Tests that a change to client CAs or CRLs closes the affected connections even in a process that is draining.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! The load balancer's machine, with the shipped configuration: HAProxy for TCP, nftables for UDP.
+//! The external load balancer's machine in the test deployment. It uses the configuration that ships with the project:
+//! HAProxy for TCP, nftables for UDP.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,9 @@
-//! One client for each app and protocol. Each checks everything that it receives.
+//! The test clients, one for each app and protocol. Each client checks everything that it receives.
 //!
-//! A client runs in two ways. Through the balancer it is background traffic, with sessions of a few seconds, so that
-//! every step interrupts some. Directly at a node it is a short probe of the oracle, and also checks that requests
-//! without the right credentials are rejected.
+//! A client runs in two modes. Through the load balancer it generates background traffic, with sessions of a few
+//! seconds, so that every test step interrupts some of them. Connected directly to a node, it runs a short probe for
+//! the test oracle, which validates the fleet after every step. That probe also checks that requests without the right
+//! credentials are rejected.
 
 mod http;
 mod session;

@@ -1,4 +1,5 @@
-//! The running deployment, what is expected of it, and the operator's basic actions.
+//! The running test deployment, the state that the tests expect it to have, and the basic operator actions that test
+//! steps perform on it.
 
 use std::{collections::BTreeMap, fmt::Display, fs, sync::Arc, time::Duration};
 
@@ -34,14 +35,14 @@ pub(super) struct Deployment {
     /// The nodes and ports on which each app was served when the test last checked the fleet's state.
     pub(super) placement: Placement,
     pub(super) logs: oracle::Logs,
-    /// The random generator that chooses which node a test step acts on, in the soak test that the environment variable
-    /// `MINUTES` enables.
+    /// The random number generator that chooses which node a step of the soak test acts on. Setting the environment
+    /// variable `MINUTES` enables that test.
     random: Option<Random>,
     pub(super) site: Site,
 }
 
-/// The fleet state that the test steps expect. It is never read from the fleet, except for certificates that the fleet
-/// issues.
+/// The cluster state that the test steps expect. The test tracks it independently, and reads from the cluster only the
+/// certificates that the cluster issues.
 pub(super) struct ExpectedState {
     /// For each app that the test updates, the backend version number that is expected in its responses.
     pub(super) versions: BTreeMap<&'static str, u16>,

@@ -1,4 +1,5 @@
-//! The machine of one node: its namespace, its disk, and the process as `flotilla.service` runs it.
+//! The test machine that runs one node: its namespace, its disk, and the node's process, started as `flotilla.service`
+//! would start it.
 
 use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 

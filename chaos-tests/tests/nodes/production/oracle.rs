@@ -1,8 +1,8 @@
-//! The test oracle, which validates the fleet after every step.
+//! The test oracle, which validates the fleet after every test step.
 //!
-//! It first waits until everything that reports on the fleet agrees with the expected state (`views`). From then on
-//! nothing is retried: every app must serve on every live node at once (`probes`). After a step it also accounts for the
-//! background traffic and reads the logs.
+//! It first waits until every source of fleet status agrees with the expected state (module `views`). After that,
+//! nothing is retried: every app must serve on every live node on the first attempt (module `probes`). After a step it
+//! also checks the results of the background traffic and the logs.
 
 mod cache;
 mod logs;

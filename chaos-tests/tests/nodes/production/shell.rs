@@ -1,4 +1,5 @@
-//! Shell commands and background processes. All of them end with the test's PID namespace at the latest.
+//! Runs shell commands and background processes for the production deployment test. Any that are still running end with
+//! the test's PID namespace.
 
 use std::{fs::File, path::Path, process::Stdio};
 

@@ -1,7 +1,8 @@
-//! The network and the files around the fleet. They exist only in namespaces that the test creates.
+//! The network and the files that surround the fleet in the production test. They exist only in namespaces that the
+//! test creates.
 //!
-//! One bridge connects the balancer and the nodes, each in a network namespace of its own, with the namespace of the
-//! test, which has the addresses of the operator, the clients and the targets.
+//! The load balancer and each node have their own network namespace. One bridge connects them to the test's namespace,
+//! which has the addresses of the operator, the clients and the targets.
 
 use std::{
     env, fs,

@@ -1,4 +1,5 @@
-//! The operations of the runbook. Each starts and ends with three healthy nodes, so that they run in any order.
+//! Test steps that perform the operations in the runbook. Each starts and ends with three healthy nodes, so that they
+//! can run in any order.
 
 mod disasters;
 mod discovery;

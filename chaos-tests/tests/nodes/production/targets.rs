@@ -1,5 +1,5 @@
-//! The upstreams and external services of the fleet, at the addresses that the apps use: web servers, PostgreSQL,
-//! dnsmasq, an identity provider, an OTLP collector, and pebble as the ACME server.
+//! The upstream servers and external services of the test deployment, at the addresses that its apps use: web servers,
+//! PostgreSQL, dnsmasq, an identity provider, an OTLP collector, and pebble as the ACME server.
 
 mod grpc;
 mod server;

@@ -1,4 +1,5 @@
-//! Runs all clients continuously through the load balancer, and accounts for every failure.
+//! Background traffic for the production deployment test: runs all test clients continuously through the load balancer,
+//! and accounts for every failure.
 
 use std::{
     net::IpAddr,

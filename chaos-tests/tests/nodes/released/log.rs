@@ -1,4 +1,4 @@
-//! The Raft log of a released version must be decoded, encoded and applied exactly as that version did.
+//! Tests that the Raft log of a released version is decoded, encoded and applied exactly as that version did.
 //!
 //! Members of different versions apply the same entries, so they must reach the same fleet state. If they do not, the
 //! effect of an entry has changed, which requires a new command or a new field (see `schema_version.rs`).

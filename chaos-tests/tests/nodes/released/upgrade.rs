@@ -1,4 +1,4 @@
-//! Hot restarts of a node under load: repeated ones, and ones in which the new process fails.
+//! Tests hot restarts of a node under load: repeated ones, and ones in which the new process fails.
 
 use std::{env, fs, os::unix::fs::PermissionsExt as _, time::Duration};
 

@@ -123,8 +123,8 @@ fn announced_member(received: &[Command]) -> Option<&Member> {
     })
 }
 
-/// Returns a fleet state with one member of version 0.1, for testing with [`Fleet::check_supported`] which changes that
-/// version supports.
+/// Returns a fleet state whose only member runs version 0.1, so that [`Fleet::check_supported`] can be used to test
+/// which changes version 0.1 supports.
 fn fleet_of_0_1(received: &[Command]) -> Fleet {
     let announced = announced_member(received).expect("n1 has announced its upgrade").clone();
     let member = Member { binary_version: "0.1.0".to_owned(), ..announced };
@@ -134,8 +134,8 @@ fn fleet_of_0_1(received: &[Command]) -> Fleet {
     fleet
 }
 
-/// Tests that members of version 0.1 elect a current node as leader and receive no log entries that they do not
-/// support. The current node starts on data written by version 0.1.
+/// Tests that cluster members running version 0.1 elect a node running the current version as leader, and receive no
+/// log entries that they do not support. That node starts on data written by version 0.1.
 #[tokio::test]
 async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries() {
     if !network::enter_namespace("ip link set lo up") {

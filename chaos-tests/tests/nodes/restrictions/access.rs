@@ -1,4 +1,5 @@
-//! Who may ban, pause and turn on maintenance, through the CLI and the HTTP API, and in which fleets.
+//! Tests authorization for banning clients, pausing apps and turning on maintenance mode, through the CLI and the HTTP
+//! API and in different kinds of fleet.
 
 use std::{env, fs, path::PathBuf};
 

@@ -1,4 +1,4 @@
-//! How bans reach all nodes, and survive restarts.
+//! Tests that client bans are replicated to all nodes and survive restarts.
 
 use std::fmt::Write as _;
 

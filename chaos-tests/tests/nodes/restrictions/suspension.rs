@@ -1,4 +1,4 @@
-//! Pauses and maintenance across a fleet.
+//! Tests pausing apps and putting them in maintenance mode across a fleet.
 
 use flotilla_chaos_tests::{
     load::Load,

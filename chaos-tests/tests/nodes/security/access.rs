@@ -1,4 +1,5 @@
-//! Which connections are authenticated as the node's local user, and when access is revoked. All nodes run on one host.
+//! Tests which connections are authenticated as the node's local user, and when access is revoked. All nodes run on one
+//! host.
 
 use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, process::Stdio, time::Duration};
 

@@ -1,4 +1,5 @@
-//! A certificate that is imported once is served by every node, and its key is never on disk in plain text.
+//! Tests that a certificate that is imported once is served by every node, and that its key is never on disk in plain
+//! text.
 
 use std::{fs, path::Path, process::Command};
 
@@ -13,7 +14,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use super::secrets::files_containing;
 use crate::PROGRAM;
 
-/// A CA with a directory for the certificates that it issues.
+/// A test CA, with a temporary directory for the certificates that it issues.
 struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: tempfile::TempDir,
@@ -72,7 +73,7 @@ async fn wait_for_certificate(fleet: &TestFleet, ca: &TestCa, host: &str, serial
     }
 }
 
-/// Returns the first base64 line of a PEM key, to search files for.
+/// Returns the first base64 line of a PEM key, which the test searches for in files to detect copies of the key.
 fn key_marker(key: &str) -> &str {
     key.lines().nth(1).unwrap()
 }

@@ -1,4 +1,4 @@
-//! Enabling mTLS in an insecure cluster under traffic.
+//! Tests enabling mTLS in an insecure cluster while it serves traffic.
 
 use flotilla_api::v1::ListAppsRequest;
 use flotilla_chaos_tests::{

@@ -1,4 +1,4 @@
-//! Certificate expiry and clock skew.
+//! Tests of certificate expiry and clock skew.
 
 use std::{fs, time::Duration};
 

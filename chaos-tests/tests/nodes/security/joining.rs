@@ -1,4 +1,4 @@
-//! How nodes join and leave a cluster.
+//! Tests how nodes join and leave a cluster.
 
 use std::{path::Path, process::Command};
 

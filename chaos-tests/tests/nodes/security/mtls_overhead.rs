@@ -5,7 +5,8 @@ use flotilla_chaos_tests::process::{NodeSettings, TestFleet};
 
 use crate::PROGRAM;
 
-/// Measures changes per second with this many concurrent callers. Each change is a log entry replicated to three nodes.
+/// Measures how many changes to the cluster state are committed per second with `callers` concurrent API clients. Each
+/// change is a Raft log entry replicated to three nodes.
 async fn changes_per_second(fleet: &TestFleet, callers: usize) -> f64 {
     const CHANGES_PER_CALLER: usize = 200;
     let leader = fleet.leader().await;

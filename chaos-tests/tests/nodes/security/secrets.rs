@@ -1,4 +1,4 @@
-//! Only nodes can read the fleet's secrets.
+//! Tests that only nodes can read the fleet's secrets.
 
 use std::{fs, path::Path, process::Command};
 

@@ -1,4 +1,4 @@
-//! How a secured cluster handles unauthenticated clients.
+//! Tests how a cluster with mTLS handles unauthenticated clients.
 
 use std::time::Duration;
 

@@ -18,7 +18,8 @@ pub(crate) struct Table<'a> {
 #[derive(Debug)]
 pub(crate) struct Field<'a> {
     pub(crate) name: &'a str,
-    /// The value of a field in the annotated TOML file that documents every app spec field, as TOML text.
+    /// The field's value as TOML text, as it appears in the annotated reference file that documents every app spec
+    /// field.
     pub(crate) value: &'a str,
     pub(crate) kind: Kind,
     /// The comment on a field in the annotated reference spec, without the `e.g.` or `required` marker that flags the

@@ -1,4 +1,4 @@
-//! Runs loads over real sockets against well-behaved and misbehaving servers.
+//! Tests the load generator over real sockets, against well-behaved and misbehaving servers.
 
 use std::{collections::BTreeMap, future::Future, net::SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Rejects requests for `/debug` and the paths below it.
+//! A WebAssembly filter for the example deployment that rejects requests for `/debug` and the paths below it.
 
 use proxy_wasm::{
     traits::{Context, HttpContext},

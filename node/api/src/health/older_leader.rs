@@ -8,7 +8,8 @@ use crate::v1::{
     App, AppHealth, BalancerStatus, ClusterStatusReply, HealthProblem, HealthReply, Node, NodeHealth, Target,
 };
 
-/// Builds a health reply from the replies to `ClusterStatus`, `ListApps`, `ListTargets` and `ListBalancers`.
+/// Builds the cluster health reply for a leader that runs an older version, from its replies to `ClusterStatus`,
+/// `ListApps`, `ListTargets` and `ListBalancers`.
 pub fn from_older_leader(
     status: &ClusterStatusReply,
     apps: &[App],

@@ -55,7 +55,8 @@ fn decode_integer(input: &mut &[u8], bits: u32) -> Option<usize> {
     Some(prefix + digits.iter().rev().fold(0, |sum, digit| sum * 128 + usize::from(digit % 128)))
 }
 
-/// Decodes a string whose length has a prefix of `bits` bits (RFC 7541 §5.2).
+/// Decodes an HPACK or QPACK string literal, whose length is encoded as an integer with a `bits`-bit prefix (RFC 7541
+/// §5.2).
 fn decode_string(input: &mut &[u8], bits: u32) -> Option<Vec<u8>> {
     let is_huffman = input.first()? & 1 << bits != 0;
     let length = decode_integer(input, bits)?;

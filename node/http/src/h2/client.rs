@@ -33,9 +33,11 @@ pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// The highest HTTP/2 stream ID. Once an upstream connection has used it, further requests use another connection (RFC
 /// 9113 §5.1.1).
 const STREAM_ID_MAX: u32 = u32::MAX >> 1;
-/// Maximum number of unread interim responses per request. More make the response malformed.
+/// Maximum number of unread interim (1xx) responses per request. If there are more, the response is treated as
+/// malformed.
 const INTERIM_RESPONSES_MAX: usize = 32;
-/// Maximum number of PING and SETTINGS frames that an endpoint may send while it is not reading. More close the connection.
+/// Maximum number of PING and SETTINGS frames that an upstream endpoint may send while it is not reading from the
+/// connection. Exceeding it closes the connection.
 const BACKLOGGED_FRAMES_MAX: u32 = 1000;
 
 /// The state of all requests on an upstream HTTP/2 connection.
@@ -68,7 +70,7 @@ pub struct ClientStreams {
 /// The state of one upstream HTTP/2 request until its response headers are received.
 #[derive(Default)]
 struct RequestState {
-    /// The position in the connection's outgoing byte stream at which the request starts, in bytes.
+    /// The byte offset at which the request starts in the data sent on the upstream HTTP/2 connection.
     offset: u64,
     is_head: bool,
     is_websocket: bool,
@@ -290,7 +292,7 @@ impl ClientStreams {
         self.mux.find(stream_id).map_or(Ok(()), |_| self.mux.handle_stream_error(stream_id, reason))
     }
 
-    /// Handles a header block: the head or the trailers of a response.
+    /// Handles an HTTP/2 header block from the upstream server: the head or the trailers of a response.
     fn recv_headers(&mut self, block: &HeaderBlock<'_>) -> Result<(), H2Error> {
         let slot = match self.mux.find(block.stream_id) {
             None if self.mux.is_idle(block.stream_id) => return Err(Reason::PROTOCOL_ERROR.into()),

@@ -24,7 +24,7 @@ const BLOCK_FRAMES_MAX: u32 = 64;
 pub(crate) struct FrameDecoder {
     pub hpack: Decoder,
     pub limits: Http2Limits,
-    /// A header block that is still waiting for END_HEADERS.
+    /// An incomplete HTTP/2 header block that is waiting for a CONTINUATION frame with END_HEADERS.
     partial_block: Option<HeaderBlock<'static>>,
     /// Whether the peer has acknowledged our SETTINGS frame.
     settings_acked: bool,

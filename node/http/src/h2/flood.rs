@@ -12,8 +12,9 @@ use crate::h2::Http2Limits;
 pub(crate) const WINDOW_MILLIS: u64 = 10_000;
 /// Length of the HTTP/2 client connection preface, in bytes.
 pub(crate) const PREFACE_BYTES: usize = 24;
-/// Number of DATA bytes sent to a client that exempt one more of its PINGs from the rate limit, on top of one PING per
-/// non-empty DATA frame. A client reads a large frame in several chunks, and may send a PING for each.
+/// Each time this many DATA bytes are sent to an HTTP/2 client, one more of its PINGs is exempt from the PING rate
+/// limit. That is in addition to one exempt PING per non-empty DATA frame: a client reads a large frame in several
+/// chunks, and may send a PING for each.
 const BYTES_PER_PING: usize = 1024;
 
 /// The HTTP/2 flood limit or framing rule that a client has violated. A violation closes the connection.
@@ -31,7 +32,7 @@ pub enum FloodError {
     NoSettings,
 }
 
-/// Finds the frame headers in a byte stream that arrives in arbitrary chunks.
+/// Finds the HTTP/2 frame headers in a byte stream that arrives in arbitrary chunks.
 struct FrameScanner {
     /// The partially received header of the next HTTP/2 frame.
     header: [u8; HEADER_BYTES],
@@ -72,7 +73,7 @@ impl FrameScanner {
     }
 }
 
-/// The frame types that are rate limited.
+/// The HTTP/2 frame types that are rate limited for flood protection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FloodCounter {
     Resets,
@@ -88,7 +89,8 @@ pub struct FloodGuard {
     /// Start of the current rate limit window for a client's HTTP/2 control frames, in milliseconds; `None` before the
     /// first counted frame.
     window_start: Option<u64>,
-    /// Number of RST_STREAM, PING and SETTINGS frames counted in the current rate limit window.
+    /// The numbers of RST_STREAM, PING and SETTINGS frames, one count each, in the current window of HTTP/2 flood
+    /// protection.
     counts: [u32; 3],
     /// Maximum numbers of RST_STREAM, PING and SETTINGS frames that a client may send in one rate limit window of
     /// [`WINDOW_MILLIS`].

@@ -1,4 +1,4 @@
-//! The limits of a connection.
+//! The limits of an HTTP/2 connection.
 
 /// Limits for one HTTP/2 connection from a client (RFC 9113 §6.5.2, §10.5). They are per process rather than per app,
 /// because SETTINGS are exchanged before the first request identifies the app.
@@ -17,8 +17,8 @@ pub struct Http2Limits {
     pub header_list_bytes: u32,
     /// Size of the header compression table (HPACK), in bytes.
     pub header_table_bytes: u32,
-    /// Maximum number of streams that the client may reset within ten seconds; one more closes the connection. Each
-    /// request whose response has started, or that the client has waited for, allows one more reset.
+    /// Maximum number of HTTP/2 streams that the client may reset within ten seconds; one more closes the connection.
+    /// Each request whose response has started, or that the client has waited for, allows one more reset.
     pub resets: u32,
     /// Maximum number of PING frames within ten seconds; one more closes the connection. PINGs that accompany data are
     /// not counted, because clients use them to estimate bandwidth.

@@ -39,7 +39,8 @@ const DEFAULT_WINDOW: i64 = 65_535;
 const WINDOW_MAX: i64 = 0x7fff_ffff;
 /// Maximum number of stream errors before the connection is closed. Each new stream reduces the error count by one.
 const STREAM_ERRORS_MAX: u32 = 1024;
-/// Maximum number of locally reset streams that are remembered, so that frames still in flight can be ignored.
+/// Maximum number of locally reset HTTP/2 streams that are remembered, so that their frames still in flight can be
+/// ignored.
 const RECENTLY_RESET_MAX: usize = 256;
 
 /// Whether the remote side of an HTTP/2 connection is a client or a server.
@@ -63,8 +64,8 @@ pub struct Mux {
     write_buf: Vec<u8>,
     write_pos: usize,
     buffer_pool: Rc<WriteBufferPool>,
-    /// Number of additional PINGs from the peer that are exempt from the PING rate limit because of the frames sent to
-    /// it.
+    /// Number of further PINGs that the HTTP/2 peer may send without counting against the PING rate limit. Sending
+    /// frames to the peer adds to this credit.
     ping_credit: u32,
     /// Number of final (non-1xx) responses started on the HTTP/2 connection since this counter was last read and reset.
     responses_started: u32,
@@ -101,7 +102,7 @@ pub struct Mux {
     rtt: Duration,
     limits: Http2Limits,
     stream_errors: u32,
-    /// The waker of the connection task.
+    /// The waker of the task that drives the HTTP/2 connection.
     waker: Option<Waker>,
     /// Whether the HTTP/2 connection's task is already going to flush the write buffer, so that it need not be woken.
     is_awake: bool,
@@ -118,15 +119,16 @@ struct Stream {
     write_cycle: u32,
     cycle_bytes: usize,
     is_blocked: bool,
-    /// A buffered response body that is still being sent after the stream's task has finished, and the number of its
-    /// bytes already sent.
+    /// The buffered response body that is still being sent after the HTTP/2 stream's task has finished. `pending_sent`
+    /// is the number of its bytes already sent.
     pending_body: Vec<u8>,
     pending_sent: usize,
     /// Body bytes received on the HTTP/2 stream that have not been read yet.
     recv_buf: VecDeque<u8>,
     /// The flow-control receive window of this HTTP/2 stream, in bytes.
     recv_window: i64,
-    /// Number of bytes read from the stream since its last WINDOW_UPDATE, and the time of that update.
+    /// Number of bytes read from the HTTP/2 stream since its last WINDOW_UPDATE. `updated_at` is the time of that
+    /// update.
     pending_window_update: i64,
     updated_at: Option<Instant>,
     /// Number of bytes by which the HTTP/2 stream's receive window has grown beyond its initial size.
@@ -140,7 +142,7 @@ struct Stream {
     trailers: Vec<u8>,
     /// Whether END_STREAM was received on this HTTP/2 stream.
     is_recv_closed: bool,
-    /// Whether END_STREAM was sent.
+    /// Whether END_STREAM was sent on this HTTP/2 stream.
     is_send_closed: bool,
     /// Whether the HTTP/2 stream was reset, or its connection has closed.
     is_reset: bool,
@@ -408,8 +410,8 @@ impl Mux {
         self.open.len() < usize::try_from(self.limits.streams).unwrap_or(usize::MAX)
     }
 
-    /// Opens a stream and returns its index in the stream table. `content_length` is the length of the peer's body, if
-    /// it declared one.
+    /// Opens an HTTP/2 stream and returns its index in the stream table. `content_length_left` is the length of the
+    /// peer's body, if it declared one.
     pub fn open_stream(&mut self, id: u32, end_stream: bool, content_length_left: Option<u64>) -> usize {
         self.stream_errors = self.stream_errors.saturating_sub(1);
         let slot = self.streams.insert(Stream {

@@ -1,4 +1,5 @@
-//! Turns a client's frames into requests, and classifies its protocol violations as stream or connection errors.
+//! The server side of HTTP/2: turns a client's frames into requests, and classifies its protocol violations as stream
+//! or connection errors.
 
 use h2::Reason;
 
@@ -32,7 +33,7 @@ pub struct RequestReceiver {
 pub enum ServerEvent<B> {
     Handled,
     Request(NewStream<B>),
-    /// A request was refused because too many streams are open.
+    /// An HTTP/2 request was refused because the client has too many streams open.
     Refused,
     /// The HTTP/2 client has acknowledged the PING that follows the first GOAWAY of a graceful shutdown.
     GoAwayAcked,
@@ -51,7 +52,7 @@ pub struct NewStream<B> {
     /// The index of the stream in the stream table of the connection's [`Mux`].
     pub slot: usize,
     pub buffers: Box<B>,
-    /// The result of validating the request head.
+    /// The result of validating the head of the received HTTP/2 request.
     pub head_result: Result<(), MalformedHead>,
 }
 

@@ -1,9 +1,9 @@
-//! Sizes the receive window of a stream by the bandwidth-delay product (RFC 9113 §5.2.3). Pure.
+//! Sizes the receive window of an HTTP/2 stream by the bandwidth-delay product (RFC 9113 §5.2.3). Performs no I/O.
 //!
 //! The bandwidth is the rate at which the body is read from its buffer, so a window grows only while both the sender
-//! and the next hop keep up. A sample covers a quarter of the window. A sender that is limited by the window sends it as
-//! one burst, so some samples fall within the burst and measure the link itself: the window reaches its size in one
-//! round trip instead of doubling in each.
+//! and the next hop keep up. Each bandwidth sample covers a quarter of the window. A sender that is limited by the
+//! window sends a whole window as one burst, so some samples fall within the burst and measure the link's full speed.
+//! The window therefore reaches its final size in one round trip, instead of doubling once per round trip.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ pub const MAX_PUSH_ID: u64 = 13;
 /// Frame types that exist only in HTTP/2. Receiving one is a connection error (RFC 9114 §7.2.8).
 pub const RESERVED_H2_TYPES: [u64; 4] = [2, 6, 8, 9];
 
-/// Maximum length of a frame header: two variable-length integers.
+/// Maximum length of an HTTP/3 frame header, in bytes: two variable-length integers.
 const HEADER_BYTES_MAX: usize = 16;
 
 /// Reads a variable-length integer from the start of `bytes` (RFC 9000 §16), and returns it with its encoded length.

@@ -42,7 +42,8 @@ pub fn h3_frames(data: &[u8]) {
     assert_eq!((found, decoder.is_at_boundary()), split_frames(stream), "in chunks of {chunk_bytes}");
 }
 
-/// Splits the bytes of a stream into HTTP/3 frames, and returns them with whether the stream ends on a frame boundary.
+/// Splits the bytes of a stream into HTTP/3 frames. Returns the frames, and whether the stream ends on a frame
+/// boundary.
 fn split_frames(mut stream: &[u8]) -> (Vec<Frame>, bool) {
     let mut found = Vec::new();
     while !stream.is_empty() {

@@ -147,7 +147,7 @@ fn encode_header(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(value);
 }
 
-/// Appends the header block of a response. Connection-specific headers are omitted.
+/// Appends the QPACK-encoded header block of an HTTP/3 response to `out`. Connection-specific headers are omitted.
 #[inline]
 pub fn encode_response(head: &Head, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0]);

@@ -23,7 +23,7 @@ pub struct HeadBuilder<'a> {
     /// Scratch buffer for joining the request's `Cookie` header, which HTTP/2 and HTTP/3 clients may split into several
     /// headers.
     cookies: &'a mut Vec<u8>,
-    /// The size of the header list so far, and its limit, in bytes.
+    /// The size of the HTTP/2 or HTTP/3 header list decoded so far, in bytes. Its limit is `max`.
     size: usize,
     max: usize,
     is_http3: bool,
@@ -32,7 +32,8 @@ pub struct HeadBuilder<'a> {
     error: Option<MalformedHead>,
 }
 
-/// Tracks which pseudo-headers of a request have been received, and whether `Host` or another regular header has.
+/// Tracks which pseudo-headers of a request have been received so far, and whether `Host` or any other regular header
+/// has been received.
 #[derive(Default)]
 struct PseudoHeaders {
     method: bool,
@@ -41,7 +42,8 @@ struct PseudoHeaders {
     https: bool,
     authority: bool,
     path: bool,
-    /// Whether this is an extended CONNECT (RFC 9220).
+    /// Whether the header block has a `:protocol` pseudo-header, which makes the request an extended CONNECT (RFC
+    /// 9220).
     protocol: bool,
     /// Whether a regular (non-pseudo) header has been received in this HTTP/2 or HTTP/3 header block.
     regular_header: bool,
@@ -72,7 +74,7 @@ impl<'a> HeadBuilder<'a> {
         HeadBuilder { is_http3: true, ..HeadBuilder::new(head, cookies, max) }
     }
 
-    /// Returns the size of the header list so far, in bytes.
+    /// Returns the size of the HTTP/2 or HTTP/3 header list decoded so far, in bytes.
     #[inline]
     pub fn size(&self) -> usize {
         self.size
@@ -279,8 +281,8 @@ impl Head {
     }
 }
 
-/// Removes the spaces and tabs around a value in a response. RFC 9113 §8.2.1 forbids them, but gRPC servers send them in
-/// `grpc-message`, and they are not part of the value (RFC 9110 §5.5).
+/// Removes the spaces and tabs around a header value in a response. RFC 9113 §8.2.1 forbids them, but gRPC servers send
+/// them in `grpc-message`, and they are not part of the value (RFC 9110 §5.5).
 pub(crate) fn trim_value(mut value: &[u8]) -> &[u8] {
     while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = value {
         value = rest;

@@ -1,9 +1,9 @@
-//! Keeps the client from forging or removing request headers that the proxy sets. Pure.
+//! Keeps the client from forging or removing request headers that the proxy sets. Performs no I/O.
 //!
-//! CGI, WSGI and PHP read `X_User` and `X-User` as one variable (RFC 3875 §4.1.18), and some of them treat any
-//! punctuation that way. Such names are called aliases here. Some servers also merge trailers into the headers. Code
-//! that sets, removes or verifies a header therefore protects its name, which removes its aliases and any trailers of
-//! that name. Other headers with underscores are forwarded unchanged.
+//! CGI, WSGI and PHP read `X_User` and `X-User` as the same variable (RFC 3875 §4.1.18), and some of them treat all
+//! punctuation as equivalent. This module calls such names aliases. Some servers also merge trailers into the headers.
+//! Code that sets, removes or verifies a header therefore marks its name as protected, which removes its aliases and
+//! any trailers of that name. Other headers with underscores are forwarded unchanged.
 
 use super::{
     Head, HeaderSlot, KnownHeader,
@@ -86,8 +86,8 @@ impl Head {
         }
     }
 
-    /// Removes all headers with this name. In a request, also removes aliases (such as `X_User` for `X-User`) and bans
-    /// the name from the trailers.
+    /// Removes all headers with this name. In a request, also removes aliases (such as `X_User` for `X-User`) and
+    /// prevents the name from being forwarded in the trailers.
     #[inline]
     pub fn remove(&mut self, name: &[u8]) {
         self.remove_named(name);
@@ -95,8 +95,8 @@ impl Head {
     }
 
     /// Prevents the client from forging the request headers that were set or removed since the snapshot `before`:
-    /// removes their alternative spellings (such as `X_User` for `X-User`), and bans their names from the trailers. For
-    /// callers that replace all headers at once.
+    /// removes their alternative spellings (such as `X_User` for `X-User`), and prevents their names from being
+    /// forwarded in the trailers. Intended for callers that replace all headers at once.
     pub fn protect_changes(&mut self, before: &Head) {
         let names = self.iter().chain(before.iter()).map(|header| header.name);
         let changed = names.filter(|name| self.get_all_named(name).ne(before.get_all_named(name)));
@@ -140,7 +140,7 @@ impl ProtectedNames {
 }
 
 /// Whether a header name that is not a [`KnownHeader`] is an alternative spelling, such as `X_Forwarded_For`, of a
-/// header that a client may never spoof.
+/// header that is always protected from spoofing by clients.
 #[inline]
 fn is_reserved_alias(name: &[u8]) -> bool {
     let is_alias =

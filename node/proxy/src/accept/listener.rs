@@ -1,7 +1,8 @@
-//! The accept loops of one worker. Each connection is accepted first, and its generation chosen afterwards.
+//! The accept loops of one worker thread. The config generation that serves a connection is chosen only after the
+//! connection is accepted.
 //!
-//! An accept loop owns only a duplicate of its socket. If its task dies, only the loop is restarted; the port, its
-//! backlog and all sessions are unaffected.
+//! An accept loop owns only a duplicate of its listening socket. If its task dies, only the loop is restarted; the
+//! port, its backlog and all sessions are unaffected.
 
 use std::{
     collections::HashMap,
@@ -45,7 +46,8 @@ const DEFER_ACCEPT_THRESHOLD: u16 = 1000;
 /// Delay after an accept that failed for lack of file descriptors or memory. Retrying immediately would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// A listening socket whose accepted connections are not registered with the runtime automatically.
+/// A TCP listening socket. Unlike tokio's `TcpListener`, it does not automatically register accepted connections with
+/// the runtime.
 type Listener = AsyncFd<std::net::TcpListener>;
 
 /// The accept loops of one worker, by listener id.
@@ -130,8 +132,7 @@ impl Listeners {
         }
     }
 
-    /// Waits for one of the worker's tasks that accept connections to exit, and restarts it unless its port is closing.
-    /// Cancel-safe.
+    /// Waits until one of this worker's accept loops exits, and restarts it unless its port is closing. Cancel-safe.
     pub(crate) async fn supervise(&mut self) {
         let (id, died) = match self.tasks.join_next_with_id().await {
             Some(Ok((id, ()))) => (id, false),

@@ -60,7 +60,7 @@ const RETRY_THRESHOLD: usize = 256;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a closed QUIC endpoint waits for its final packets to be sent and its socket to be released.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum interval between two stateless resets. It is short, because after a crash every client needs one.
+/// Minimum interval between two QUIC stateless resets. It is short, because after a crash every client needs one.
 const MIN_RESET_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Derives the stateless reset key (RFC 9000 §10.3). It must survive a restart, so that the new process can reset the

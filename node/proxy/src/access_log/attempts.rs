@@ -12,8 +12,8 @@ use crate::{metrics::Outcome, net::address::Address};
 pub(crate) struct AttemptLog {
     tries: Cell<u32>,
     last_target: RefCell<Option<Address>>,
-    /// When the selection of the next upstream target started; `None` if a target is selected immediately or the
-    /// request is not traced.
+    /// When the proxy started selecting the upstream target for the next attempt; `None` if a target is selected
+    /// immediately or the request is not traced.
     selection_started_at: Cell<Option<Instant>>,
     /// The details of each upstream attempt of a request; `None` if the request is not traced.
     attempts: RefCell<Option<Vec<AttemptRecord>>>,

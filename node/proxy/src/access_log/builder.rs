@@ -67,7 +67,7 @@ pub(crate) struct RecordBuilder {
 /// What to do with a header that identifies a request (`X-Request-Id` or `traceparent`).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum IdHeaderAction {
-    /// Leave the `X-Request-Id` or `traceparent` header as the client sent it, or absent.
+    /// Leave the request's `X-Request-Id` or `traceparent` header as the client sent it, and add none if it is missing.
     #[default]
     Keep,
     Generate,
@@ -169,8 +169,8 @@ impl RecordBuilder {
             (Kind::Session, if protocol == Protocol::Udp { "UDP" } else { "TCP" });
     }
 
-    /// Marks this access log record as that of a request with the given HTTP version. The request is traced if it has a
-    /// span.
+    /// Initializes this access log record for an HTTP request with the given protocol version. The request is traced if
+    /// `span` is given.
     pub(crate) fn begin_request(&mut self, version: &'static str, span: Option<Box<Span>>) {
         self.entry.protocol = version;
         if span.is_some() {
@@ -179,7 +179,8 @@ impl RecordBuilder {
         }
     }
 
-    /// Records the client's address and TLS version. `port` is the port that the client connected to.
+    /// Sets the client's address and TLS version in the access log record. `port` is the port that the client connected
+    /// to.
     pub(crate) fn set_client(&mut self, client: Option<IpAddr>, port: u16, tls: Option<TlsVersion>) {
         (self.entry.client, self.entry.port, self.entry.tls) = (client, port, tls);
     }
@@ -402,7 +403,8 @@ fn is_valid_request_id(id: &[u8]) -> bool {
 
 const _: () = assert!(TEXT_FIELDS == TextField::TraceId as usize + 1);
 
-/// Returns the id of a request: its `X-Request-Id`, which is also that of its log record, or a new one if it has none.
+/// Returns the request's `X-Request-Id`, which is also the id in its access log record, or a new random id if the
+/// request has no valid one.
 pub(crate) fn request_id(services: &Services, request: &Head) -> Vec<u8> {
     let mut ids = request.get_all_named(REQUEST_ID.as_bytes());
     let id = ids.next().filter(|id| is_valid_request_id(id) && ids.next().is_none());

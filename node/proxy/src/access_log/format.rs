@@ -35,7 +35,7 @@ pub(super) fn write(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     }
 }
 
-/// The value of a log field, independent of the output format.
+/// The value of an access log field, independent of the output format.
 enum FieldValue<'a> {
     None,
     Text(&'a [u8]),

@@ -49,15 +49,15 @@ reasons! {
     TargetFailed "target_failed",
     /// The target did not respond in time (504).
     TargetTimeout "target_timeout",
-    /// The target signalled that it accepts no more requests (503).
+    /// Access log reason: the upstream target signalled that it accepts no more requests (503).
     TargetRefused "target_refused",
     /// Forwarding loop: a target leads back to the app (508).
     Circle "circle",
     /// The connection to every target that was tried failed (502).
     Unreachable "unreachable",
-    /// No connection to a target was established in time (504).
+    /// Access log reason: no connection to an upstream target was established in time (504).
     ConnectTimeout "connect_timeout",
-    /// No target is available (503).
+    /// The request or session failed because no upstream target was available (503).
     NoTarget "no_target",
     /// No route matches, and the app has no default targets (404).
     NoRoute "no_route",
@@ -84,7 +84,7 @@ reasons! {
     /// The proxy aborted the request or session: a drain deadline passed, or its target failed a health check and the
     /// `close_sessions` setting is enabled.
     Cut "cut",
-    /// The client is banned (403), or a ban ended its request or session.
+    /// Access log reason: the client is banned (403), or a ban ended its request or session.
     Banned "banned",
     /// Access log reason: the request was rejected because the app is in maintenance mode (503).
     Maintenance "maintenance",
@@ -365,7 +365,7 @@ impl<'a> Record<'a> {
         self.text(TextField::Method)
     }
 
-    /// Host that the client requested.
+    /// The host that the client requested, as recorded in the access log.
     pub fn host(&self) -> &'a [u8] {
         self.text(TextField::Host)
     }
@@ -393,12 +393,12 @@ impl<'a> Record<'a> {
         self.entry.status
     }
 
-    /// Bytes received from the client.
+    /// Returns the number of bytes received from the client during the logged request or session.
     pub fn received(&self) -> u64 {
         self.entry.received
     }
 
-    /// Bytes sent to the client.
+    /// Returns the number of bytes that the logged request or session sent to the client.
     pub fn sent(&self) -> u64 {
         self.entry.sent
     }
@@ -447,7 +447,8 @@ impl<'a> Record<'a> {
         self.entry.reason
     }
 
-    /// The headers that the app logs, with their values. The value of a missing header is empty.
+    /// Returns the request headers that the app's access log includes, with their values. The value of a missing header
+    /// is empty.
     pub fn headers(&self) -> impl Iterator<Item = (&'a str, &'a [u8])> {
         let mut rest = self.header_values();
         let names = if self.entry.kind == Kind::Request { self.source().headers.as_slice() } else { &[] };
@@ -465,7 +466,8 @@ impl<'a> Record<'a> {
         &self.record_text()[before..][..usize::from(lengths[text as usize])]
     }
 
-    /// The values of the logged headers, each prefixed with its length. Empty if the request could not be parsed.
+    /// Returns the header values in this access log record, each prefixed with its length. Empty if the request could
+    /// not be parsed.
     fn header_values(&self) -> &'a [u8] {
         &self.record_text()[self.entry.text_lengths.iter().copied().map(usize::from).sum::<usize>()..]
     }

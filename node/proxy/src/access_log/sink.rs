@@ -125,7 +125,7 @@ pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
     }
 }
 
-/// The open file or socket of a log sink.
+/// The open file or socket to which access log lines are written.
 enum OpenSink {
     Stdout,
     File(LogFile),
@@ -207,7 +207,8 @@ fn connect_unix_datagram(path: &Path) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// Whether the syslog server has not closed the connection. The server never sends data.
+/// Whether the TCP connection to the syslog server is still open. The server never sends data, so any read that does
+/// not block means that the connection has ended.
 fn is_open(stream: &TcpStream) -> bool {
     matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
@@ -231,7 +232,7 @@ async fn run_file_operation<T: Send + 'static>(
 struct LogFile {
     path: PathBuf,
     file: File,
-    /// Device and inode number, which identify the file even after a rename.
+    /// The file's device and inode number, which identify it even after a rename.
     id: (u64, u64),
 }
 

@@ -1,7 +1,8 @@
-//! Request tracing, for apps that enable it and only while there is a consumer, see [`Traces`].
+//! Distributed tracing of requests. It is active only for apps that enable it, and only while something consumes the
+//! traces; see [`Traces`].
 //!
 //! Trace context is propagated in the `traceparent` header (W3C Trace Context). A request with that header keeps its
-//! sender's sampling decision; of the other requests, a sampled fraction starts a new trace here.
+//! sender's sampling decision; a sampled fraction of the other requests starts a new trace at this proxy.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -23,8 +24,8 @@ pub(super) const TRACE_STATE: &str = "tracestate";
 /// Maximum number of batches of traced requests that may be queued for the trace exporter. A batch has up to 256
 /// requests.
 const QUEUED_BATCHES_MAX: usize = 256;
-/// Maximum length of a request header that is copied to a span, which is the least that W3C Trace Context §3.3.1.5
-/// recommends for `tracestate`. A longer one is left out.
+/// Maximum length in bytes of a request header that is copied to a span; a longer header is left out. The value is the
+/// minimum that W3C Trace Context §3.3.1.5 recommends supporting for `tracestate`.
 const HEADER_BYTES_MAX: usize = 512;
 
 /// The id of a span within a trace.
@@ -109,7 +110,8 @@ impl Span {
     }
 }
 
-/// Joins the values of a request header with commas. Returns nothing if that is longer than [`HEADER_BYTES_MAX`].
+/// Joins the values of a request header with commas. Returns an empty vector if the result is longer than
+/// [`HEADER_BYTES_MAX`].
 fn header_list(request: &Head, name: &str) -> Vec<u8> {
     let headers = request.iter().filter(|header| header.name.eq_ignore_ascii_case(name.as_bytes()));
     let list = headers.map(|header| header.value).collect::<Vec<_>>().join(&b',');
@@ -214,12 +216,13 @@ impl<'a> Trace<'a> {
         self.record.system_time(self.record.entry.ended_at)
     }
 
-    /// The scheme of the requests to the targets: `http` or `https`.
+    /// Returns the scheme with which the traced request is sent upstream: `http` or `https`.
     pub fn upstream_scheme(&self) -> &'static str {
         if self.span.is_upstream_tls { "https" } else { "http" }
     }
 
-    /// The path that was sent to the targets, after any rewrite. It includes the query only if the app logs queries.
+    /// Returns the traced request's path as it was sent upstream, after any rewrite. It includes the query only if the
+    /// app logs queries.
     pub fn upstream_path(&self) -> &'a [u8] {
         &self.span.upstream_path
     }

@@ -9,7 +9,7 @@ use super::{
     freshness::{first_date, parse_date},
 };
 
-/// The headers that a 304 repeats (RFC 9110 §15.4.5).
+/// The headers of a cached response that are included in a 304 Not Modified (RFC 9110 §15.4.5).
 const NOT_MODIFIED_HEADERS: [&[u8]; 8] = [
     b"cache-control",
     b"cdn-cache-control",
@@ -21,8 +21,8 @@ const NOT_MODIFIED_HEADERS: [&[u8]; 8] = [
     b"vary",
 ];
 
-/// The preconditions and the range of a client's request. They are kept apart from it, because the cache replaces them
-/// with its own.
+/// The conditional headers and the `Range` header of a client's request. They are stored separately from the request,
+/// because the cache replaces those headers with its own.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Conditions {
     if_none_match: Option<Vec<u8>>,
@@ -31,7 +31,8 @@ pub(crate) struct Conditions {
     range: Option<Vec<u8>>,
 }
 
-/// The part of a stored response that a request gets.
+/// How a cached response is served to a possibly conditional or range request: in full, as 304 Not Modified, as a byte
+/// range, or as 416 Range Not Satisfiable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Selection {
     Whole,
@@ -59,7 +60,8 @@ impl Conditions {
         self.range.is_some()
     }
 
-    /// Selects what to send of a response whose body has `length` bytes; `None` = that is not known yet.
+    /// Evaluates the request's conditional and `Range` headers against a cached response, and returns whether to send a
+    /// 304, a range or the whole response. `length` is the size of the body in bytes; `None` if it is not known yet.
     pub(crate) fn select(&self, response: &Head, length: Option<u64>) -> Selection {
         if matches!(response.status(), 200..300) && self.is_not_modified(response) {
             return Selection::NotModified;
@@ -84,7 +86,8 @@ impl Conditions {
         }
     }
 
-    /// Evaluates `If-Range`, which requires a strong validator (RFC 9110 §13.1.5).
+    /// Whether the request's `If-Range` condition, if any, holds for the cached response, so that a range may be
+    /// served. It requires a strong validator (RFC 9110 §13.1.5).
     fn allows_range(&self, response: &Head) -> bool {
         match self.if_range.as_deref() {
             None => true,
@@ -97,8 +100,8 @@ impl Conditions {
 }
 
 impl Selection {
-    /// Turns a copy of the stored response's head into the head for this selection. Returns the bytes of the body that
-    /// follow it.
+    /// Converts a copy of the cached response's head to the head of the selected response, such as a 304 or a range
+    /// response. Returns the byte range of the cached body to send after it.
     pub(crate) fn apply(self, head: &mut Head) -> Range<u64> {
         match self {
             Selection::Whole => 0..u64::MAX,
@@ -132,7 +135,8 @@ impl Selection {
     }
 }
 
-/// Selects a single byte range. Returns `None` for several ranges or an invalid one, which get the whole response.
+/// Parses a `Range` header with a single byte range, for a body of `length` bytes. Returns `None` if it has several
+/// ranges or is invalid, in which case the whole response is sent.
 fn select_range(header: &[u8], length: u64) -> Option<Selection> {
     let (unit, range) = std::str::from_utf8(header).ok()?.split_once('=')?;
     let (first, last) = range.trim().split_once('-').filter(|_| unit.eq_ignore_ascii_case("bytes"))?;

@@ -2,24 +2,27 @@
 
 use flotilla_http::head::Head;
 
-/// The value of a number of seconds that is too large to represent (RFC 9111 §1.2.2).
+/// The value used in place of a `delta-seconds` value, such as `max-age`, that is too large to represent (RFC 9111
+/// §1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;
 
 /// The cache directives of a response that apply to a shared cache. Durations are in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Directives {
-    /// Whether the directives are from `CDN-Cache-Control`, which replaces both `Cache-Control` and `Expires`.
+    /// Whether the response's cache directives come from `CDN-Cache-Control`, which replaces both `Cache-Control` and
+    /// `Expires`.
     pub(super) is_targeted: bool,
     pub(super) max_age: Option<u64>,
     pub(super) s_maxage: Option<u64>,
     pub(super) stale_while_revalidate: Option<u64>,
     pub(super) stale_if_error: Option<u64>,
     pub(super) public: bool,
-    /// Also set by the form that names headers, as RFC 9111 §5.2.2.7 allows; the same holds for `no_cache`.
+    /// Whether the response has the `private` cache directive. The qualified form, which lists header names, counts
+    /// too, as RFC 9111 §5.2.2.7 allows. The `no_cache` field treats its qualified form the same way.
     pub(super) private: bool,
     pub(super) no_cache: bool,
     pub(super) no_store: bool,
-    /// Also set by `proxy-revalidate`.
+    /// Whether the response has the `must-revalidate` or the `proxy-revalidate` cache directive.
     pub(super) must_revalidate: bool,
     pub(super) must_understand: bool,
 }
@@ -59,7 +62,8 @@ impl Directives {
     }
 }
 
-/// Returns the members of a comma-separated header across all its lines. Commas in quoted strings do not separate.
+/// Returns the elements of a comma-separated header, across all its lines. A comma inside a quoted string is not a
+/// separator.
 pub(super) fn list<'a>(head: &'a Head, name: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     head.get_all_named(name).flat_map(split_list)
 }
@@ -85,14 +89,15 @@ pub(super) fn parse_seconds(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
 }
 
-/// Splits a directive into its name and its value, without any parameters after a semicolon.
+/// Splits a `Cache-Control` directive into its name and its value, dropping any parameters after a semicolon.
 fn split_directive(directive: &[u8]) -> (&[u8], &[u8]) {
     let directive = &directive[..memchr::memchr(b';', directive).unwrap_or(directive.len())];
     let end = memchr::memchr(b'=', directive).unwrap_or(directive.len());
     (directive[..end].trim_ascii(), directive.get(end + 1..).unwrap_or_default().trim_ascii())
 }
 
-/// Whether a directive is a member of a structured dictionary (RFC 9651 §3.2), with an integer where one is required.
+/// Whether a cache directive is valid as a member of a structured field dictionary (RFC 9651 §3.2), and has an integer
+/// value if it requires one.
 fn is_structured_member(directive: &[u8]) -> bool {
     let (name, value) = split_directive(directive);
     let is_key = name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"_-.*".contains(byte));

@@ -1,4 +1,4 @@
-//! A request to a target whose response may be stored, and which concurrent requests for the same URL wait for
+//! An upstream request whose response may be cached. Concurrent requests for the same URL wait for that response
 //! (collapsed requests, RFC 9111 §4).
 
 use std::sync::Arc;
@@ -21,26 +21,29 @@ use crate::runtime::clock::millis;
 /// How long requests for a URL do not wait for each other after it had an uncacheable response, in milliseconds. A
 /// cacheable response ends this at once.
 const UNCACHEABLE_MILLIS: u64 = 60_000;
-/// Maximum number of purged tags that a fetch remembers until its response shows whether it has one. Beyond that, the
-/// response is not stored.
+/// Maximum number of purged cache tags that an in-progress upstream fetch records, to compare them with the tags of its
+/// response. If more tags are purged during the fetch, the response is not stored.
 const PURGED_TAGS_MAX: usize = 256;
 
-/// What the requests that wait for a fetch learn about it.
+/// The outcome of an upstream request for a cache miss, as reported to the concurrent requests that wait for the same
+/// response.
 #[derive(Clone)]
 pub(crate) enum Outcome {
     Pending,
-    /// The response is fresh, and may be served to the waiting requests that it is for.
+    /// The response fetched from the upstream is fresh, and may be served to the matching requests that are waiting for
+    /// the same URL.
     Shared(Arc<CachedResponse>),
-    /// The response cannot be served to other requests.
+    /// The fetched response cannot be shared with other requests that are waiting for the same URL.
     Private,
-    /// The target responded with a server error that may be replaced by a stale response.
+    /// The upstream responded with a server error, in place of which a stale cached response may be served
+    /// (`stale-if-error`).
     ServerError,
     Unreachable,
-    /// The fetch ended without a result, because its client disconnected.
+    /// The cache's upstream fetch ended without a result, because the client whose request started it disconnected.
     Abandoned,
 }
 
-/// A request as the cache sees it.
+/// The properties of a request that are used to look it up in the cache.
 #[derive(Clone, Copy)]
 pub(crate) struct Lookup<'a> {
     pub(crate) policy: &'a Arc<CachePolicy>,
@@ -51,36 +54,41 @@ pub(crate) struct Lookup<'a> {
     pub(crate) now: u64,
 }
 
-/// Whether a request that misses the cache shares its request to a target with others.
+/// Whether a request that misses the cache shares one upstream fetch with concurrent requests (request collapsing).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Collapse {
     Never,
-    /// The request waits for an existing fetch, but no other request waits for its own, which asks for a range.
+    /// The request may wait for a concurrent upstream fetch of the same URL, but no other request may wait for its
+    /// fetch, because it is a range request.
     OnlyJoin,
-    /// Requests wait for each other if they agree in these headers, by which the responses are known to vary.
+    /// Concurrent cache misses for a URL share one upstream request if they have the same values for these request
+    /// headers, which are known from the `Vary` header of the URL's responses.
     By(Vary),
 }
 
 /// How a request that has missed the cache gets its response.
 pub(crate) enum Start {
-    /// A fresh response has been stored since the lookup.
+    /// A fresh response has been stored in the cache since the request's lookup missed.
     Stored(Arc<CachedResponse>),
     Join(watch::Receiver<Outcome>),
     Fetch(Fetch),
 }
 
-/// A partition's record of a [`Fetch`].
+/// A cache partition's record of an upstream request in progress (a [`Fetch`]), through which other requests can wait
+/// for the same response.
 pub(super) struct Registration {
     outcome: watch::Receiver<Outcome>,
     selector: Arc<[u8]>,
     requested_at: u64,
-    /// The request headers that another request must agree in to wait for this fetch; `None` = none may wait.
+    /// The `Vary` header values that another request must match to wait for this upstream fetch instead of starting its
+    /// own (request collapsing); `None` = no request may wait for it.
     joinable_by: Option<Vary>,
-    /// The tags that were purged since the fetch began; `None` if its response must not be stored at all.
+    /// The cache tags that were purged since this upstream request began; `None` if its response must not be cached at
+    /// all.
     purged_tags: Option<Vec<String>>,
 }
 
-/// A request to a target that is in progress, until its response has been stored or discarded.
+/// An upstream request that the cache makes after a miss. It lasts until its response has been stored or discarded.
 pub(crate) struct Fetch {
     partition: Arc<Partition>,
     policy: Arc<CachePolicy>,
@@ -92,7 +100,8 @@ pub(crate) struct Fetch {
 }
 
 impl Registration {
-    /// Prevents the response from being stored, and from being served to requests that arrive from now on.
+    /// Cancels caching for this in-progress fetch: its response will not be stored, nor served to requests that arrive
+    /// from now on.
     pub(super) fn cancel(&mut self) {
         (self.joinable_by, self.purged_tags) = (None, None);
     }
@@ -137,8 +146,8 @@ impl Lookup<'_> {
         }
     }
 
-    /// Joins a fetch that is in progress, or begins one. Sets `known` to the response that is stored for the request at
-    /// that moment: an earlier lookup may have found one that has been purged since.
+    /// Joins an in-progress upstream fetch for the request, or starts a new one. Updates `known` to the response that
+    /// is currently cached for the request, because the one that an earlier lookup found may have been purged since.
     pub(crate) fn start(&self, collapse: Collapse, known: &mut Option<Arc<CachedResponse>>) -> Start {
         let partition = self.policy.app.partition.load_full();
         let mut fetches = partition.fetches();
@@ -178,12 +187,13 @@ impl Fetch {
         self.requested_at
     }
 
-    /// The size of the largest body that this fetch can store, in bytes.
+    /// Returns the size in bytes of the largest response body that the cache can store for this upstream request.
     pub(crate) fn body_bytes_max(&self) -> u64 {
         self.policy.config.max_object_size.min(self.partition.body_bytes_max())
     }
 
-    /// Starts a body of `length` bytes, or of unknown length. Returns `None` if the partition has no memory for it.
+    /// Starts buffering a response body for the cache, and returns a writer and a handle to read the body. `length` is
+    /// its size in bytes, if known. Returns `None` if the cache partition has no memory for it.
     pub(crate) fn start_body(&self, length: Option<u64>) -> Option<(FillWriter, Body)> {
         let mut memory = self.partition.budget.reserve(0);
         let writer =
@@ -192,7 +202,8 @@ impl Fetch {
         Some((writer, body))
     }
 
-    /// Creates the response of this fetch, which was received at `now`. `head` must have no hop-by-hop headers.
+    /// Builds the cache entry for the upstream response of this fetch, received at time `now`. The response head `head`
+    /// must have no hop-by-hop headers.
     pub(crate) fn response(
         &self,
         (request, head): (&Head, &Head),
@@ -211,12 +222,13 @@ impl Fetch {
         Arc::new(CachedResponse::new(head, body, metadata))
     }
 
-    /// Wakes the requests that wait for this fetch.
+    /// Publishes the outcome of the cache's upstream fetch, and wakes the requests that are waiting for it.
     pub(crate) fn publish(&self, outcome: Outcome) {
         self.outcome.send_replace(outcome);
     }
 
-    /// Stores a response with its complete body, unless it has been purged since the fetch began.
+    /// Stores a response and its complete body in the cache, unless a matching purge has happened since the upstream
+    /// request began.
     pub(crate) fn store(self, response: &CachedResponse, body: Bytes) {
         let mut stored = CachedResponse::new(&response.head, Body::Complete(body), response.metadata.clone());
         stored.memory = Some(self.partition.budget.reserve(stored.overhead()));
@@ -242,7 +254,8 @@ impl Fetch {
         });
     }
 
-    /// Records that the response cannot be stored, and removes the stale one that it supersedes.
+    /// Records that the fetched response is not cacheable, and removes the stale cached response `superseded`, if there
+    /// is one.
     pub(crate) fn mark_uncacheable(self, superseded: Option<&Arc<CachedResponse>>, now: u64) {
         self.publish(Outcome::Private);
         let resource = self.partition.peek(&self.key);

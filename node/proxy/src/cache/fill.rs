@@ -1,7 +1,9 @@
-//! A response body that one task receives from a target while any number of clients read it, each at its own pace.
+//! A response body that one task receives from an upstream target while any number of clients read it, each at its own
+//! pace.
 //!
-//! A body is kept whole so that it can be stored. If it turns out to be too large for that, only the part between its
-//! slowest reader and its end is kept, and the task waits for that reader unless it has stalled.
+//! The whole body is buffered so that it can be stored in the cache. If it turns out to be too large to cache, only the
+//! bytes that the slowest client has not read yet are buffered, and the task waits for that client unless it has
+//! stalled.
 
 use std::{
     collections::VecDeque,
@@ -16,57 +18,67 @@ use slab::Slab;
 
 use super::{memory::Reservation, response::Body};
 
-/// How many bytes of a body that is too large to store may be received ahead of its slowest reader.
+/// For a response body that is too large to cache, how many bytes may be received from the target ahead of the slowest
+/// client that is reading it.
 const WINDOW_BYTES: u64 = 256 * 1024;
-/// The memory that a part of a body takes besides its bytes. It limits a body that arrives in very small parts.
+/// The memory overhead that is counted for each chunk of a cached body, in bytes. It bounds the memory used by a body
+/// that arrives in very small chunks.
 const CHUNK_OVERHEAD_BYTES: u64 = 96;
-/// The offset of a reader that gets no more of the body, because it has stalled the others.
+/// The sentinel read offset of a client that was detached from a shared response body because it stalled the other
+/// clients. It receives no more of the body.
 const DETACHED: u64 = u64::MAX;
 
 pub(crate) struct Fill(Mutex<State>);
 
 struct State {
-    /// The received parts of the body that are still needed, each with its offset in the body.
+    /// The received chunks of the response body that clients or the cache still need, each with its offset in the body.
     chunks: VecDeque<(u64, Bytes)>,
     received: u64,
-    /// The largest body that can be stored, in bytes; `None` once it is known that this one cannot.
+    /// Maximum size of a cacheable response body, in bytes; `None` once it is known that this response cannot be
+    /// cached.
     bytes_max: Option<u64>,
-    /// The trailers of a complete body, or the error that ended it; `None` until it ends.
+    /// The trailers of a completely received response body, or the error that ended the body; `None` while it is still
+    /// being received.
     end: Option<Result<Bytes, BodyError>>,
-    /// The offset that each reader needs next, and its waker if it waits.
+    /// For each client that reads the shared response body: the body offset that it needs next, and its waker if it is
+    /// waiting for more data.
     readers: Slab<(u64, Option<Waker>)>,
     writer: Option<Waker>,
     memory: Reservation,
 }
 
-/// The receiving side of a [`Fill`]. If it is dropped before the body has ended, the readers get an error.
+/// The handle through which a response body from the upstream is written into a [`Fill`]. If it is dropped before the
+/// body has ended, the readers get an error.
 pub(crate) struct FillWriter(Arc<Fill>);
 
-/// Who needs the rest of a body that is being received.
+/// Whether the rest of a response body that is being fetched for the cache is still needed, and whether by clients or
+/// only by the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Demand {
     Readers,
-    /// No client reads the body, but it can be stored.
+    /// No client is reading the response body, but it is still needed because it can be stored in the cache.
     OnlyCache,
-    /// No more can be buffered until the slowest reader has passed `offset`.
+    /// The buffer for the upstream response body is full. Reading resumes once the slowest client has read past the
+    /// body offset `offset`.
     Blocked {
         offset: u64,
     },
     None,
 }
 
-/// A complete body, whose memory is accounted for as long as anything refers to it.
+/// A complete response body in the cache. It counts against the cache's memory budget for as long as anything refers to
+/// it.
 struct StoredBody {
     bytes: Vec<u8>,
     _memory: Reservation,
 }
 
-/// Reads a range of a cached response's body, which may still be arriving.
+/// A reader for a byte range of a cached response's body, which may still be arriving from the upstream.
 #[derive(Default)]
 pub(crate) struct BodyCursor {
-    /// The bytes that are available now.
+    /// The bytes of the cached response's body that can be read without waiting.
     bytes: Bytes,
-    /// Where further bytes come from; `None` = `bytes` are the last ones.
+    /// The reader for the rest of the cached response's body; `None` if no more data follows `bytes`.
     rest: Option<FillReader>,
     trailers: Bytes,
 }
@@ -96,7 +108,8 @@ impl State {
         self.buffered() + self.chunks.len() as u64 * CHUNK_OVERHEAD_BYTES
     }
 
-    /// Drops the parts of a body that cannot be stored once all readers have passed them.
+    /// Frees the buffered chunks of a response body that all readers have already read. Does nothing while the body may
+    /// still be stored in the cache.
     fn trim(&mut self) {
         if self.bytes_max.is_some() {
             return;
@@ -111,7 +124,8 @@ impl State {
 }
 
 impl FillWriter {
-    /// Starts a body that is stored if it has at most `bytes_max` bytes, and if `memory` can grow to hold it.
+    /// Creates the writer for a response body that is being received. The body is cached only if it has at most
+    /// `bytes_max` bytes and the reservation `memory` can grow to hold it.
     pub(super) fn new(memory: Reservation, bytes_max: u64) -> FillWriter {
         FillWriter(Arc::new(Fill(Mutex::new(State {
             chunks: VecDeque::new(),
@@ -128,12 +142,14 @@ impl FillWriter {
         Body::Streaming(Arc::clone(&self.0))
     }
 
-    /// Whether the body received so far can be stored.
+    /// Whether the response body received so far can still be stored in the cache.
     pub(crate) fn is_storable(&self) -> bool {
         self.0.state().bytes_max.is_some()
     }
 
-    /// Returns who needs the rest of the body. The task is woken when that may have changed.
+    /// Returns who still needs the rest of a response body that is being read into the cache: clients, only the cache,
+    /// or nobody. It may instead report that a slow client blocks further buffering. The calling task is woken when the
+    /// result may have changed.
     pub(crate) fn demand(&self, cx: &Context<'_>) -> Demand {
         let mut state = self.0.state();
         state.writer = Some(cx.waker().clone());
@@ -148,7 +164,8 @@ impl FillWriter {
         }
     }
 
-    /// Fails the slowest readers of a blocked body if another one waits for more. A single reader is left to its timeout.
+    /// Fails the slowest clients of a response body whose buffer is full, if another client is waiting for more of that
+    /// body. A client that delays no other is left to its own timeout.
     pub(crate) fn detach_stalled_readers(&self) {
         let state = &mut *self.0.state();
         let Some(first_end) = state.chunks.front().map(|(offset, bytes)| offset + bytes.len() as u64) else {
@@ -174,8 +191,9 @@ impl FillWriter {
         state.wake_readers();
     }
 
-    /// Joins the parts of a completely received body, and returns it if it can be stored. The readers see its end only
-    /// after [`FillWriter::finish`], so that a client's next request finds it in the cache.
+    /// Concatenates the chunks of a fully received response body, ending with `last`, and returns the body if it can be
+    /// stored in the cache. Clients reading the body see its end only after [`FillWriter::finish`], so that their next
+    /// request finds the response in the cache.
     pub(crate) fn join(&self, last: &[u8]) -> Option<Bytes> {
         let state = &mut *self.0.state();
         let length = state.received + last.len() as u64;
@@ -187,7 +205,8 @@ impl FillWriter {
         Some(Bytes::from_owner(StoredBody { bytes, _memory: state.memory.take() }))
     }
 
-    /// Ends the body. `whole` is the result of [`FillWriter::join`], which then replaces the parts.
+    /// Marks the response body as complete. `whole`, if given, is the contiguous body returned by [`FillWriter::join`],
+    /// and replaces the chunks received so far.
     pub(crate) fn finish(self, whole: Option<Bytes>, trailers: &[u8]) {
         let mut state = self.0.state();
         if let Some(whole) = whole {
@@ -212,8 +231,9 @@ impl AsRef<[u8]> for StoredBody {
 }
 
 impl BodyCursor {
-    /// Starts reading the bytes of `body` in `range`, which may reach beyond its end. Returns `None` if the body has
-    /// failed, or if it cannot be stored, so that its start may be gone.
+    /// Starts reading the bytes of a cached `body` in `range`, which may extend beyond the body's end. Returns `None`
+    /// if receiving the body has failed, or if the body cannot be stored, in which case its first bytes may already
+    /// have been discarded.
     pub(crate) fn new(body: &Body, range: Range<u64>) -> Option<BodyCursor> {
         match body {
             _ if range.is_empty() => Some(BodyCursor::default()),
@@ -231,7 +251,7 @@ impl BodyCursor {
         }
     }
 
-    /// Waits until bytes are available or the body has ended.
+    /// Waits until more bytes of the cached response body can be read, or the body has ended.
     pub(crate) fn poll_bytes(&mut self, cx: &Context<'_>) -> Poll<Result<(), BodyError>> {
         let Some(FillReader { fill, slot, range }) = self.rest.as_mut().filter(|_| self.bytes.is_empty())
         else {
@@ -278,7 +298,7 @@ impl BodyCursor {
         self.bytes.advance(n);
     }
 
-    /// Whether [`BodyCursor::bytes`] are the last ones.
+    /// Whether the cached body ends with the bytes that [`BodyCursor::bytes`] currently returns.
     pub(crate) fn is_end(&self) -> bool {
         self.rest.is_none()
     }

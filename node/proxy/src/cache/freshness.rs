@@ -7,24 +7,26 @@ use flotilla_http::head::Head;
 use super::directives::{self, Directives};
 use crate::{config::CacheConfig, runtime::clock::millis};
 
-/// A response without an explicit lifetime stays fresh for the time since its last modification divided by this number
-/// (RFC 9111 §4.2.2).
+/// Divisor for heuristic freshness: a response without an explicit lifetime stays fresh for the time since its last
+/// modification divided by this number (RFC 9111 §4.2.2).
 const HEURISTIC_DIVISOR: u64 = 10;
 
-/// The media types of responses that have no end, and whose start is of no use to a later client.
+/// The media types of endless streaming responses, which are not worth caching because a later client has no use for
+/// the start of the stream.
 const STREAM_TYPES: [&[u8]; 3] = [b"text/event-stream", b"multipart/x-mixed-replace", b"application/grpc"];
 
-/// How much a request reveals about its client. The more it does, the more explicit a response must be to be shared.
+/// The kind of client credentials that a request carries, from least to most identifying. The more identifying they
+/// are, the more explicitly the response must allow shared caching.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Credentials {
     #[default]
     None,
     Cookie,
-    /// The request has `Authorization`, or has passed a check that may have identified its client.
+    /// The request has an `Authorization` header, or has passed an access check that may have identified its client.
     Authenticated,
 }
 
-/// The properties of a request that limit whether its response is stored.
+/// The properties of a request that restrict whether its response may be cached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RequestTraits {
     pub(crate) credentials: Credentials,
@@ -32,28 +34,33 @@ pub(crate) struct RequestTraits {
     pub(crate) forbids_storing: bool,
 }
 
-/// For how long a stored response may be served. All times are in milliseconds.
+/// How long a cached response may be served. All times are in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Freshness {
     pub(crate) lifetime: u64,
-    /// The response's age when it was received (RFC 9111 §4.2.3).
+    /// The cached response's age when it was received, in milliseconds (RFC 9111 §4.2.3).
     pub(crate) initial_age: u64,
-    /// How long the response is served stale while it is revalidated (RFC 5861 §3).
+    /// How long the cached response may be served stale while it is revalidated, in milliseconds
+    /// (`stale-while-revalidate`, RFC 5861 §3).
     pub(crate) while_revalidating: u64,
-    /// How long the response is served stale if a target responds with an error (RFC 5861 §4).
+    /// How long the cached response may be served stale if an upstream target responds with an error, in milliseconds
+    /// (RFC 5861 §4).
     pub(crate) if_error: u64,
-    /// How long the response is served stale if no target responds (RFC 9111 §4.2.4).
+    /// How long the cached response may be served stale if no upstream target responds, in milliseconds (RFC 9111
+    /// §4.2.4).
     pub(crate) if_unreachable: u64,
-    /// The most that a request may reveal about its client in order to store the response, or to be served it.
+    /// The highest level of credentials (none, a cookie, or authentication) that a request may carry and still have
+    /// this response stored in the cache, or be served it from the cache.
     pub(crate) credentials_max: Credentials,
 }
 
-/// When a response was received.
+/// When an upstream response was received, and how long after its request. Used to compute the age of a cached
+/// response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Arrival {
-    /// Wall-clock time, in seconds since the Unix epoch.
+    /// The wall-clock time at which the response was received, in seconds since the Unix epoch.
     pub(crate) unix_seconds: u64,
-    /// Time since the request was sent, in milliseconds.
+    /// Time from sending the upstream request to receiving the response, in milliseconds.
     pub(crate) delay: u64,
 }
 
@@ -65,8 +72,8 @@ impl RequestTraits {
     }
 }
 
-/// Returns the freshness of a complete response to a GET request, or `None` if it must not be stored or could never be
-/// used.
+/// Computes how long a complete response to a GET request may be served from the cache. Returns `None` if the response
+/// must not be stored, or could never be served.
 pub(crate) fn evaluate(
     config: &CacheConfig,
     request: RequestTraits,
@@ -137,7 +144,8 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
         || directives::list(response, b"vary").any(|name| name == b"*")
 }
 
-/// Returns the lifetime that a response states, in seconds (RFC 9111 §4.2.1).
+/// Returns the freshness lifetime that a response specifies with `s-maxage`, `max-age` or `Expires`, in seconds (RFC
+/// 9111 §4.2.1).
 fn explicit_lifetime(directives: &Directives, response: &Head, date: u64) -> Option<u64> {
     let expires = response.get_all_named(b"expires").next().filter(|_| !directives.is_targeted);
     // RFC 9111 §5.3: an invalid date is in the past.
@@ -145,7 +153,8 @@ fn explicit_lifetime(directives: &Directives, response: &Head, date: u64) -> Opt
     directives.s_maxage.or(directives.max_age).or_else(|| expires.map(until_expiry))
 }
 
-/// Returns the lifetime of a response that states none, in milliseconds; `None` if it gets none.
+/// Returns the freshness lifetime, in milliseconds, of a response without an explicit expiration time; `None` if no
+/// default or heuristic lifetime applies.
 fn implicit_lifetime(
     config: &CacheConfig,
     directives: &Directives,
@@ -190,7 +199,8 @@ mod tests {
     const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
     const ANONYMOUS: RequestTraits = RequestTraits { credentials: Credentials::None, forbids_storing: false };
 
-    /// Evaluates a response that arrives at [`DATE`]. Its status and its headers are separated by `|`.
+    /// Computes the cache freshness of a test response that arrives at [`DATE`]. In `response`, the status and the
+    /// headers are separated by `|`.
     fn freshness(request: RequestTraits, response: &str) -> Option<Freshness> {
         let (mut head, text) =
             (Head::default(), format!("HTTP/1.1 {}\r\n\r\n", response.replace('|', "\r\n")));

@@ -1,12 +1,14 @@
-//! Identifies cached responses. All responses for one URL are stored under one key, so that a purge or an unsafe request
-//! finds them, and are told apart by a selector and by `Vary`.
+//! Cache keys. All responses for one URL are stored under one key, so that a purge or a request with an unsafe method
+//! finds them all. They are told apart by `Vary` and by a selector: the other properties, such as the route and the
+//! upstream pool, that two requests must share to get the same response.
 
 use flotilla_http::head::{Head, KnownHeader};
 
-/// Number of bytes at the start of a key that identify the app.
+/// Number of bytes at the start of a cache key that identify the app.
 const APP_BYTES: usize = size_of::<u64>();
 
-/// Everything besides the URL and `Vary` that must be equal for two requests to get the same response.
+/// The parts of a cache key other than the URL and the headers named by `Vary`. Two requests can share a cached
+/// response only if these are equal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selector {
     /// The id of the cache policy, which differs between config generations.
@@ -16,7 +18,8 @@ pub(crate) struct Selector {
     pub(crate) is_secure: bool,
 }
 
-/// Appends the key of a URL: the app, the host without its port, the normalised path, and the query with its `?`.
+/// Appends the cache key of a URL to `out`: the app's id, the host without its port, the normalised path, and the query
+/// with its `?`.
 pub(crate) fn write_key(app: u64, authority: &str, [path, query]: [&str; 2], out: &mut Vec<u8>) {
     out.extend_from_slice(&app.to_le_bytes());
     out.extend(host_of(authority).bytes().map(|byte| byte.to_ascii_lowercase()));
@@ -26,7 +29,8 @@ pub(crate) fn write_key(app: u64, authority: &str, [path, query]: [&str; 2], out
     out.extend_from_slice(query.as_bytes());
 }
 
-/// Returns the host, and the path with the query, of a key of the app `app`; `None` for a key of another app.
+/// Splits a cache key into the host and the path with its query. Returns `None` if the key does not belong to the app
+/// with the id `app`.
 pub(crate) fn split_key(key: &[u8], app: u64) -> Option<(&[u8], &[u8])> {
     let url = key.get(APP_BYTES..).filter(|_| key.starts_with(&app.to_le_bytes()))?;
     let end = memchr::memchr(b' ', url)?;
@@ -41,9 +45,10 @@ pub(crate) fn host_of(authority: &str) -> &str {
 }
 
 impl Selector {
-    /// Appends the selector of `request`, which must be as the target receives it. A target may treat two spellings of a
-    /// path or a host differently, and builds links from the forwarded headers, so a client must not be able to store a
-    /// response for others by changing any of them.
+    /// Appends to `out` the secondary cache key (selector) of `request`, which must be in the form that is sent
+    /// upstream. The key includes the exact path, query, `Host` and `X-Forwarded-*` headers other than
+    /// `X-Forwarded-For`. The upstream response may depend on any of them, so a client could otherwise poison the cache
+    /// by varying them.
     pub(crate) fn write(self, request: &Head, out: &mut Vec<u8>) {
         for number in [self.policy, self.route.map_or(0, |route| route as u64 + 1), self.pool as u64] {
             out.extend_from_slice(&number.to_le_bytes());

@@ -6,14 +6,14 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// The memory of one cache partition, in bytes.
+/// The memory budget of one cache partition: the bytes in use and their limit.
 #[derive(Debug, Default)]
 pub(super) struct Budget {
     used: AtomicU64,
     limit: AtomicU64,
 }
 
-/// Memory that counts as used in a [`Budget`] until this value is dropped.
+/// A reservation of HTTP cache memory, which counts as used in a [`Budget`] until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     budget: Arc<Budget>,
@@ -33,7 +33,7 @@ impl Budget {
         self.limit.store(bytes, Relaxed);
     }
 
-    /// Reserves memory even if that exceeds the limit.
+    /// Reserves `bytes` of the cache's memory budget, even if that exceeds the budget.
     pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Reservation {
         self.used.fetch_add(bytes, Relaxed);
         Reservation { budget: Arc::clone(self), bytes }
@@ -41,7 +41,8 @@ impl Budget {
 }
 
 impl Reservation {
-    /// Grows the reservation to at least `bytes`. Returns false, and changes nothing, if that exceeds the budget's limit.
+    /// Grows this cache memory reservation to at least `bytes`. Returns false, and changes nothing, if that would
+    /// exceed the limit of the memory budget.
     pub(super) fn grow_to(&mut self, bytes: u64) -> bool {
         let (more, limit) = (bytes.saturating_sub(self.bytes), self.budget.limit());
         let add = |used: u64| Some(used + more).filter(|used| more == 0 || *used <= limit);
@@ -50,12 +51,12 @@ impl Reservation {
         has_grown
     }
 
-    /// Sets the size of the reservation, even if that exceeds the budget's limit.
+    /// Sets the size of this reservation of cache memory, in bytes, even if that exceeds the memory budget.
     pub(super) fn resize(&mut self, bytes: u64) {
         *self = self.budget.reserve(bytes);
     }
 
-    /// Moves all of the reserved memory into a new reservation.
+    /// Moves all cache memory held by this reservation into a new one, and leaves this one empty.
     pub(super) fn take(&mut self) -> Reservation {
         Reservation { budget: Arc::clone(&self.budget), bytes: std::mem::take(&mut self.bytes) }
     }
@@ -67,7 +68,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Divides `capacity` equally, but gives no share more than its quota. What a quota leaves goes to the other shares.
+/// Divides the HTTP cache's memory, `capacity`, into equal shares, one per entry in `quotas`, but caps each share at
+/// its quota. The capacity that a capped share leaves unused goes to the other shares.
 pub(super) fn divide(capacity: u64, quotas: &[u64]) -> Vec<u64> {
     let mut order: Vec<usize> = (0..quotas.len()).collect();
     order.sort_by_key(|index| quotas[*index]);

@@ -1,7 +1,9 @@
-//! The stored responses of one group of apps, and the requests to targets that may add to them.
+//! A cache partition: the cached responses of one group of apps, and the in-progress upstream fetches that may add to
+//! them.
 //!
-//! A lookup takes only a read lock of the eviction library. Every change holds the lock of the fetches, which orders it
-//! with purges: a response that was requested before a purge is not stored after it.
+//! A lookup takes only a read lock inside the library that implements eviction. Every change holds the lock on the
+//! in-progress fetches, which orders the change relative to purges: a response that was requested before a purge is not
+//! stored after it.
 
 use std::{
     collections::HashMap,
@@ -24,23 +26,24 @@ use super::{
     response::CachedResponse,
 };
 
-/// Maximum number of responses that are stored for one URL. A further one replaces the oldest.
+/// Maximum number of variants (cached responses) that are stored for one URL. Storing another one evicts the oldest.
 const VARIANTS_MAX: usize = 32;
-/// The share of a partition's memory, as a divisor, that is left for responses that are being received, and for evicted
-/// ones that are still being sent. It is also the limit for one response.
+/// `1 / HEADROOM_DIVISOR` of a cache partition's memory is reserved for responses that are still being received, and
+/// for evicted ones that are still being sent. No single response may exceed that amount.
 const HEADROOM_DIVISOR: u64 = 8;
-/// The memory for which a partition gets another shard, each with its own lock. One URL must fit into a shard.
+/// Bytes of memory per shard of a cache partition: a larger partition gets more shards, each with its own lock. All
+/// responses for one URL must fit into a single shard.
 const SHARD_BYTES: u64 = 64 << 20;
-/// The response size that is assumed in order to size the history of evicted keys.
+/// The typical size of a cached response, in bytes. It is used to size the cache's history of evicted keys.
 const TYPICAL_RESPONSE_BYTES: u64 = 8 << 10;
-/// The share of the memory that is kept for responses that have been requested more than once. A scan evicts only the
-/// rest.
+/// The fraction of the cache's memory that is reserved for responses requested more than once. A scan of URLs that are
+/// each requested once can evict only the remainder.
 const HOT_SHARE: f64 = 0.9;
-/// An estimate of the memory that a URL takes besides its key and its responses.
+/// Estimated memory overhead of one URL in the HTTP cache, in bytes, in addition to its key and its responses.
 const RESOURCE_OVERHEAD_BYTES: u64 = 256;
 
 pub(super) type Key = Arc<[u8]>;
-/// The requests to targets that are in progress, by the key of their URL.
+/// The in-flight upstream requests for cache misses, by the cache key of their URL.
 pub(super) type Fetches = HashMap<Key, Vec<Registration>>;
 
 pub(crate) struct Partition {
@@ -49,13 +52,13 @@ pub(crate) struct Partition {
     fetches: Mutex<Fetches>,
 }
 
-/// What the cache knows about one URL.
+/// The cache's state for one URL: its stored response variants, and whether responses have recently been uncacheable.
 #[derive(Clone, Default)]
 pub(crate) struct Resource {
-    /// The stored responses, oldest first.
+    /// The cached responses (variants) for this URL, oldest first.
     pub(super) variants: Vec<Arc<CachedResponse>>,
-    /// Until when responses are expected to be uncacheable, for each kind of [`Credentials`]. Such requests do not wait
-    /// for each other.
+    /// For each kind of [`Credentials`], the time until which responses for this URL are expected to be uncacheable.
+    /// Until then, concurrent requests with such credentials are not collapsed into one upstream request.
     pub(super) uncacheable_until: [u64; 3],
 }
 
@@ -69,7 +72,7 @@ impl Weighter<Key, Arc<Resource>> for ByMemory {
 }
 
 impl Resource {
-    /// Returns the most recent stored response for a request, whether or not it is fresh.
+    /// Returns the most recently cached response that matches a request, whether or not it is fresh.
     pub(crate) fn select(
         &self,
         selector: &[u8],
@@ -79,7 +82,8 @@ impl Resource {
         self.variants.iter().rev().find(|response| response.is_for(selector, request, credentials))
     }
 
-    /// Returns the most recent stored response with this selector, whatever the request headers that it varies by.
+    /// Returns the most recently cached response with the given `selector`, ignoring `Vary`. The selector is a
+    /// secondary cache key that includes the cache policy, route, pool and the exact URL sent to the target.
     pub(crate) fn any_variant(&self, selector: &[u8]) -> Option<&Arc<CachedResponse>> {
         self.variants.iter().rev().find(|response| *response.metadata.selector == *selector)
     }
@@ -123,12 +127,12 @@ impl Partition {
         self.budget.used()
     }
 
-    /// The size of the largest body that the partition stores, in bytes.
+    /// The size of the largest response body that this cache partition stores, in bytes.
     pub(super) fn body_bytes_max(&self) -> u64 {
         (self.budget.limit() / HEADROOM_DIVISOR).min(self.resources.shard_capacity() / 2)
     }
 
-    /// Looks up a URL, which counts as a use of it.
+    /// Looks up the cached responses of a URL, and records the access for the eviction policy.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Arc<Resource>> {
         self.resources.get(key)
     }
@@ -137,7 +141,8 @@ impl Partition {
         self.resources.peek(key)
     }
 
-    /// Removes all responses for a URL, including those that are being fetched (RFC 9111 §4.4).
+    /// Removes all cached responses for a URL, including those that are still being fetched from upstream (RFC 9111
+    /// §4.4).
     pub(crate) fn invalidate(&self, key: &[u8]) {
         let mut fetches = self.fetches();
         fetches.get_mut(key).into_iter().flatten().for_each(Registration::cancel);
@@ -179,7 +184,7 @@ impl Partition {
         }
     }
 
-    /// Removes the responses that retired config generations have stored.
+    /// Removes the cached responses that were stored by config generations that are no longer in use.
     pub(super) fn remove_retired(&self) {
         let is_retired = |response: &Arc<CachedResponse>| response.metadata.policy.strong_count() == 0;
         for (key, _) in self.resources.iter().filter(|(_, resource)| resource.variants.iter().any(is_retired))
@@ -188,7 +193,8 @@ impl Partition {
         }
     }
 
-    /// Changes what is stored for a URL. The caller holds the lock of the fetches.
+    /// Modifies the cached responses of one URL. `_lock` proves that the caller holds the lock on the in-progress
+    /// upstream fetches.
     pub(super) fn update(&self, _lock: &Fetches, key: &Key, change: impl FnOnce(&mut Resource)) {
         let mut resource = self.peek(key).map(Arc::unwrap_or_clone).unwrap_or_default();
         change(&mut resource);

@@ -10,23 +10,26 @@ use super::key::host_of;
 pub struct Purge {
     pub urls: Vec<UrlPattern>,
     pub prefixes: Vec<UrlPattern>,
-    /// Values in the `Cache-Tag` or `Surrogate-Key` header of responses.
+    /// The cache tags to purge. They are matched against the `Cache-Tag` and `Surrogate-Key` headers of cached
+    /// responses.
     pub tags: Vec<String>,
-    /// Whether the responses are only marked stale, so that they can still be revalidated or served stale.
+    /// Whether this is a soft purge, which marks the matching cached responses stale instead of removing them, so that
+    /// they can still be revalidated or served stale.
     pub is_soft: bool,
 }
 
-/// A URL, or the start of one, as clients request it. Its scheme and port do not matter.
+/// A URL or URL prefix to purge from the cache, in the form that clients request. The scheme and port are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UrlPattern {
-    /// The host, in lower case; `None` = any.
+    /// The host that a URL to purge from the cache must have, in lower case; `None` = any host.
     pub(crate) host: Option<String>,
-    /// The path with the query.
+    /// The path of the URL to purge from the cache, including its query.
     pub(crate) path: String,
 }
 
 impl UrlPattern {
-    /// Parses `https://HOST/PATH?QUERY`, or only a path for all hosts. Returns `None` for anything else.
+    /// Parses a URL for a cache purge: either `https://HOST/PATH?QUERY` (or `http://`), or only a path, which matches
+    /// on all hosts. Returns `None` for anything else.
     pub fn parse(text: &str) -> Option<UrlPattern> {
         let text =
             text.split('#').next().filter(|text| !text.contains(|c: char| c.is_control() || c == ' '))?;
@@ -44,7 +47,8 @@ impl UrlPattern {
         })
     }
 
-    /// Splits the pattern's path from its query, which starts with `?` unless it is empty.
+    /// Splits the URL pattern of a cache purge into its path and its query. The query includes the leading `?`, or is
+    /// empty.
     pub(crate) fn path_and_query(&self) -> [&str; 2] {
         self.path.split_at(self.path.find('?').unwrap_or(self.path.len())).into()
     }
@@ -55,7 +59,8 @@ impl UrlPattern {
 }
 
 impl Purge {
-    /// Whether the purge applies to all responses for a URL, whatever their tags.
+    /// Whether this cache purge matches the URL with the given host and path, so that all responses for the URL are
+    /// removed regardless of their tags.
     pub(super) fn matches_url(&self, (host, path): (&[u8], &[u8])) -> bool {
         self.urls.is_empty() && self.prefixes.is_empty() && self.tags.is_empty()
             || self.urls.iter().any(|url| url.has_host(host) && path == url.path.as_bytes())
@@ -65,7 +70,7 @@ impl Purge {
                 .any(|prefix| prefix.has_host(host) && path.starts_with(prefix.path.as_bytes()))
     }
 
-    /// Whether the purge names only complete URLs, whose keys can be looked up without a scan.
+    /// Whether the cache purge lists only complete URLs, whose cache keys can be looked up without a scan.
     pub(super) fn has_only_keys(&self) -> bool {
         let has_only_urls = !self.urls.is_empty() && self.prefixes.is_empty() && self.tags.is_empty();
         has_only_urls && self.urls.iter().all(|url| url.host.is_some())

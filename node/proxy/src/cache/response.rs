@@ -1,4 +1,4 @@
-//! A response in the cache: its head, its body, and what decides whether it may be served.
+//! A cached response: its head, its body, and the data that determines whether it may be served.
 
 use std::sync::{
     Arc, Weak,
@@ -16,38 +16,43 @@ use super::{
     vary::Vary,
 };
 
-/// An estimate of the memory that a stored response takes besides its text: the structures here and in the partition,
-/// and the allocator's overhead.
+/// Estimated memory overhead of one cached response, in bytes: everything besides its head and body, namely its
+/// structures in this module and in the cache partition, and the allocator's overhead.
 const OVERHEAD_BYTES: usize = 768;
-/// The headers that are never stored: those for one client or one proxy (RFC 9111 §3.1), and `Age`, which is computed.
+/// The response headers that are never cached: those specific to one client or one proxy (RFC 9111 §3.1), and `Age`,
+/// which is computed for each response.
 const UNSTORED_HEADERS: [&[u8]; 4] =
     [b"set-cookie", b"age", b"proxy-authenticate", b"proxy-authentication-info"];
-/// The headers that describe the stored bytes, and that a 304 therefore does not update (RFC 9111 §3.2).
+/// The headers that describe the body of a cached response, and that a 304 response therefore does not update (RFC 9111
+/// §3.2).
 const FIXED_HEADERS: [&[u8]; 4] = [b"content-length", b"content-encoding", b"content-range", b"etag"];
 
-/// A response that may be served to other requests than the one that it was sent for.
+/// A response in the HTTP cache, which may be served to requests other than the one that fetched it.
 pub(crate) struct CachedResponse {
-    /// The head, without hop-by-hop headers. It has a `Content-Length` if the body's length is known.
+    /// The cached response's head, without hop-by-hop headers. It has a `Content-Length` if the body's length is known.
     pub(crate) head: Head,
     pub(crate) body: Body,
     pub(crate) metadata: Metadata,
-    /// When a soft purge marked the response stale; `u64::MAX` = never.
+    /// When a soft purge marked the cached response stale instead of removing it; `u64::MAX` = never.
     expired_at: AtomicU64,
-    /// The memory of everything but the body, once the response is in a partition.
+    /// The cache memory reserved for this response, excluding its body; `None` until the response is stored in the
+    /// cache.
     pub(super) memory: Option<Reservation>,
 }
 
 #[derive(Clone)]
 pub(crate) enum Body {
     Complete(Bytes),
-    /// The body is still being received from the target.
+    /// The body of the cached response is still being received from the upstream target.
     Streaming(Arc<Fill>),
 }
 
-/// Which requests a cached response is for, and for how long. Times are those of [`super::AppCache::millis_at`].
+/// The metadata that determines which requests a cached response may be served to, and for how long. Times are on the
+/// clock of [`super::AppCache::millis_at`].
 #[derive(Clone)]
 pub(crate) struct Metadata {
-    /// The policy that stored the response. It is dropped when its config generation is retired.
+    /// The cache policy under which the response was stored. The policy is dropped when its config generation is
+    /// retired.
     pub(super) policy: Weak<CachePolicy>,
     pub(super) selector: Arc<[u8]>,
     pub(crate) vary: Vary,
@@ -57,7 +62,7 @@ pub(crate) struct Metadata {
 }
 
 impl CachedResponse {
-    /// Creates a response from a head that has no hop-by-hop headers.
+    /// Creates a cached response. `head` must have no hop-by-hop headers.
     pub(super) fn new(head: &Head, body: Body, metadata: Metadata) -> CachedResponse {
         let mut stored = head.clone();
         stored.retain(|header| !is_one_of(&header, &UNSTORED_HEADERS));
@@ -73,8 +78,9 @@ impl CachedResponse {
         }
     }
 
-    /// Whether the response is for this request, which has the selector `selector`. A client with credentials gets only
-    /// responses that could have been stored for it, because it may be entitled to another one.
+    /// Whether this cached response may be served for `request`. `selector` is the request's secondary cache key, which
+    /// covers its route, pool and forwarded URL. A request with credentials matches only responses that could have been
+    /// stored for such a request, because its client may be entitled to a different response.
     pub(crate) fn is_for(&self, selector: &[u8], request: &Head, credentials: Credentials) -> bool {
         let Metadata { selector: own, vary, freshness, .. } = &self.metadata;
         **own == *selector && credentials <= freshness.credentials_max && vary.matches(request)
@@ -96,7 +102,7 @@ impl CachedResponse {
         self.expired_at.fetch_min(now, Relaxed);
     }
 
-    /// The length of the body in bytes, if it is known.
+    /// The length of the cached response's body in bytes, if it is known.
     pub(crate) fn length(&self) -> Option<u64> {
         match &self.body {
             Body::Complete(bytes) => Some(bytes.len() as u64),
@@ -117,7 +123,8 @@ impl CachedResponse {
         validators.iter().any(Option::is_some)
     }
 
-    /// Returns the head with the headers of a 304 that has confirmed the response (RFC 9111 §4.3.4).
+    /// Returns the cached response's head, updated with the headers of the 304 response that revalidated it (RFC 9111
+    /// §4.3.4).
     pub(crate) fn updated_head(&self, not_modified: &Head) -> Head {
         let updates = || not_modified.iter().filter(|header| !is_one_of(header, &FIXED_HEADERS));
         let mut head = self.head.clone();
@@ -126,7 +133,7 @@ impl CachedResponse {
         head
     }
 
-    /// Estimates the memory of everything but the body, in bytes.
+    /// Estimates the memory that this cached response uses, excluding its body, in bytes.
     pub(super) fn overhead(&self) -> u64 {
         (OVERHEAD_BYTES
             + self.head.allocated_bytes()
@@ -139,8 +146,8 @@ fn is_one_of(header: &HeaderField<'_>, names: &[&[u8]]) -> bool {
     names.iter().any(|name| header.name.eq_ignore_ascii_case(name))
 }
 
-/// Returns a copy of a head without the bytes of removed headers, and without the framing of the connection that it
-/// arrived on.
+/// Returns a compact copy of a response head for caching: without the leftover bytes of removed headers, and without
+/// the message framing of the connection that it arrived on.
 fn compact(head: &Head) -> Head {
     let (mut text, mut compact) = (Vec::new(), Head::default());
     head.write_status_line(&mut text);

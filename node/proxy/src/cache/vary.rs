@@ -1,10 +1,12 @@
-//! Selects among the stored responses for one URL by the request headers that their `Vary` names (RFC 9111 §4.1).
+//! Selects among the cached responses for one URL, by comparing the request headers listed in each response's `Vary`
+//! header (RFC 9111 §4.1).
 
 use flotilla_http::head::Head;
 
 use super::directives;
 
-/// The request headers that a response depends on, each with its value in the request that it was sent for.
+/// The request headers named in a response's `Vary` header, each with its value in the request that produced the
+/// response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Vary(Vec<Selecting>);
 
@@ -12,7 +14,7 @@ pub(crate) struct Vary(Vec<Selecting>);
 struct Selecting {
     /// The header's name, in lower case.
     name: Vec<u8>,
-    /// The header's normalised value; `None` if the request does not have the header.
+    /// The request's normalised value for a header listed in `Vary`; `None` if the request does not have the header.
     value: Option<Vec<u8>>,
 }
 
@@ -21,7 +23,7 @@ impl Vary {
         Vary::with_names(directives::list(response, b"vary"), request)
     }
 
-    /// Returns the values that the same headers have in another request.
+    /// Returns the values that `request` has for the headers listed in this cached response's `Vary` header.
     pub(crate) fn for_request(&self, request: &Head) -> Vary {
         Vary::with_names(self.0.iter().map(|header| &header.name[..]), request)
     }
@@ -43,7 +45,8 @@ impl Vary {
     }
 }
 
-/// Combines the lines of a request header. Case and spaces are dropped only where they are known to mean nothing.
+/// Joins all values of the request header `name` into one, for comparing requests by `Vary`. Case and whitespace are
+/// normalized only where they are known to be insignificant.
 fn normalized(request: &Head, name: &[u8]) -> Option<Vec<u8>> {
     let mut lines = request.get_all_named(name);
     let mut value = lines.next()?.to_vec();

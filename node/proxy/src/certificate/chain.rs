@@ -17,7 +17,7 @@ use x509_parser::{
 use super::pem::Pem;
 use crate::secret::Secret;
 
-/// Parses a chain and its key from a single PEM text. `name` is used in error messages.
+/// Parses a certificate chain and its private key from a single PEM text. `name` is used in error messages.
 pub(crate) fn parse(name: &str, pem: &Secret<Vec<u8>>) -> Result<CertifiedKey, String> {
     let pem = Pem::parse(Path::new(name), pem)?;
     let ChainAndKey { leaf, others, key, .. } = assemble(&pem, &pem, &crate::certificate::provider())?;
@@ -93,7 +93,7 @@ pub(crate) struct ParsedCertificate {
     pub(crate) der: CertificateDer<'static>,
     /// The certificate's DER-encoded subject name.
     subject: Vec<u8>,
-    /// The DER-encoded issuer name.
+    /// The certificate's DER-encoded issuer name.
     issuer: Vec<u8>,
     /// The DER-encoded `SubjectPublicKeyInfo`.
     public_key: Vec<u8>,

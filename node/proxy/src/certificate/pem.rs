@@ -53,7 +53,7 @@ struct Item {
 enum Kind {
     Certificate,
     Key,
-    /// A private key that is encrypted with a passphrase.
+    /// A PEM or DER object that is a private key encrypted with a passphrase.
     EncryptedKey,
     /// A private key in the format of OpenSSH.
     SshKey,
@@ -291,8 +291,8 @@ fn der_length(der: &[u8]) -> Option<usize> {
     Some(2 + count + length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
 }
 
-/// Detects the kind of a DER object from the first element of its SEQUENCE. That is a version, or another SEQUENCE
-/// which begins with a version (RFC 5280 §4.1) or with an algorithm OID (RFC 5958 §3).
+/// Detects the kind of a DER object from the first element of its outer SEQUENCE. That element is either a version
+/// number, or a nested SEQUENCE that begins with a version (RFC 5280 §4.1) or an algorithm OID (RFC 5958 §3).
 fn detect_kind(der: &[u8]) -> Option<Kind> {
     let header_len = |der: &[u8]| -> Option<usize> {
         let long = usize::from(der.get(1)? & 0x7f);

@@ -50,7 +50,7 @@ struct Index {
     removed: HashMap<String, Arc<Entry>>,
 }
 
-/// Candidate certificates for a host, each with its selection priority.
+/// The TLS certificates that could be served for a host name, each with its selection priority.
 pub type Ranked = Vec<(Rank, Arc<Entry>)>;
 
 impl Entry {
@@ -160,7 +160,7 @@ impl Store {
         self.read().in_order.values().take(count).cloned().collect()
     }
 
-    /// All hosts and wildcards that have a certificate.
+    /// Returns all host names and wildcards for which the store has a TLS certificate.
     pub(crate) fn hosts(&self) -> Vec<String> {
         self.read().by_host.keys().cloned().collect()
     }

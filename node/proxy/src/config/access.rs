@@ -13,7 +13,8 @@ pub struct AccessConfig {
     pub allow: Vec<IpNet>,
     /// Client networks that are denied, even if `allow` lists them.
     pub deny: Vec<IpNet>,
-    /// HTTP Basic authentication. A request must pass every method that is set.
+    /// Settings for HTTP Basic authentication. If several authentication methods are configured, a request must pass
+    /// all of them.
     pub basic: Option<BasicConfig>,
     /// JWT authentication of HTTP requests.
     pub jwt: Option<JwtConfig>,

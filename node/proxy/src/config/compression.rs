@@ -8,7 +8,8 @@ pub use flotilla_spec::ContentCoding;
 pub struct CompressionConfig {
     /// Compression level of gzip, from 1 (fast) to 9 (small). The other codings use a level of similar speed.
     pub level: u32,
-    /// The enabled content codings, in the order of preference among those that a client weights equally.
+    /// The enabled content codings, in order of preference. The order decides between codings to which the client's
+    /// `Accept-Encoding` gives the same weight.
     pub codings: Vec<ContentCoding>,
     /// Smallest response to compress, in bytes. A response of unknown length is always compressed.
     pub bytes_min: u64,

@@ -1,4 +1,4 @@
-//! Custom error pages.
+//! Settings of custom error pages, which replace the proxy's default error response bodies.
 
 use std::sync::Arc;
 

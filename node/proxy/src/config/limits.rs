@@ -25,7 +25,8 @@ pub struct Timeouts {
     pub request: Duration,
     /// How long a keep-alive connection may wait for its next request.
     pub idle: Duration,
-    /// How long a response may pause once it has begun: server-sent events, gRPC streams, long downloads.
+    /// How long a response may pause once it has begun. This applies to server-sent events, gRPC streams and long
+    /// downloads, for example.
     pub stream_idle: Duration,
     /// How long a TCP session may stay open while no data moves in either direction.
     pub tcp_idle: Duration,

@@ -12,7 +12,7 @@ pub struct LogConfig {
     /// Fields of JSON and logfmt lines, in this order; empty = all that have a value. If [`LogField::TraceId`] is
     /// listed, a request without trace context starts a new trace.
     pub fields: Vec<LogField>,
-    /// Request headers to include in JSON and logfmt lines, in lower case.
+    /// Lower-case names of the request headers to include in JSON and logfmt access log lines.
     pub headers: Vec<String>,
     /// Fraction of requests and sessions that are logged, from 0 to 1. Failures are always logged.
     pub sample: f64,
@@ -105,7 +105,8 @@ fields! {
     /// The duration in milliseconds, from the request head or the start of the session until the
     /// request or session ended.
     Duration "duration_ms",
-    /// The time from the request head to the response head, in milliseconds.
+    /// The time from receiving the request head until the response head is available (time to first byte), in
+    /// milliseconds.
     FirstByte "first_byte_ms",
     /// The address of the last upstream target that was tried.
     Target "target",

@@ -23,7 +23,7 @@ pub struct PoolConfig {
     pub max_idle: usize,
     /// Number of upstream connections to open in advance, TLS handshake included, per worker and endpoint; 0 = none.
     /// They are replaced as they are used or closed, count towards the idle connection limit `max_idle`, and are only
-    /// for HTTP ports. With HTTP/2 there is one, which all requests share.
+    /// opened for HTTP ports. With HTTP/2, a single connection is opened, which all requests share.
     pub warm: usize,
     /// How long an upstream connection may sit idle before it is closed.
     pub idle_timeout: Duration,
@@ -39,7 +39,7 @@ pub struct PoolConfig {
     pub accepts_any_certificate: bool,
     /// Whether TCP sessions are closed when health checks mark their endpoint down.
     pub closes_sessions: bool,
-    /// The `Host` header of requests to the pool; `None` = that of the client.
+    /// The `Host` header of requests to the upstream pool; `None` = the client's `Host` header is forwarded.
     pub host: Option<String>,
     /// Whether the `Host` header of each request is the address of the target that receives it. Overrides `host`.
     pub sends_target_host: bool,
@@ -126,8 +126,9 @@ pub struct BalanceConfig {
     pub slow_start: Duration,
     /// Whether targets in the zone of this proxy are preferred as long as they can carry the traffic.
     pub zone_aware: bool,
-    /// Percentage of the targets, by weight, that must be available. If fewer are, and there are no backups, all
-    /// endpoints are used, available or not. With 0, the default, an endpoint that fails its check never gets traffic.
+    /// Minimum percentage of the targets, by weight, that must be available. Below it, and if there are no backup
+    /// targets, traffic goes to all endpoints, available or not (Envoy's panic mode). With 0, the default, an endpoint
+    /// that fails its health check never gets traffic.
     pub panic_threshold: u32,
 }
 
@@ -153,10 +154,10 @@ pub struct CheckConfig {
     pub interval: Duration,
     /// How long one health check may take.
     pub timeout: Duration,
-    /// Number of consecutive checks that must pass before an endpoint is marked up again. The very first check alone
-    /// sets the initial state.
+    /// Number of consecutive health checks that must pass before an endpoint is marked healthy again. An endpoint's
+    /// initial state is determined by its first check alone.
     pub rise: u32,
-    /// Number of consecutive checks that must fail before an endpoint is marked down.
+    /// Number of consecutive health checks that must fail before an endpoint is marked down.
     pub fall: u32,
     /// Additional request headers of an HTTP check, as name and value.
     pub headers: Vec<(String, String)>,

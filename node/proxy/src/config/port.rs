@@ -64,17 +64,19 @@ pub struct PortConfig {
     /// Load balancers that are trusted to report the client address in a PROXY header, `X-Forwarded-…` or `Forwarded`.
     /// From other peers, these headers are ignored or replaced.
     pub trusted_proxies: Vec<IpNet>,
-    /// Host names that this app serves on the port, written as in [`super::RouteConfig::hosts`]: the host of an HTTP request
-    /// or the server name of a TLS connection. Other apps may share the port under other names. Empty: the hosts of
-    /// the routes, if every route has some and there is no pool `default`; otherwise every name that no other app
-    /// claims.
+    /// Host names that this app serves on the port, written as in [`super::RouteConfig::hosts`]. They are matched
+    /// against the host of an HTTP request or the server name (SNI) of a TLS connection. Other apps may share the port
+    /// under other names.
+    ///
+    /// If the list is empty, the app serves the hosts of its routes, provided that every route lists hosts and there is
+    /// no pool named `default`. Otherwise an empty list means every name that no other app claims.
     ///
     /// On an HTTP port, a name without a wildcard may have a path prefix, as in `shop.example/api`.
     pub hosts: Vec<String>,
     /// The upstream pool that receives the sessions of a TCP or UDP port; `None` = the pool named `default`.
     pub pool: Option<String>,
-    /// HTTPS port that every request is redirected to, with status 308 and an otherwise unchanged URL. `None` =
-    /// requests are served.
+    /// The HTTPS port to which every request is redirected, with status 308 and an otherwise unchanged URL; `None` = no
+    /// redirect.
     pub redirect_https: Option<u16>,
     /// For UDP: the number of response datagrams expected for each client datagram. Each client datagram is then a
     /// separate request, which ends with its last response. 0 = unknown: all datagrams of a client belong to one
@@ -104,7 +106,7 @@ impl PortConfig {
     }
 
     /// Returns the HTTP/3 port configuration that corresponds to this TCP port, with the same number and settings. The
-    /// TCP port must terminate TLS. An app that has both advertises HTTP/3 on the TCP port with `Alt-Svc`.
+    /// TCP port must terminate TLS. An app that has both ports advertises HTTP/3 on the TCP port with `Alt-Svc`.
     pub fn http3(&self) -> Self {
         let tls = self.tls.as_ref().map(|tls| TlsConfig {
             min_version: TlsVersion::V13,

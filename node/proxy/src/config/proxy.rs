@@ -24,7 +24,8 @@ pub struct ProxyConfig {
     /// Memory that connections may use, in bytes. New connections are rejected once usage reaches 95 % of it, until
     /// usage falls below 90 %. `None`: whatever the machine and the cgroups of this process allow; 0 = no limit.
     pub memory_budget: Option<u64>,
-    /// Memory of the HTTP caches of all apps, in bytes. `None`: 256 MiB, or an eighth of the memory budget if that is less.
+    /// Total memory for the HTTP caches of all apps, in bytes. `None`: 256 MiB, or an eighth of the memory budget if
+    /// that is less.
     pub cache_bytes: Option<u64>,
     /// How long a client may take to send its PROXY header, counted from accept. Applies only to ports that accept one.
     pub proxy_header_timeout: Duration,
@@ -69,9 +70,9 @@ impl Default for ProxyConfig {
 }
 
 impl ProxyConfig {
-    /// Returns the per-client connection limit, and the total number of open connections above which it applies. An
-    /// explicit limit, passed as `set`, always applies; the default limit applies only once half of `max_connections`
-    /// are open.
+    /// Returns the per-client connection limit, and the total number of open connections above which it is enforced.
+    /// `set` is the explicitly configured limit, if any, and is always enforced. The default limit is enforced only
+    /// once half of `max_connections` are open.
     pub fn source_bound(max_connections: usize, set: Option<usize>) -> (usize, usize) {
         let defaults = ProxyConfig::default();
         let total_limit = if max_connections == 0 { defaults.max_connections } else { max_connections };

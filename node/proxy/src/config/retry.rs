@@ -19,7 +19,7 @@ pub struct RetryConfig {
     /// Retry budget: the maximum percentage of the requests of the last ten seconds that may be retries. A few retries
     /// are always allowed.
     pub budget_percent: u32,
-    /// Methods that may be retried even though an endpoint may have processed the request.
+    /// HTTP methods whose requests may be retried even if an upstream endpoint may already have processed them.
     pub methods: RetryMethods,
     /// Hedging of slow requests; `None` = off.
     pub hedge: Option<HedgeConfig>,

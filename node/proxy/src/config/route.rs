@@ -35,7 +35,7 @@ pub struct RouteConfig {
     /// How long a whole request on this route may take; zero = no limit. With `None`, the app's
     /// [`super::Timeouts::request`] applies.
     pub timeout: Option<Duration>,
-    /// Changes to the path before the request goes to an endpoint.
+    /// The route's rewrite of the request path, applied before the request is forwarded upstream.
     pub rewrite: RewriteConfig,
     /// Changes to request headers before the request is forwarded.
     pub request_headers: EditConfig,
@@ -43,11 +43,11 @@ pub struct RouteConfig {
     pub response_headers: EditConfig,
     /// Mirroring of requests to another pool; `None` = off.
     pub mirror: Option<MirrorConfig>,
-    /// Whether the route also matches CONNECT requests (HTTP/1.1). They open a tunnel to the chosen endpoint once it
-    /// accepts. CONNECT needs an upstream and has no path, so this cannot be combined with a path condition, a direct
-    /// response, a redirect or request mirroring.
+    /// Whether the route also matches CONNECT requests (HTTP/1.1). Such a request opens a tunnel to the selected
+    /// endpoint once that endpoint accepts the connection. CONNECT needs an upstream and has no path, so this cannot be
+    /// combined with a path condition, a direct response, a redirect or request mirroring.
     pub connect: bool,
-    /// The app settings that the route overrides or adds to; `None` = none.
+    /// The route's overrides of, and additions to, the app's settings; `None` if it has none.
     pub policy: Option<Box<RoutePolicy>>,
 }
 
@@ -56,7 +56,7 @@ pub struct RouteConfig {
 pub struct RoutePolicy {
     /// The route's own access control, which is applied after the app's.
     pub access: AccessConfig,
-    /// Whether the app's access control does not apply to the route.
+    /// Whether the route is exempt from the app-wide access control.
     pub skips_app_access: bool,
     /// The route's own rate limits, which apply in addition to the app's.
     pub rates: Vec<RateConfig>,
@@ -81,8 +81,8 @@ pub struct RoutePolicy {
 }
 
 impl RoutePolicy {
-    /// Whether the route has security-relevant settings, such as access rules, limits or a CORS policy. If so, a client
-    /// could bypass them with a request that matches a different route.
+    /// Whether the route has security-relevant settings, such as access rules, limits or a CORS policy. A client could
+    /// try to bypass such settings by crafting a request that matches a different route.
     pub(crate) fn is_security_relevant(&self) -> bool {
         let RoutePolicy {
             access,
@@ -192,7 +192,8 @@ pub struct RewriteConfig {
     /// begin with it.
     pub strip_prefix: Option<String>,
     pub add_prefix: Option<String>,
-    /// Regular expression for a part of the path, and its replacement, in which `$1` is the first capture group.
+    /// A regular expression that matches part of the request path, and the replacement text, in which `$1` is the first
+    /// capture group.
     pub replace: Option<(String, String)>,
     /// Whether the rewrites of the path prefix and of the upstream `Host` header are reversed in the `Location` and
     /// `Set-Cookie` headers of responses.
@@ -206,7 +207,8 @@ pub struct EditConfig {
     /// `{client_ip}`, `{host}`, `{method}`, `{path}` and `{scheme}` are replaced with the values of the client's
     /// request.
     pub set: Vec<(String, String)>,
-    /// Headers to add, as name and value. Existing headers of the same name are kept.
+    /// Headers that a route adds to a request or response, as name and value. Existing headers of the same name are
+    /// kept.
     pub add: Vec<(String, String)>,
     /// Names of the headers that a route removes from a request or response.
     pub remove: Vec<String>,

@@ -62,7 +62,7 @@ pub(crate) struct Compiler<'a> {
     pub(crate) zone: Option<&'a str>,
     /// DNS resolver for the host names of upstream targets; `None` = the system's resolver.
     pub(crate) resolver: Option<&'a Arc<Resolver>>,
-    /// Tracks the DNS resolution and health check tasks.
+    /// Tracks the background tasks that resolve and health-check the targets of upstream pools.
     pub(crate) tasks: &'a TaskTracker,
     pub(crate) runtime: &'a tokio::runtime::Handle,
     pub(crate) on_change: OnChange,

@@ -60,8 +60,9 @@ impl ControlState {
     }
 
     /// Detects and corrects differences between the actual and the desired state of ports. `expected` holds the ids of
-    /// the listeners that were active before the workers were queried, and `accepting` the ids on which each worker
-    /// reported accepting connections. Ports that changed in between are left to the next check.
+    /// the listeners that were active before the workers were queried. `accepting` holds, for each worker, the ids of
+    /// the listeners on which it reported accepting connections. Ports that changed in between are left to the next
+    /// check.
     pub(crate) fn repair_drift(
         &mut self,
         expected: &BTreeSet<u64>,
@@ -102,9 +103,9 @@ impl ControlState {
         (drifts, effects)
     }
 
-    /// Returns the digest of what an app actually serves, for detecting config drift: the config generation's own
-    /// digest if all its ports route traffic to it, and otherwise a digest of the configuration that those ports route
-    /// to.
+    /// Returns the digest of the configuration that an app actually serves, for detecting config drift. This is the
+    /// digest of the config generation `entry` if all of its ports route traffic to it, and otherwise a digest of the
+    /// configuration that those ports use instead.
     pub(super) fn served_digest(&self, entry: &GenerationEntry) -> [u8; 32] {
         let own = entry.generation.digest;
         let config = &entry.generation.config;

@@ -505,7 +505,8 @@ impl Port {
         })
     }
 
-    /// Removes an app from the port, without publishing the change to the workers yet.
+    /// Removes an app from the apps that use this listening port. The change is not published to the worker threads
+    /// yet.
     fn remove_owner(&mut self, app: &Arc<str>) {
         let Some(port_owner) = self.owners.remove(app) else { return };
         port_owner.binding.is_removed.store(true, Relaxed);

@@ -21,8 +21,8 @@ use crate::{
     port::{ListenerState, PortBinding, PortBindings},
 };
 
-/// Index of the worker thread that serves all the private loopback listeners through which this node's readiness and
-/// liveness probes reach its apps. One thread is enough, because they have few connections.
+/// Index of the worker thread that serves the private loopback listeners, which this node's readiness and liveness
+/// probes use to reach apps. One thread is enough, because probes open few connections.
 pub(crate) const PROBE_WORKER: usize = 0;
 
 pub(crate) struct ProbeSocket {

@@ -1,4 +1,4 @@
-//! The control state of a proxy that is shutting down: its ports close, but open connections are still served.
+//! Shutdown handling in the proxy's control state: ports are closed, while open connections are still served.
 
 use std::sync::Arc;
 

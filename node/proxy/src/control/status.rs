@@ -1,4 +1,5 @@
-//! The status of generations and ports as reported to callers, and the errors of control operations.
+//! The status of config generations and listening ports that the proxy reports through its API, and the errors of its
+//! control operations.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
@@ -69,7 +70,7 @@ pub enum PrepareError {
     /// port. A retry succeeds once that app no longer uses the port or the name.
     #[error("{0}")]
     Taken(String),
-    /// The port could not be bound.
+    /// The listening port could not be bound.
     #[error("{}", describe_bind_error(*address, *port, *carrier, source, owner.as_deref()))]
     Bind {
         address: IpAddr,

@@ -1,7 +1,7 @@
-//! All disk access to the files that configurations refer to: regular files only, bounded in size and time.
+//! Disk access to the files that configurations refer to. Only regular files are read, with a size limit and a timeout.
 //!
-//! A system call on a hung mount cannot be cancelled. So it runs on another thread, the caller stops waiting after
-//! [`TIMEOUT`], and further operations on that path fail at once until the call has returned.
+//! A system call on a hung mount cannot be cancelled, so each call runs on another thread and the caller stops waiting
+//! after [`TIMEOUT`]. Further operations on that path fail immediately until the call has returned.
 
 use std::{
     cell::{Cell, RefCell},
@@ -76,7 +76,7 @@ pub(crate) fn metadata(path: &Path) -> io::Result<fs::Metadata> {
     with_timeout(path, |path| fs::metadata(path))
 }
 
-/// The paths of the entries of a directory, in no particular order.
+/// Returns the paths of a directory's entries, in no particular order.
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     with_timeout(directory, |directory| fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect())
 }
@@ -111,8 +111,9 @@ pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Resul
     operation(path)
 }
 
-/// Runs `work`, a closure that performs many file operations, on a dedicated thread and without a thread switch per
-/// operation. Returns when it has finished, or when one operation hangs, in which case the next call skips that file.
+/// Runs `work`, a closure with many file operations, on a dedicated thread, which avoids one thread switch per
+/// operation. Returns when `work` has finished or one of its operations hangs. After a hang, the next call skips the
+/// affected file.
 pub(crate) async fn batch(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let (running, mut finished) = tokio::sync::oneshot::channel::<()>();
     let run = move || {

@@ -16,7 +16,7 @@ use crate::{
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
 };
 
-/// A connection that delivers its bytes in fixed-size reads.
+/// A fake connection for fuzzing that returns its bytes in reads of a fixed size.
 struct FragmentedStream<'a>(std::slice::Chunks<'a, u8>);
 
 impl AsyncRead for FragmentedStream<'_> {

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// A router with one route, which sends `/admin` to its own pool.
+/// The router for request path fuzzing. Its only route sends `/admin` to a separate pool.
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {
     let path = Some(PathMatch::Prefix("/admin".to_owned()));
     let route = RouteConfig { path, ..RouteConfig::hosts("admin", ["a"], "admin") };

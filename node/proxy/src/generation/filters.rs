@@ -1,4 +1,5 @@
-//! The WebAssembly filters of generations: their compiled modules, and pre-started instances for the workers.
+//! The WebAssembly filters of the apps' config generations: their compiled modules, and pre-started instances for the
+//! worker threads.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},

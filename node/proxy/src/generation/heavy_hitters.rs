@@ -10,7 +10,7 @@ use std::sync::{
 };
 
 /// Number of client keys that heavy-hitter detection tracks at the same time. Every key with more than 1/33 of the
-/// traffic is among them (Misra and Gries 1982).
+/// traffic is guaranteed to be tracked (Misra and Gries 1982).
 const TRACKED_KEYS: usize = 32;
 /// Maximum number of heavy hitters (client addresses or connections that dominate the traffic). Also sets the
 /// threshold: a heavy hitter has more than 1/8 of the traffic.
@@ -22,8 +22,8 @@ const COUNT_MIN: u64 = 32;
 /// traffic can be treated as an ordinary one again.
 const DECAY_THRESHOLD: u64 = 4096;
 
-/// Tracks which client addresses and connections carry too much of an app's traffic on one port to be a single client
-/// (heavy hitters).
+/// Detects heavy hitters on one port of an app: client addresses and connections that carry too much of the traffic to
+/// represent a single client.
 #[derive(Default)]
 pub(crate) struct HeavyHitters {
     pub(crate) addresses: HeavyHitterSketch,

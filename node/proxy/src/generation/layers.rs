@@ -24,7 +24,7 @@ pub use crate::compat::layers::*;
 /// The body of an HTTP response that passes through a middleware layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LayerBody {
-    /// The endpoint's response body, passed through unchanged.
+    /// The upstream response body, which the middleware layer passes through unchanged.
     Passing,
     /// A response body that a middleware layer supplies in place of the endpoint's.
     Own(Bytes),

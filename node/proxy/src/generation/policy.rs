@@ -64,7 +64,7 @@ pub(crate) struct Policies {
     routes: Vec<Option<Box<Policy>>>,
     /// Whether the app or any route has a CORS policy.
     pub(crate) has_cors: bool,
-    /// The app's cache, if the app or any route has one.
+    /// The app's HTTP cache, if caching is enabled for the app or any of its routes.
     pub(crate) app_cache: Option<Arc<AppCache>>,
 }
 

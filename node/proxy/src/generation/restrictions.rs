@@ -1,4 +1,5 @@
-//! Applies bans, pauses and maintenance to the clients of a port. They never apply to the node's own probes.
+//! Applies client bans, app pauses and maintenance mode to the clients of a port. They never apply to the node's own
+//! health probes.
 
 use std::{net::IpAddr, time::Duration};
 

@@ -14,22 +14,23 @@ use crate::generation::heavy_hitters::HeavyHitters;
 /// Identifies the client of a connection or request for a traffic split.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SplitKey {
-    /// The peer address of the connection, or the client address forwarded by a trusted proxy.
+    /// The client address by which a traffic split chooses between two config generations: the connection's peer
+    /// address, or the address forwarded by a trusted proxy.
     pub(crate) address: SocketAddr,
     pub(crate) kind: AddressKind,
-    /// Whether the choice between two config generations in a traffic split is made for a single HTTP request, on a
-    /// connection that may carry more, rather than for a whole connection.
+    /// Whether the traffic split is choosing a config generation for a single HTTP request rather than for a whole
+    /// connection. The request's connection may carry further requests.
     pub(crate) is_request: bool,
 }
 
-/// The origin of the client address that assigns a client to one side of a traffic split: forwarded by a trusted proxy,
-/// that of the direct peer, or that of a known load balancer.
+/// Where the client address used for a traffic split comes from: forwarded by a trusted proxy, the direct peer's own
+/// address, or a known load balancer's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressKind {
-    /// A client address forwarded by a trusted proxy.
+    /// The client is identified for a traffic split by the address that a trusted proxy has forwarded.
     Forwarded,
-    /// The client is identified for a traffic split by the address of the connection's direct peer: either the client
-    /// itself, or a load balancer that the proxy is not configured to recognize.
+    /// A traffic split identifies the client by the source address of its connection. That address belongs either to
+    /// the client itself, or to a load balancer that the proxy is not configured to recognize.
     Peer,
     /// The source address is that of a known load balancer that did not forward the client's address.
     Balancer,
@@ -40,9 +41,9 @@ impl SplitKey {
         SplitKey { address, kind: AddressKind::Peer, is_request: false }
     }
 
-    /// Returns the key that is hashed to split traffic between two config generations. It is normally the client
-    /// address. For an address that sends a large share of the traffic, it is the address and port; for a single
-    /// connection that does so, it is the per-request value `random`.
+    /// Returns the key that is hashed to split traffic between two config generations. The key is normally the client
+    /// address. If that address sends a large share of the traffic, the key is the address and port. If a single
+    /// connection does, the key is the per-request value `random`.
     fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
         let address = address_bits(self.address.ip());
         if self.kind == AddressKind::Forwarded {

@@ -1,8 +1,9 @@
-//! A generation: one immutable, compiled app, and what each worker derives from it.
+//! A config generation (one immutable, compiled version of an app's configuration), and the state that each worker
+//! derives from it.
 //!
 //! [`Generation`] is shared and never changes. [`LocalGeneration`] is built once per worker, when the first connection
-//! or request there needs it, and holds only `Rc`s and cells. Sessions hold neither of them, only a
-//! [`GenerationGuard`], which is two words and a count.
+//! or request on that worker needs it, and holds only `Rc`s and cells. Sessions hold neither of them, only a
+//! [`GenerationGuard`], which is two words in size and is counted as a user of the generation.
 
 use std::{
     cell::OnceCell,
@@ -76,7 +77,7 @@ pub(crate) struct Generation {
     pub(crate) policies: Policies,
     /// The name of each route and the app settings that it overrides, from which the per-route policies were compiled.
     pub(crate) route_policies: Arc<RouteOverrides>,
-    /// Whether any port has a CA for client certificates.
+    /// Whether any of the app's ports is configured with a CA to verify client certificates.
     pub(crate) verifies_client_certificates: bool,
     /// The listener filters of each port (PROXY header, TLS), in the order of `config.ports`.
     pub(crate) listener_filters: Vec<Option<Arc<ListenerFilters>>>,
@@ -86,7 +87,7 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
-    /// Returns the index of the pool for the TCP or UDP sessions of a port.
+    /// Returns the index of the upstream pool to which a listening port forwards its TCP or UDP sessions.
     pub(crate) fn session_pool(&self, port: &PortConfig) -> Option<usize> {
         self.pools.iter().position(|pool| *pool.name == *port.pool.as_deref().unwrap_or(DEFAULT_POOL))
     }
@@ -264,15 +265,15 @@ pub(crate) struct ActiveConfig {
 /// that had the listener supplies the port settings, and a newer one decides how requests are handled.
 #[derive(Clone)]
 pub(crate) struct RemovedListener {
-    /// The last config generation that had the removed listener. Its settings for the port stay in effect until the
-    /// port closes.
+    /// The app's last config generation that still had this listener. That generation's settings for the port stay in
+    /// effect until the port closes.
     last: Arc<Generation>,
     /// The id of the newer config generation that removed this listener from the app. That generation's request policy
     /// applies to the listener's traffic until the port closes.
     successor: u64,
 }
 
-/// The split of clients between two generations while traffic moves from one to the other.
+/// The split of clients between an app's old and new config generation while traffic moves from one to the other.
 #[derive(Clone)]
 pub(crate) struct TrafficSplit {
     /// Percentage of the clients that go to the newer config generation in a traffic split. The split is stored in that
@@ -342,7 +343,8 @@ impl ActiveConfig {
         self.listener_filters.as_ref()?.tls.as_deref()
     }
 
-    /// Whether some clients are refused before their first request, by their address or their certificate.
+    /// Whether the app can reject a client on this port before its first request, based on the client's IP address or
+    /// TLS certificate.
     pub(crate) fn is_restricted(&self) -> bool {
         self.access_rules.is_some() || self.verifies_clients()
     }

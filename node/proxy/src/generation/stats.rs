@@ -38,7 +38,7 @@ pub struct GenerationStats {
     pub latency: [u64; BUCKETS],
     /// Number of requests that were looked up in the HTTP cache.
     pub cache_lookups: u64,
-    /// Number of requests that were served without a request of their own to a target.
+    /// Number of cache hits: requests that were served without their own request to an upstream target.
     pub cache_hits: u64,
 }
 
@@ -46,7 +46,8 @@ pub struct GenerationStats {
 #[derive(Debug)]
 pub(crate) struct SharedStats {
     forwarded: Box<[Counters]>,
-    /// The counters for the requests that were served from the HTTP cache; empty if the generation has none.
+    /// The counters for the requests that were served from the HTTP cache; empty if the config generation does not use
+    /// the cache.
     cached: Box<[Counters]>,
 }
 

@@ -153,7 +153,8 @@ impl Auth {
         })))
     }
 
-    /// Whether these auth providers were built from access settings equal to the given ones.
+    /// Whether these auth providers were built from access settings equal to `config`, ignoring its IP allow and deny
+    /// lists.
     pub(crate) fn has_config(&self, config: &AccessConfig) -> bool {
         self.config == without_address_rules(config)
     }
@@ -367,7 +368,7 @@ fn reject_token(reason: JwtError, metrics: &AuthMetrics) -> ProxyError {
     ))
 }
 
-/// Builds the 403 for a valid token that lacks a required claim (RFC 6750 §3.1).
+/// Builds the 403 response for a valid JWT that lacks a required claim (RFC 6750 §3.1).
 fn insufficient_claims() -> ProxyError {
     let header_lines =
         format!("WWW-Authenticate: Bearer error=\"insufficient_scope\"\r\n{CONTENT_TYPE_TEXT}");
@@ -390,12 +391,11 @@ fn header_value<'a>(request: &'a Head, name: &str) -> Option<&'a [u8]> {
     request.iter().find(|header| header.name.eq_ignore_ascii_case(name.as_bytes())).map(|header| header.value)
 }
 
-/// The body of the 401 and 403 responses that the proxy generates for missing, invalid or insufficient credentials, and
-/// its `Content-Type` header line.
+/// The body of the 401 and 403 responses that the proxy generates for missing, invalid or insufficient credentials.
 const UNAUTHORIZED_BODY: &[u8] = b"missing, invalid or insufficient credentials\n";
 const CONTENT_TYPE_TEXT: &str = "Content-Type: text/plain\r\n";
 
-/// Builds a 401. `challenge`: a complete `WWW-Authenticate` header line.
+/// Builds a 401 response. `challenge` is a complete `WWW-Authenticate` header line.
 fn unauthorized(challenge: &str) -> ProxyError {
     let header_lines = format!("{challenge}{CONTENT_TYPE_TEXT}").into_bytes();
     ProxyError::from_response(LocalResponse {

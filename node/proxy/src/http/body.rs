@@ -29,9 +29,9 @@ use crate::{
     tcp::socket::LazySocket,
 };
 
-/// Maximum size of a piece of an HTTP body that is copied behind the buffered headers or chunk-size line, so that both
-/// are sent in one plain write. A larger piece is sent without copying, in a vectored write, which costs the kernel
-/// about as much as copying this many bytes.
+/// Maximum size, in bytes, of a piece of an HTTP body that is appended to the buffered headers or chunk-size line, so
+/// that both are sent in one plain write. A larger piece is sent without copying, in a vectored write, whose overhead
+/// in the kernel is about that of copying this many bytes.
 const COPY_MAX: usize = 4 * 1024;
 
 impl BodyIo for LazySocket {
@@ -229,10 +229,11 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
     }
 }
 
-/// The framing of an outgoing body.
+/// The HTTP/1 framing of an outgoing message body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum BodyEncoding {
-    /// No framing: the body has a `Content-Length`, or is delimited by closing the connection.
+    /// The HTTP body is written without chunked encoding: it has a `Content-Length`, or is delimited by closing the
+    /// connection.
     #[default]
     Plain,
     Chunked,
@@ -267,7 +268,8 @@ pub(crate) struct MessageWriter {
     /// Whether buffered writing stops before a large part of the body, so that `splice(2)` can transfer that part
     /// instead.
     yields_to_splice: bool,
-    /// Holds spliced body bytes that have been read from the source but not yet written to the destination.
+    /// The `splice(2)` pipe, which holds body bytes that have been read from the source but not yet written to the
+    /// destination.
     pub(super) pipe: Option<Pipe>,
     /// Number of bytes of the outgoing HTTP message written so far.
     written: u64,
@@ -317,8 +319,8 @@ impl MessageWriter {
         &mut self.prefix
     }
 
-    /// Replaces the head of a request of which nothing has been sent on the current connection. Body bytes that are
-    /// queued after the head are kept.
+    /// Replaces the buffered request head. No part of the request may have been sent on the current connection yet.
+    /// Body bytes that are queued after the head are kept.
     pub(crate) fn replace_request_head(&mut self, request: &Head) {
         let Some(end) = memchr::memmem::find(&self.prefix, b"\r\n\r\n") else { return };
         let mut head = Vec::with_capacity(end);
@@ -416,7 +418,8 @@ impl MessageWriter {
         }
     }
 
-    /// Writes the body to an HTTP/2 or HTTP/3 stream; the head has been sent separately.
+    /// Writes the body of an HTTP message to an HTTP/2 or HTTP/3 stream. The message's headers have already been sent
+    /// separately.
     fn poll_write_frames<S: BodySource, W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,

@@ -51,11 +51,12 @@ pub(super) struct BodyCopy<'a, C> {
 
 #[derive(Default)]
 pub(super) struct CopyState {
-    /// Whether the endpoint ended the response before it was complete.
+    /// Whether the upstream endpoint stopped sending the response before it was complete.
     pub(super) is_truncated: bool,
     /// Whether copying the request and response bodies had to wait for I/O at least once.
     pub(super) has_waited: bool,
-    /// Whether sending the rest of the request body is blocked by the endpoint. Set only once the response is complete.
+    /// Whether sending the rest of the request body is blocked because the upstream endpoint is not accepting more
+    /// data; `None` until the response is complete.
     is_upload_blocked: Option<bool>,
 }
 

@@ -18,7 +18,7 @@ mod encoder;
 
 use encoder::Encoder;
 
-/// How many body bytes are compressed at a time, before the output must be written.
+/// Number of response body bytes that are compressed in one step, after which the compressed output must be written.
 const STEP_BYTES: usize = 32 * 1024;
 
 /// How many body bytes are compressed before the task yields to other connections. This takes a few milliseconds.
@@ -66,7 +66,8 @@ pub(crate) fn negotiate(request: &Head, codings: &[ContentCoding]) -> Option<Con
     (weight(best) > 0).then_some(best)
 }
 
-/// Parses a weight such as `q=0.5`, in thousandths; `None` if the parameter is not a weight.
+/// Parses an `Accept-Encoding` quality value such as `q=0.5`, in thousandths; `None` if the parameter is not a quality
+/// value.
 fn parse_qvalue(parameter: &[u8]) -> Option<u16> {
     let text = parameter.strip_prefix(b"q=").or_else(|| parameter.strip_prefix(b"Q="))?;
     let (integer, fraction) = text.split_first()?;
@@ -174,7 +175,7 @@ fn header_values<'a>(head: &'a Head, name: &'static [u8]) -> impl Iterator<Item 
 /// The compression state of one response.
 pub(crate) struct Compressor {
     encoder: Encoder,
-    /// How many bytes of the compressed output have already been written.
+    /// Number of bytes of the compressor's output that have already been sent.
     sent: usize,
     /// Whether the compressor has flushed all body bytes received so far to its output.
     is_flushed: bool,

@@ -74,8 +74,8 @@ pub(crate) trait Downstream: BodyIo {
     fn send_raw_response(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// A hook that lets a kind of client connection box the large future that handles a request up to its response
-    /// head. By default the future is stored inline in the task.
+    /// Lets an implementation box the large future that processes a request until its response head is available. By
+    /// default the future is stored inline in the client connection's task.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         future
     }
@@ -90,7 +90,7 @@ pub(crate) trait Downstream: BodyIo {
     }
     /// Returns the underlying byte stream for a protocol switch; `None` if this transport cannot switch protocols.
     fn into_stream(self) -> Option<Stream>;
-    /// Returns the socket of a plaintext connection, deregistered from the runtime.
+    /// Converts a plaintext client connection into its TCP socket, deregistered from the async runtime.
     fn into_std(self) -> io::Result<std::net::TcpStream>
     where
         Self: Sized,
@@ -186,7 +186,7 @@ pub(crate) struct Tunnel {
     pub(crate) upstream: UpstreamIo,
     /// Bytes that the endpoint sent immediately after its response head.
     pub(crate) buffered_upstream: Bytes,
-    /// How long the tunnel may be idle before it is closed.
+    /// Idle timeout of the tunnel that the HTTP connection becomes after a protocol upgrade or CONNECT.
     pub(crate) idle_timeout: Duration,
     pub(crate) generation_guard: GenerationGuard,
     pub(crate) in_flight: InFlight,
@@ -217,7 +217,7 @@ pub(crate) struct Connection<C> {
     header_timeout: Duration,
     /// Largest request head, in bytes.
     header_bytes_max: usize,
-    /// Longest request line, in bytes.
+    /// Maximum length of a request line on this client connection, in bytes.
     line_bytes_max: u16,
     /// Maximum number of headers per request.
     headers_max: u8,
@@ -412,8 +412,8 @@ impl<C: Downstream> Connection<C> {
         self.worker.should_drain(self.drain_order) || is_closing()
     }
 
-    /// Counts a request. Returns `true` if it is the last one allowed on this connection. HTTP/2 and HTTP/3 connections
-    /// enforce that limit themselves.
+    /// Counts a request on this client connection, and returns `true` if it is the last one that the per-connection
+    /// request limit allows. Always returns `false` for HTTP/2 and HTTP/3, which enforce that limit elsewhere.
     pub(crate) fn count_request(&mut self) -> bool {
         self.requests += 1;
         self.metrics.started.inc();
@@ -569,7 +569,7 @@ impl<C: Downstream> Connection<C> {
         CloseAction::from(FixedResponse::HEAD_TIMEOUT)
     }
 
-    /// Returns the deadline for a request head that starts now, in milliseconds of the worker's clock.
+    /// Returns the deadline for receiving a request head, counted from now, in milliseconds of the worker's clock.
     pub(super) fn header_deadline(&self) -> u64 {
         self.worker.clock.after(self.header_timeout)
     }

@@ -9,7 +9,7 @@ const SCHEMES: [&[u8]; 4] = [b"NTLM", b"Nego", b"Kerberos", b"CredSSP"];
 
 const AUTHORIZATION: &[u8] = b"authorization";
 
-/// The step of a connection-based authentication handshake that a request carries.
+/// The step of an NTLM or Negotiate handshake that a request's credentials belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Credentials {
     /// The first message of an NTLM or Negotiate handshake, which may be sent on any connection.
@@ -19,7 +19,8 @@ pub(super) enum Credentials {
     Continuation,
 }
 
-/// The connection-based credentials of a request, in `Authorization` or `Proxy-Authorization`.
+/// Returns the request's credentials for a connection-based authentication scheme, such as NTLM or Negotiate, from
+/// `Authorization` or `Proxy-Authorization`.
 #[inline]
 pub(super) fn credentials(request: &Head) -> Option<Credentials> {
     let has_header =

@@ -32,7 +32,7 @@ pub(crate) enum ProxyError {
     AddressDenied,
     Banned,
     Maintenance(Arc<Maintenance>),
-    /// The app is paused, and already holds as many requests as it may.
+    /// The app is paused, and its queue of requests waiting for it to resume is full.
     Paused,
     Unreachable,
     ConnectTimeout,
@@ -47,8 +47,8 @@ pub(crate) enum ProxyError {
     UploadTimeout,
     /// The client has disconnected, so no response is sent.
     ClientDisconnected,
-    /// The request was aborted because all requests and connections that still used its config generation were
-    /// force-closed.
+    /// The request was aborted when the proxy force-closed all remaining requests and connections of its config
+    /// generation.
     Aborted,
     /// A tower middleware layer failed, or made a change to the request or response that is not allowed.
     LayerFailed,
@@ -172,7 +172,7 @@ impl ProxyError {
         ProxyError::LocalResponse(Arc::new(response))
     }
 
-    /// The value of the `Retry-After` header, in seconds; `None` omits it.
+    /// Returns the `Retry-After` value for this error's response, in seconds; `None` omits the header.
     pub(crate) fn retry_after(&self) -> Option<u64> {
         match self {
             ProxyError::ConcurrencyLimited
@@ -205,7 +205,8 @@ impl ProxyError {
         }
     }
 
-    /// The value of the `Connection` header in a local response; `None` omits it.
+    /// Returns the value of the `Connection` header for a response that the proxy generates itself; `None` omits the
+    /// header.
     pub(crate) fn connection_header(is_http10: bool, keep_alive: bool) -> Option<&'static str> {
         match (keep_alive, is_http10) {
             (false, _) => Some("close"),

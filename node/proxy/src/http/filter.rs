@@ -92,7 +92,8 @@ enum NextPart {
 struct BodyState {
     /// Whether the request or response body is passed through the WebAssembly filters.
     is_filtered: bool,
-    /// Body bytes that have passed through all WebAssembly filters, and how many of them were consumed.
+    /// Body bytes that have passed through all WebAssembly filters. The field `consumed` counts how many of them have
+    /// been read.
     output: Vec<u8>,
     consumed: usize,
     /// Whether the whole body has been passed to the first WebAssembly filter in the chain.

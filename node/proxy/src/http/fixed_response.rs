@@ -7,7 +7,7 @@ use flotilla_http::head::MalformedHead;
 use super::{connection::CloseAction, direct_response::LocalResponse, error::ProxyError};
 use crate::port::PathError;
 
-/// A plain-text response with a constant status and body.
+/// A plain-text response with a constant status and body, which the proxy sends before a request has reached an app.
 #[derive(Clone, Copy)]
 pub(crate) struct FixedResponse {
     pub(super) status: u16,

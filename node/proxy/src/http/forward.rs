@@ -81,7 +81,7 @@ pub(crate) struct RequestBuffers {
 /// The per-request state of CORS, JWT authentication, request buffering and `RateLimit` headers.
 #[derive(Default)]
 pub(super) struct RequestPolicyState {
-    /// The request's `Origin` as the client sent it.
+    /// The request's `Origin` header, as the client sent it.
     origin: Option<Box<[u8]>>,
     /// The claims of the request's verified JWT.
     pub(super) claims: Option<Claims>,
@@ -120,7 +120,8 @@ pub(crate) enum KeepAlive {
     Close(CloseAction),
 }
 
-/// The state of a request, from its head to the end of its response. Dropping it records the metrics and the access log.
+/// The state of one proxied HTTP request, from receiving its head to the end of its response. Dropping it records the
+/// metrics and writes the access log record.
 struct Exchange {
     worker_config: Rc<WorkerConfig>,
     /// A guard that keeps the config generation serving this request alive until the request ends.
@@ -128,7 +129,8 @@ struct Exchange {
     /// The request's permit of the app's concurrency limit; `None` if the app has no limit.
     permit: Option<Permit>,
     start: Instant,
-    /// Time from the start of the request to the response head; `None` until then.
+    /// Time from the start of the request until the response head is available (time to first byte); `None` while it is
+    /// not.
     first_byte: Option<Duration>,
     /// Whether the whole response was sent together with its head, so that the request's duration is known without reading
     /// the clock again.
@@ -165,7 +167,7 @@ struct Exchange {
     http3_port: Option<u16>,
     /// The state of this request's WebAssembly filter chain; `None` if the app has no filters.
     filter_chain: Option<Box<FilterChain>>,
-    /// The request's state in the HTTP cache; `None` if neither the app nor any of its routes has one.
+    /// The request's HTTP cache state; `None` if caching is enabled neither for the app nor for any of its routes.
     cache: Option<Box<CacheExchange>>,
     /// Whether a WebAssembly filter may change the length of the response body.
     length_may_change: bool,
@@ -244,7 +246,8 @@ impl Exchange {
         self.route_filters().is_some_and(|route_filters| route_filters.response.modifies("content-encoding"))
     }
 
-    /// Returns the matched route's timeout, rewrite, header changes and mirroring; `None` for most routes.
+    /// Returns the matched route's settings for timeout, path rewrite, header changes and mirroring; `None` if it has
+    /// none, as most routes do.
     fn route_filters(&self) -> Option<&RouteFilters> {
         self.route.and_then(|index| self.worker_config.local.generation.router.route_filters(index))
     }
@@ -496,8 +499,8 @@ fn forward_upstream<C: Downstream>(
     }
 }
 
-/// Adds the cookies that keep a client with its pool and its endpoint. They are added after the cache has stored the
-/// response, because they are for one client.
+/// Adds the sticky session cookies that pin a client to its upstream pool and endpoint. They are added after the cache
+/// has stored the response, because they are specific to one client.
 #[inline]
 fn add_affinity_cookies<C>(
     Connection { worker, client_info, .. }: &Connection<C>,

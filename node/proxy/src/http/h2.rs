@@ -165,7 +165,7 @@ enum GoAwayState {
     AwaitingPingAck(CloseReason),
 }
 
-/// Aborts all streams of the connection.
+/// Aborts all streams of the HTTP/2 client connection.
 impl Drop for Session {
     fn drop(&mut self) {
         self.mux.borrow_mut().abort_streams();
@@ -391,7 +391,7 @@ impl Session {
         }
     }
 
-    /// Spawns a task that handles a new request.
+    /// Spawns a task that handles the request on a new HTTP/2 stream.
     fn spawn_request(&mut self, new_stream: NewStream<RequestBuffers>) {
         let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
         let io = ServerStream::new(&self.mux, &new_stream);

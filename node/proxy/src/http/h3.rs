@@ -46,7 +46,8 @@ use windows::{StreamWindow, WindowShare, Windows};
 
 /// Length of the time window in which a client's cancelled HTTP/3 requests are counted, in milliseconds.
 const CANCEL_WINDOW_MILLIS: u64 = 10_000;
-/// The highest ID of a request stream. A GOAWAY with this ID rejects no request yet (RFC 9114 §5.2).
+/// The highest possible HTTP/3 request stream ID. A GOAWAY with this ID announces a shutdown without rejecting any
+/// request (RFC 9114 §5.2).
 const STREAM_ID_MAX: u64 = (1 << 62) - 4;
 
 /// How long the HTTP/3 server waits for the client to allow it to open its control stream.
@@ -88,7 +89,7 @@ struct Session {
     limits: Http2Limits,
     cancellations: Rc<CancelCounter>,
     read_estimate: Rc<ReadEstimate>,
-    /// The QUIC stream ID that follows that of the last accepted HTTP/3 request.
+    /// The QUIC stream ID of the next HTTP/3 request, after the last one that was accepted.
     next_stream_id: u64,
     state: ConnectionState,
 }
@@ -210,8 +211,8 @@ impl Session {
         .await
     }
 
-    /// Spawns a task that handles a new HTTP/3 request. Once the connection has reached its maximum number of requests,
-    /// returns by how many it exceeds that maximum (see [`ConnectionState::count_request`]).
+    /// Spawns a task that handles a new HTTP/3 request. Returns `None` if the connection is still below its request
+    /// limit, and otherwise the number of requests beyond that limit (see [`ConnectionState::count_request`]).
     fn spawn_request(&mut self, send: SendStream, recv: RecvStream) -> Option<u32> {
         let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
         let header_list_max = usize::try_from(self.limits.header_list_bytes).unwrap_or(usize::MAX);

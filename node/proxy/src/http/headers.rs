@@ -177,7 +177,7 @@ pub(crate) fn host_bytes(head: &Head) -> &[u8] {
     head.authority().or_else(|| head.get(KnownHeader::Host)).unwrap_or_default()
 }
 
-/// The port in the request's host, or the HTTPS default of 443.
+/// Returns the port in the request's host, or 443 (the HTTPS default) if it has none.
 pub(crate) fn https_port_of(head: &Head) -> u16 {
     let host = host_of(head);
     host.rsplit_once(':')
@@ -323,7 +323,7 @@ pub(crate) struct ResponseOptions<'a> {
     pub(crate) upgrade: bool,
     /// Whether the response body is sent to the client with chunked transfer encoding.
     pub(crate) chunked: bool,
-    /// The value of the `Connection` header; `None` omits it.
+    /// The value of the `Connection` header in the response to the client; `None` omits the header.
     pub(crate) connection: Option<&'a str>,
     /// The `Date` header to add to a response if the upstream endpoint sent none (RFC 9110 §6.6.1). If empty, no `Date`
     /// is added, as for an interim response.

@@ -31,8 +31,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// During a lingering close, how long a client that has received everything may continue to send.
 pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
-/// Rate, in bytes per millisecond, at which a slow client is assumed to read response data already acknowledged by TCP,
-/// from its own buffers or those of a load balancer.
+/// Rate, in bytes per millisecond, at which a slow client is assumed to read response data that TCP has already
+/// acknowledged. Such data may still be in the client's own buffers or in those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
 /// During a lingering close, the maximum time that a client gets to read response data that it has already acknowledged
 /// at the TCP level.

@@ -17,7 +17,8 @@ use crate::{generation::state::WorkerConfig, worker::Worker};
 const IN_FLIGHT_MAX: u32 = 64;
 /// Timeout for a mirrored request, from sending it to the end of its response.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of response body bytes that are drained so that the connection can be reused.
+/// Maximum number of body bytes of a mirrored request's response that are read and discarded, so that the upstream
+/// connection can be reused.
 const RESPONSE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The mirror settings of a route: which requests are mirrored, and to which pool.

@@ -31,9 +31,8 @@ const RAPID_RESET_MILLIS: u64 = 500;
 pub(super) struct SharedStreamState {
     /// How many streams are open on the HTTP/2 or HTTP/3 client connection.
     open: Cell<usize>,
-    /// Number of HTTP/2 or HTTP/3 stream resets that are exempt from the limit against rapid reset attacks: one for
-    /// each request that got a response, or was cancelled too late to be part of a flood, since the client last sent
-    /// data.
+    /// Number of HTTP/2 or HTTP/3 stream resets that are exempt from the rapid reset limit. It counts the requests,
+    /// since the client last sent data, that got a response or were cancelled too late to be part of an attack.
     pub(super) reset_credits: Cell<u32>,
     /// Two checkpoints for estimating the age of an HTTP/2 or HTTP/3 stream, the older one first. Each is a time in
     /// milliseconds and the id of the stream that started then; all streams with lower ids are older.
@@ -74,7 +73,8 @@ impl SharedStreamState {
     }
 
     /// Whether a stream started more than [`RAPID_RESET_MILLIS`] ago, so that cancelling it does not count as a rapid
-    /// reset. Ages are approximate: a true result is only guaranteed after twice that time.
+    /// reset attack. Stream ages are approximate, so this is only guaranteed to return `true` once the stream is twice
+    /// that old.
     pub(super) fn is_old(&self, stream: u32, now: u64) -> bool {
         let covers_stream = |(since, id): &(u64, u32)| now >= since + RAPID_RESET_MILLIS && stream <= *id;
         self.checkpoints.get().iter().any(covers_stream)
@@ -200,7 +200,8 @@ impl ConnectionState {
     }
 }
 
-/// Finishes the stream of a request. Returns whether a response was sent to the client.
+/// Finishes the HTTP/2 or HTTP/3 stream of a request in the way that `keep_alive` specifies. Returns whether a response
+/// was sent to the client.
 pub(super) async fn finish_stream<C: Downstream>(
     io: &mut C,
     keep_alive: KeepAlive,

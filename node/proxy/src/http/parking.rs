@@ -40,8 +40,8 @@ use crate::{
 /// number of active clients, but longer than the pauses of a client that sends one request per second: parking and
 /// unparking cost four system calls, an allocation and a task.
 pub(crate) const PARK_AFTER: Duration = Duration::from_secs(2);
-/// Number of open connections on the node above which new keep-alive connections are parked (kept open without a task)
-/// as soon as they are idle, instead of after the usual delay [`PARK_AFTER`].
+/// Number of open connections on the node above which new keep-alive connections are parked as soon as they are idle,
+/// instead of after [`PARK_AFTER`]. A parked connection stays open without a task.
 const EAGER_PARK_THRESHOLD: usize = 512;
 /// How many parked idle connections are resumed before yielding to other tasks.
 const UNPARK_BATCH_SIZE: usize = 256;
@@ -65,7 +65,7 @@ struct Slot {
     parked: Box<ParkedConnection>,
 }
 
-/// The state of a parked (idle, without a task) connection that is needed only to resume it.
+/// The state of a parked connection (one that is idle and has no task) that is needed only when the connection resumes.
 struct ParkedConnection {
     stream: mio::net::TcpStream,
     listener: ListenerRef,
@@ -168,7 +168,7 @@ impl ParkedConnections {
         banned.into_iter().for_each(|key| self.wake(worker, key));
     }
 
-    /// Resumes every parked idle connection in a new task.
+    /// Resumes every parked connection (an idle keep-alive connection without a task) in a new task.
     pub(crate) fn wake_all(&self, worker: &Rc<Worker>) {
         let all: Slab<Slot> = mem::take(&mut *self.slots.borrow_mut());
         all.into_iter().for_each(|(_, slot)| self.deregister_and_unpark(worker, slot));

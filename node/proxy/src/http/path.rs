@@ -11,9 +11,9 @@ use std::borrow::Cow;
 
 use flotilla_http::{byte_set::ByteSet, head::Head};
 
-/// Maximum number of ways in which upstream servers may interpret one path, and maximum total size of the resulting
-/// paths. A path beyond either limit counts as ambiguous: each interpretation is routed, so a short request could
-/// otherwise cost as much as hundreds.
+/// Maximum number of ways in which upstream servers may interpret one request path. A path that exceeds this limit, or
+/// `INTERPRETATION_BYTES_MAX` for the total size of the resulting paths, counts as ambiguous. Each interpretation is
+/// matched against the routes, so without these limits a short request could cost as much as hundreds.
 const INTERPRETATIONS_MAX: usize = 64;
 const INTERPRETATION_BYTES_MAX: usize = 256 * 1024;
 
@@ -21,7 +21,7 @@ const INTERPRETATION_BYTES_MAX: usize = 256 * 1024;
 /// unreserved nor separators: those of RFC 3986 §3.3, and those that browsers send unencoded anyway.
 const RESERVED: &[u8] = b"!$&'()*+,=:@[]^|";
 
-/// The path of a request as the client sent it, while the request head holds the normalised one.
+/// The path of a request as the client sent it, kept because the path in the request head has been normalised.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OriginalPath {
     pub(crate) sent: String,
@@ -76,7 +76,8 @@ pub(crate) fn interpretations(path: &str) -> Option<impl Iterator<Item = String>
     Some(resolve_all(path)?.map(|resolved| resolved.path))
 }
 
-/// Whether any interpretation of the path has a `..` that climbs above its root, and thus out of any prepended prefix.
+/// Whether any upstream server may interpret the request path as having a `..` that climbs above the root, and thus out
+/// of any prefix that the proxy prepends.
 pub(crate) fn escapes_root(path: &str) -> bool {
     count_dot_segments(path) > 0
         && resolve_all(path).is_none_or(|mut all| all.any(|resolved| resolved.escapes_root))
@@ -149,8 +150,8 @@ pub(crate) fn encode_tildes(path: &str) -> impl Iterator<Item = String> {
     escapes.iter().map(|escape| path.replace('~', escape))
 }
 
-/// Returns the other encodings of a normalised request path that a route's path pattern may use: with percent-escapes
-/// in lower case, and with non-ASCII characters decoded.
+/// Returns two alternative spellings of a normalised request path, which a route's path pattern may be written in: one
+/// with percent-escapes in lower case, and one with non-ASCII characters decoded.
 pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
     let (mut lower, mut decoded, mut at) = (String::new(), Vec::new(), 0);
     for (byte, len) in decoded_bytes(normalized) {
@@ -179,7 +180,8 @@ struct ResolvedPath {
 impl Interpretation {
     const NORMAL: Interpretation = Interpretation(0);
 
-    /// Flag for a server that treats `%2F` as a path segment separator.
+    /// A path parsing flag that describes an upstream server that treats `%2F` (an encoded slash) as a path segment
+    /// separator.
     const ENCODED_SLASH: u16 = 1;
     /// A path parsing flag that describes an upstream server that treats `\` in a request path as a segment separator.
     const BACKSLASH: u16 = 1 << 1;
@@ -194,14 +196,15 @@ impl Interpretation {
     const DECODED_PARAMETERS: u16 = 1 << 4;
     /// Flag for an upstream server that percent-decodes the [`RESERVED`] characters when it interprets a request path.
     const DECODE_RESERVED: u16 = 1 << 5;
-    /// Flag for an upstream server that treats `.` and `..` in a request path as ordinary segments.
+    /// Path parsing flag for an upstream server that treats `.` and `..` in a request path as ordinary segments.
     const KEEP_DOTS: u16 = 1 << 6;
     /// Path parsing flag for an upstream server that does not merge repeated slashes.
     const KEEP_EMPTY: u16 = 1 << 7;
     /// Flag for an upstream server that merges repeated slashes in a request path only after resolving dot segments, so
     /// that `..` removes an empty segment.
     const MERGE_LAST: u16 = 1 << 8;
-    /// Flag for an upstream server that treats `name` in the request path `//name/rest` as a host (RFC 3986 §4.2).
+    /// Path parsing flag: the upstream server treats `name` in the request path `//name/rest` as a host (RFC 3986
+    /// §4.2).
     const AUTHORITY: u16 = 1 << 9;
 
     /// Returns flags for the ways in which upstream servers may differ in parsing this request path, such as treating
@@ -319,8 +322,8 @@ fn resolve_all(path: &str) -> Option<impl Iterator<Item = ResolvedPath> + use<>>
         .then(|| subsets.map(move |deviations| Interpretation(deviations).apply(&path)))
 }
 
-/// The segments of a path whose escapes are normalised, split at everything that some server treats as a separator, and
-/// without parameters.
+/// Splits a request path into segments at everything that some upstream server treats as a separator, and strips path
+/// parameters (`;…`) from each. The path's percent-encoding must already be normalised.
 fn finest_segments(path: &str) -> impl Iterator<Item = &str> {
     let segments = path.strip_prefix('/').unwrap_or(path).split(['/', '\\']);
     let segments = segments.flat_map(|part| part.split("%2F")).flat_map(|part| part.split("%5C"));

@@ -95,7 +95,8 @@ impl SecretHeaders {
 /// Changes to the headers of a request or response.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct HeaderEdits {
-    /// Headers to remove. Includes the headers that are set, which are removed first.
+    /// The headers that a route removes from a request or response. Includes those that it sets, because setting a
+    /// header first removes its old values.
     to_remove: Vec<HeaderName>,
     /// The names and values of the headers that a route adds to a request or response.
     to_add: Vec<(Box<str>, Box<str>)>,
@@ -208,7 +209,7 @@ impl HeaderEdits {
     }
 }
 
-/// Checks that a header may be added to a message, and returns its name and value.
+/// Validates the name and value of a header that the configuration adds to a request or response, and returns both.
 pub(crate) fn validate_header(name: &str, value: &str) -> Result<(Box<str>, Box<str>), EditError> {
     parse_editable_name(name)?;
     let is_valid = value.len() <= VALUE_BYTES_MAX
@@ -275,8 +276,8 @@ impl Rewrite {
         self.strip.is_none() && self.add.is_none() && self.replace.is_none()
     }
 
-    /// Applies a route's path rewrite to the normalised request path, and to the path as the client sent it
-    /// (`original`), which is dropped if the two would no longer be equivalent. Rejects a path that an upstream server
+    /// Applies a route's path rewrite to both the normalised request path and `original`, the path as the client sent
+    /// it. `original` is set to `None` if the two would no longer be equivalent. Rejects a path that an upstream server
     /// could resolve to a location outside the new prefix.
     pub(crate) fn apply_normalized(
         &self,

@@ -51,12 +51,12 @@ pub(crate) struct Router {
     by_suffix: HashMap<Box<str>, RuleList>,
     /// Indexes of the routing rules with a trailing wildcard host, keyed by prefix: `api` for `api.*`.
     by_prefix: HashMap<Box<str>, RuleList>,
-    /// Indexes of the routing rules without a host condition.
+    /// Indexes of the HTTP routes that have no host condition.
     any_host: RuleList,
     /// The index of the pool for requests that match no route, if there is one.
     default: Option<usize>,
     accepts_connect: bool,
-    /// Whether any route has a condition that may depend on the path.
+    /// Whether any of the app's routes has a match condition that may depend on the request path.
     depends_on_path: bool,
     /// Whether requests are rate-limited separately for each route. If so, it matters which route a request matches,
     /// even between routes that are otherwise equivalent.
@@ -75,7 +75,8 @@ pub(crate) struct Route<'a> {
 /// The destination of a request: a pool, or a direct response.
 #[derive(Clone, Copy)]
 pub(crate) enum RouteDestination<'a> {
-    /// An upstream pool, identified by its index in the list given to [`Router::compile`].
+    /// The route forwards the request to one upstream pool, identified by its index in the list given to
+    /// [`Router::compile`].
     Pool(usize),
     /// The route forwards the request to one of several upstream pools, chosen by weight.
     Split(&'a Split),
@@ -141,7 +142,7 @@ struct PathCondition {
     spellings: Spellings,
 }
 
-/// Whether a router matches normalised or raw paths.
+/// Whether routes are matched against the normalised request path, or against the raw path as the client sent it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathForm {
     Normalized,

@@ -1,7 +1,7 @@
 //! Forwards the rest of a large request or response body with splice(2), if neither side uses TLS.
 //!
-//! Only long runs of a body of known length are spliced. Everything that must be parsed is read and written by `body`.
-//! The two alternate, because only a real read can distinguish an empty socket from EOF.
+//! Only long stretches of a body of known length are spliced. Everything that must be parsed is read and written by the
+//! `body` module. Splicing alternates with ordinary reads, because only those can distinguish an empty socket from EOF.
 
 use std::{
     io,
@@ -41,7 +41,7 @@ pub(crate) struct RemainingBody<'a> {
     pub(super) received: &'a LocalCounter,
 }
 
-/// Splices one body from a source socket to a destination socket.
+/// Transfers one HTTP body from a source socket to a destination socket with `splice(2)`.
 struct Splice<'a> {
     pipes: &'a PipePool,
     from: &'a TcpStream,

@@ -58,8 +58,8 @@ use replay_body::ReplayBody;
 
 /// The originator of an upstream request: supplies the request body and receives interim (1xx) responses.
 pub(crate) trait RequestSource: BodySource {
-    /// Ready once the originator of the upstream request, such as a client, has stopped waiting for the response.
-    /// Called only while the request body is not being read.
+    /// Returns `Ready` once the originator of the upstream request, such as a client, has stopped waiting for the
+    /// response. Called only while the request body is not being read.
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()>;
     /// Forwards an interim (1xx) response to the originator of the upstream request, such as a client.
     fn send_interim(&mut self, response: &mut Head);
@@ -97,12 +97,12 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) tried: Option<&'a TriedEndpoints>,
     /// Records the attempted endpoints for the access log.
     pub(crate) attempt_log: Option<&'a AttemptLog>,
-    /// The client that owns the upstream connection after an NTLM or Negotiate login. If `None`, such a connection is
-    /// closed.
+    /// The client to which the upstream connection is dedicated after NTLM or Negotiate authentication. If `None`, a
+    /// connection authenticated in that way is closed.
     pub(crate) owner: Option<ConnectionOwner<'a>>,
 }
 
-/// An upstream response whose head has been read. Its body is the next data on the upstream connection.
+/// An upstream response whose head has been read. Its body has yet to be read from the upstream connection.
 pub(crate) struct UpstreamResponse {
     pub(crate) conn: UpstreamConn,
     pub(crate) in_flight: InFlight,
@@ -140,7 +140,7 @@ pub(crate) enum UploadState {
     Sending,
     /// The whole request, including its body, has been sent upstream.
     Done,
-    /// Writing to the endpoint failed. It may still have sent a response.
+    /// Writing the request to the upstream endpoint failed. The endpoint may still have sent a response.
     Aborted,
 }
 
@@ -397,7 +397,7 @@ impl<'a> RetryState<'a> {
         };
     }
 
-    /// Whether to retry the request because of the response status.
+    /// Whether to retry the request because of the status code of the upstream response.
     fn should_retry_status(&self, req: &UpstreamRequest<'_>) -> bool {
         let status = req.response.status();
         // A retry would abandon the connection on which the client is authenticated.
@@ -526,7 +526,8 @@ impl RetryPolicy<'_> {
         self.config.attempts <= 1
     }
 
-    /// Counts the request in the retry budget. Returns 1, the number of the first upstream attempt.
+    /// Counts the request in the retry budget. Always returns 1, the attempt number of the request's first upstream
+    /// attempt.
     fn record_request(&self, worker: &Worker) -> u32 {
         if !self.is_disabled() {
             self.budget.record_request(worker.clock.now());
@@ -574,12 +575,13 @@ impl RetryPolicy<'_> {
 }
 
 impl UpstreamRequest<'_> {
-    /// Whether the whole request is still available to be resent.
+    /// Whether the request can be sent upstream again: it has no body, or none of it has been written yet.
     fn can_resend(&self) -> bool {
         !self.has_body || self.request_writer.bytes_written() == 0
     }
 
-    /// Drops the connection and rewinds the request for the next attempt. Returns whether the connection was multiplexed.
+    /// Drops the upstream connection and rewinds the request so that a retry can send it again. Returns whether the
+    /// connection was HTTP/2.
     fn rewind(&mut self, conn: UpstreamConn) -> bool {
         let was_multiplexed = conn.is_http2();
         if was_multiplexed {

@@ -34,7 +34,7 @@ pub(crate) struct Admission {
     /// Addresses of external load balancers. Each carries many clients, so the connection limit per source address does
     /// not apply to them.
     balancers: ArcSwap<BTreeSet<IpAddr>>,
-    /// When the last warning about the per-source limit was logged, in milliseconds; 0 = never.
+    /// When the last warning about the connection limit per client address was logged, in milliseconds; 0 = never.
     last_warning_millis: AtomicU64,
 }
 
@@ -119,7 +119,7 @@ impl Admission {
 }
 
 impl ConnectionPermit {
-    /// Counts the connection against the per-source limit, once the client address is known.
+    /// Counts the connection against the connection limit per client address, once that address is known.
     pub(crate) fn assign_source(&mut self, source: IpAddr) -> Result<(), LimitReached> {
         let max = self.admission.source_limit(source);
         self.source = Some(self.admission.sources.try_acquire(source, max).ok_or(LimitReached::Source)?);

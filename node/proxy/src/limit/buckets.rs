@@ -16,8 +16,8 @@ pub struct Quota {
     /// The time in which a rate limit replenishes one request. Each request adds this much to the time that its bucket
     /// needs to refill.
     pub interval: u64,
-    /// The burst allowance of a GCRA rate limit, as a time: the burst size times the interval per request. After a
-    /// request, a bucket may need at most this long to refill.
+    /// The burst allowance of a GCRA rate limit, expressed as a duration in nanoseconds: the burst size times the
+    /// interval per request. A request is allowed only if the bucket would then need at most this long to refill.
     pub burst: u64,
 }
 

@@ -93,18 +93,18 @@ pub(crate) enum Check {
 /// Whether a rate limit allows a request, and the state of the request's bucket afterwards.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Decision {
-    /// The time until the request's rate limit bucket is fully replenished, or `Err` with the time until it allows the
-    /// next request; in nanoseconds.
+    /// The outcome of the rate limit check, in nanoseconds: `Ok` with the time until the request's bucket is full again
+    /// if the request is allowed, or `Err` with the time until the next request will be allowed.
     pub(super) debt: Result<u64, u64>,
     pub(super) quota: Quota,
-    /// Whether the request's key displaced another key that was still in use from the rate limiter's full table.
+    /// Whether the rate limiter's table was full, so that a key still in use was evicted to make room for this
+    /// request's key.
     pub(crate) has_evicted: bool,
 }
 
 impl RateLimitId {
     /// Returns the id of a rate limit. `route` is the name of its route, or empty for an app-level limit. `earlier`
-    /// holds the app's preceding rate limiters, which determine the number that distinguishes several limits of one
-    /// route.
+    /// holds the app's rate limiters that precede this one; it is used to number the limits when a route has several.
     pub(crate) fn new(
         app: &Arc<str>,
         route: &str,
@@ -163,8 +163,9 @@ impl RateLimiter {
         }
     }
 
-    /// Whether a client that the rate limit rejects is to be banned. That is not so while a fleet-wide limit is lowered
-    /// because nodes are out of contact, since the client may be within the configured rate.
+    /// Whether clients that this rate limit rejects should be banned. Returns false while a fleet-wide limit is
+    /// temporarily lowered because nodes are out of contact, since a rejected client may then be within the configured
+    /// rate.
     pub(crate) fn bans_clients(&self) -> bool {
         let is_reduced = matches!(&self.store, Store::Shared(buckets) if buckets.is_reduced());
         !self.config.ban_for.is_zero() && !is_reduced
@@ -203,7 +204,7 @@ pub(super) fn shard_index(hash: u64) -> usize {
 
 impl Key<'_> {
     /// Returns the rate limit key in the form in which it is counted: an IPv6 address is reduced to its /64 network,
-    /// because a client has all of that (RFC 6177 §2).
+    /// because a single client can use any address in that network (RFC 6177 §2).
     #[inline]
     pub(crate) fn normalize(self) -> Self {
         match self {

@@ -12,7 +12,7 @@ use std::{
 
 use super::{lock, shared::lease::Lease};
 
-/// A counting semaphore whose limit is passed on each acquire.
+/// A counting semaphore that stores no limit: the caller supplies the limit with each attempt to acquire a permit.
 #[derive(Default)]
 pub(crate) struct Semaphore {
     in_use: AtomicUsize,
@@ -27,7 +27,8 @@ pub(crate) struct Permit(Arc<Semaphore>);
 /// A FIFO queue of requests waiting for capacity. Only the first waiter may acquire a released permit.
 #[derive(Default)]
 pub(crate) struct WaitQueue {
-    /// The number of waiters in the queue, kept in an atomic so that it can be read without locking the queue.
+    /// The length of a concurrency limit's wait queue, kept in an atomic so that it can be read without locking the
+    /// queue.
     length: AtomicUsize,
     state: Mutex<WaitQueueState>,
 }

@@ -41,7 +41,8 @@ pub const MINOR_REPORT_INTERVAL: Duration = Duration::from_millis(120);
 /// into the next report, which is then sent immediately.
 const REPORT_KEYS_MAX: usize = 8192;
 
-/// The state of all limits that one proxy shares with other proxies, and the changes that it has yet to report.
+/// One proxy's state for the rate and concurrency limits that it shares with other proxies, including the usage changes
+/// that it has yet to report.
 pub struct SharedLimits {
     /// How long a request may wait to be allowed or rejected by the node that aggregates fleet-wide limits; unset while
     /// limits are not shared between nodes.
@@ -76,9 +77,9 @@ pub enum Extent {
     Full,
 }
 
-/// The data that a proxy retains after reporting its usage of fleet-wide limits, until the node that aggregates usage
-/// replies. If it is dropped without a reply, its requests are reported again, and the next report must list all
-/// concurrency permits ([`Extent::Full`]).
+/// A proxy's usage report for fleet-wide limits that awaits the aggregating node's reply. If it is dropped without a
+/// reply, its request counts are reported again, and the next report must list all concurrency permits
+/// ([`Extent::Full`]).
 pub struct PendingReport {
     shared: Arc<SharedLimits>,
     rates: Vec<ReportedRate>,
@@ -123,8 +124,8 @@ impl SharedLimits {
         self.changed.notified().await;
     }
 
-    /// Waits until this proxy has allowed requests under a fleet-wide rate limit that are so far below the limit that
-    /// their report to the aggregating node can wait for [`MINOR_REPORT_INTERVAL`].
+    /// Waits until this proxy has non-urgent usage of a fleet-wide rate limit to report. The usage is so far below the
+    /// limit that the report to the aggregating node can wait for [`MINOR_REPORT_INTERVAL`].
     pub async fn minor_change(&self) {
         self.minor_change.notified().await;
     }

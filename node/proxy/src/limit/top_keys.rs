@@ -21,7 +21,7 @@ const TRACKED_KEYS: usize = 16;
 /// Length of the window in which rejected requests are counted per rate limit key. The counts are then reset, and the
 /// previous ones are still reported for one more window.
 const WINDOW: Duration = Duration::from_secs(60);
-/// Minimum time between two log lines about requests above the same rate limit.
+/// Minimum time between two log messages about requests that exceed the same rate limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum length in bytes at which a header value used as a rate limit key is treated as a possible credential, and is
 /// not shown in full.
@@ -49,8 +49,8 @@ struct KeyCount {
 }
 
 impl Rejections {
-    /// Counts a request that exceeded the rate limit. A worker that finds the list of keys locked updates only the total,
-    /// so no worker blocks.
+    /// Counts a request that exceeded the rate limit, in the total and for its key. If another worker holds the lock on
+    /// the per-key counts, only the total is updated, so that no worker blocks.
     pub(crate) fn record(&self, key: Key<'_>, kind: &RateKey, now: Instant) {
         self.total.fetch_add(1, Relaxed);
         let Ok(mut recent) = self.recent.try_lock() else { return };

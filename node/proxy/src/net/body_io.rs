@@ -78,7 +78,8 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     }
     /// Appends the trailers of an HTTP/2 or HTTP/3 body to the given vector, as header lines.
     fn take_trailers(&mut self, _: &mut Vec<u8>) {}
-    /// Ready once the peer of an HTTP/2 or HTTP/3 stream has stopped waiting for data.
+    /// Returns `Ready` once the peer of an HTTP/2 or HTTP/3 stream is no longer waiting for data on it. Always pending
+    /// for other transports.
     fn poll_peer_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }

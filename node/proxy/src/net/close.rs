@@ -1,4 +1,4 @@
-//! Why a connection ended, and how to abort one.
+//! The reasons why a connection can end, and helpers that abort a connection with a TCP reset.
 
 use std::{os::fd::AsFd, time::Duration};
 
@@ -10,10 +10,10 @@ use crate::runtime::clock::Expiry;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     Done,
-    /// The client reset the connection, or closed it in the middle of a message. Clients that only check whether the
-    /// port is open do that.
+    /// The client reset the connection, or closed it in the middle of a message. This is typical of clients that only
+    /// check whether the port is open.
     ClientReset,
-    /// The target or this proxy aborted the connection.
+    /// The connection ended because the upstream target or this proxy aborted it.
     Aborted,
     Idle,
     Cut,

@@ -1,4 +1,4 @@
-//! The identity of a listening port.
+//! The key that identifies a listening port on the local host.
 
 use std::net::IpAddr;
 

@@ -236,7 +236,7 @@ fn crc32c<const N: usize>(parts: [&[u8]; N]) -> u32 {
 /// The TLVs to send in a PROXY protocol version 2 header.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tlvs<'a> {
-    /// Application protocol negotiated with the client (ALPN).
+    /// The application protocol negotiated with the client (ALPN), to send in the PROXY protocol header.
     pub(crate) alpn: Option<&'a [u8]>,
     /// Server name (SNI) that the client sent.
     pub(crate) authority: Option<&'a str>,

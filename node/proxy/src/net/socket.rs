@@ -62,8 +62,8 @@ pub(crate) struct PortSockets {
 }
 
 impl PortSockets {
-    /// Binds the sockets without listening. Until [`PortSockets::listen`] is called, clients are refused and not kept
-    /// waiting. Datagrams are dropped until then.
+    /// Binds a port's sockets without listening on them. Until [`PortSockets::listen`] is called, TCP connections are
+    /// refused rather than queued, and datagrams are dropped.
     pub(crate) fn bind(key: PortKey, workers: usize) -> io::Result<PortSockets> {
         // With SO_REUSEPORT, the kernel would let us share the port with any process of the same user, and each would
         // get a part of the connections. Binding once without it reveals such a process.
@@ -71,8 +71,8 @@ impl PortSockets {
         Self::bind_overlapping(key, workers)
     }
 
-    /// Binds a port number that this process has already bound at another address. That address may be a wildcard that
-    /// covers this one; each connection then goes to the most specific match (ip(7)).
+    /// Binds a port number that this process has already bound at another IP address. The existing address may be a
+    /// wildcard that includes the new one; each connection then goes to the most specific match (ip(7)).
     pub(crate) fn bind_overlapping(key: PortKey, workers: usize) -> io::Result<PortSockets> {
         let sockets = (0..workers.max(1)).map(|_| open(key, true)).collect::<io::Result<_>>()?;
         Ok(PortSockets::new(sockets))

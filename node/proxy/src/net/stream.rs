@@ -1,4 +1,4 @@
-//! A connection that may use TLS.
+//! A network stream that is either plaintext or TLS.
 
 use std::{
     io,
@@ -30,7 +30,7 @@ impl Stream {
         }
     }
 
-    /// Returns the underlying socket, with or without TLS on top of it.
+    /// Returns the underlying TCP socket, whether or not the stream uses TLS.
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Stream::Plain(stream) => stream,

@@ -24,7 +24,7 @@ use crate::{
 };
 
 pub(crate) struct ConnectionInfo {
-    /// The connection id, unique within this process.
+    /// The id of the client connection, unique within this process.
     pub(crate) id: u64,
     /// The address that the client has connected to.
     pub(crate) local: SocketAddr,

@@ -33,7 +33,7 @@ pub(crate) struct HostTable {
     by_path: ShardedMap<PathPrefixes>,
 }
 
-/// Why a request on a shared port cannot be routed to any app, given its path.
+/// Why a request's path cannot be routed to any of the apps that share a listening port.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PathError {
     /// The request path could be routed to different apps on the shared port, depending on how an upstream server
@@ -61,8 +61,8 @@ impl HostTable {
         self.set(claim, None);
     }
 
-    /// Marks a path prefix of a host in the routing table, so that requests below it go only to an app that serves
-    /// exactly this prefix, and never fall back to an app that matches less specifically.
+    /// Reserves a path prefix of a host in the routing table. Requests under that prefix then go only to an app that
+    /// serves exactly this prefix, and never fall back to an app with a less specific match.
     pub(crate) fn reserve(&mut self, claim: &HostClaim) {
         let HostClaim::Path(claim) = claim else { return };
         let (name, prefix) = flotilla_spec::split_claim(claim);

@@ -20,9 +20,9 @@ pub(crate) struct ListenerFilters {
 }
 
 impl ListenerFilters {
-    /// Compiles a port's settings for the steps that precede the application protocol (PROXY header and TLS); `None` if
-    /// the port needs neither. `previous` is the result for the same port in another config generation of the app; its
-    /// TLS state is reused if the settings are equal.
+    /// Compiles a port's listener filters: its PROXY protocol and TLS settings. Returns `None` if the port needs
+    /// neither. `previous` holds the same port's filters in another config generation of the app; their TLS state is
+    /// reused if the settings are equal.
     pub(crate) fn compile(
         port: &PortConfig,
         routes_by_sni: bool,

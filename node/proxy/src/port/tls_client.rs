@@ -39,8 +39,8 @@ pub(crate) struct TlsClient {
     certificate_requested: bool,
     /// The id of the client certificate policy that allowed the last request on this connection.
     last_policy: Cell<u64>,
-    /// The apps that this TLS connection has used, each with the id of its client certificate policy that last allowed
-    /// the connection. The first app in the list handled the TLS handshake.
+    /// The apps that this TLS connection has been used for, each with the id of that app's client certificate policy
+    /// under which the connection was last allowed. The first app in the list handled the TLS handshake.
     apps: RefCell<Vec<(Arc<PortBinding>, u64)>>,
     abort_handle: RefCell<Option<AbortHandle>>,
     identity: OnceCell<Box<Identity>>,
@@ -115,9 +115,9 @@ impl TlsClient {
         true
     }
 
-    /// Closes a TLS connection if an app that it has sent requests to no longer accepts its client certificate. While
-    /// that app's traffic is split between two config generations, it is enough that one of them accepts it. Returns
-    /// whether the connection stays open.
+    /// Rechecks the client certificate of an open TLS connection against each app that the connection has sent requests
+    /// to, and closes the connection if one of them now rejects it. While an app's traffic is split between two config
+    /// generations, only one of them has to accept it. Returns whether the connection stays open.
     pub(crate) fn revalidate(&self) -> bool {
         for (binding, admitted_by) in &mut *self.apps.borrow_mut() {
             let active = binding.active.load();

@@ -1,4 +1,5 @@
-//! The host names that an app claims on a port, and the settings that apps must agree on to share the port.
+//! The host names that an app is configured to serve on a listening port, and the port settings that apps must have in
+//! common to share that port.
 
 use std::{collections::BTreeSet, fmt};
 

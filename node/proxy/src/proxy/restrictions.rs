@@ -26,7 +26,8 @@ impl Proxy {
     }
 
     /// Replaces the set of apps that are paused or in maintenance mode. The change applies to all requests and sessions
-    /// that begin after the call. Those that were queued for an app that is no longer paused are resumed.
+    /// that begin after the call. Requests and sessions that were queued for an app that is no longer paused are
+    /// resumed.
     pub fn set_suspensions(&self, apps: &BTreeMap<Arc<str>, Suspension>) {
         let before = self.0.shared.suspensions.apps();
         self.0.shared.suspensions.set(apps);
@@ -44,8 +45,9 @@ impl Proxy {
         self.0.shared.suspensions.contains(app)
     }
 
-    /// Counts the requests and sessions of an app. Once this has returned none in flight for a paused app, no request or
-    /// session reaches a target until the app resumes. It waits for a reply from every worker.
+    /// Counts the requests and sessions of an app, waiting for a reply from every worker. Once this function has
+    /// reported none in flight for a paused app, no request or session reaches an upstream target until the app
+    /// resumes.
     pub async fn activity(&self, app: &str) -> Activity {
         let mut replies = Vec::new();
         self.0.command_all(|| {
@@ -64,8 +66,9 @@ impl Proxy {
         Activity { requests, sessions: all.saturating_sub(requests), held }
     }
 
-    /// Returns the pools of a config generation in which no available endpoint has passed a health check since `since`,
-    /// and starts such checks; call it again for their results. Pools without health checks or targets are left out.
+    /// Starts health checks in those upstream pools of a config generation where no available endpoint has passed a
+    /// check since `since`, and returns their names. Call it again to see the results. Pools without health checks or
+    /// targets are skipped.
     pub fn recheck_pools(&self, app: &str, generation: u64, since: Instant) -> Vec<String> {
         let state = self.0.state();
         let generations =

@@ -21,8 +21,8 @@ use ring::{
 pub(crate) const ID_BYTES: usize = NONCE_BYTES + OWNER_BYTES;
 const NONCE_BYTES: usize = 8;
 const OWNER_BYTES: usize = 4;
-/// Size in bytes of the AES input block from which the mask that encrypts the worker and process ids in a QUIC
-/// connection ID is computed.
+/// Size in bytes of the AES input block that is used to compute the encryption mask for the worker and process ids in a
+/// QUIC connection ID.
 const SAMPLE_BYTES: usize = 16;
 
 /// The worker thread and the process that own a QUIC connection.

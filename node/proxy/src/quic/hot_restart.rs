@@ -46,8 +46,8 @@ pub(crate) fn open(router: &DatagramRouter) -> io::Result<(Socket, OwnedFd)> {
 }
 
 impl OldProcess {
-    /// During a hot restart, takes the new process's end of the channel for forwarding QUIC datagrams, and notifies the
-    /// old process that the new one now reads the UDP sockets.
+    /// Creates the new process's handle for forwarding QUIC datagrams to the old process during a hot restart, and
+    /// notifies the old process over `channel` that the new one now reads the UDP sockets.
     pub(crate) fn attach(channel: Socket) -> OldProcess {
         // If the old process has exited, forwarding the next datagram detects it.
         let _ignored = channel.send(&[0]);

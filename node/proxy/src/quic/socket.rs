@@ -34,20 +34,22 @@ use crate::metrics;
 /// Maximum number of datagrams queued for one worker. More are dropped, as on a congested network, and QUIC retransmits.
 const INBOX_CAPACITY: usize = 1024;
 
-/// Routes the datagrams of one port between the workers, and to the old process during a hot restart.
+/// Routes the QUIC datagrams of one port to the worker thread that owns their connection, or to the old process during
+/// a hot restart.
 pub(crate) struct DatagramRouter {
     inboxes: Box<[Inbox]>,
     key: Arc<CidKey>,
     /// The number that identifies this process in QUIC connection IDs, so that datagrams reach the right process during
     /// a hot restart.
     process: u8,
-    /// Channel to the process that owned the port before a hot restart, if it still has connections.
+    /// The channel for forwarding QUIC datagrams to the process that owned the port before a hot restart, if that
+    /// process still has connections.
     old_process: Option<OldProcess>,
     /// Whether this process reads the port's UDP sockets. False once the new process of a hot restart reads them.
     is_reading: AtomicBool,
     /// Whether the port's UDP sockets were handed to a new process in a hot restart, and that process is still running.
     pub(crate) has_new_process: Arc<AtomicBool>,
-    /// Key for stateless reset tokens.
+    /// The HMAC key for QUIC stateless reset tokens.
     pub(crate) reset_key: hmac::Key,
 }
 
@@ -96,8 +98,8 @@ impl DatagramRouter {
         }
     }
 
-    /// Sets whether this process reads the port's UDP sockets. If not, the new process of a hot restart reads them, and
-    /// forwards the QUIC datagrams that belong to this process.
+    /// Sets whether this process reads the port's UDP sockets. After a hot restart the new process reads them instead,
+    /// and forwards to this process the datagrams of its remaining QUIC connections.
     pub(crate) fn set_reading(&self, is_reading: bool) {
         self.is_reading.store(is_reading, Relaxed);
         self.inboxes.iter().for_each(|inbox| inbox.waker.wake());
@@ -105,7 +107,7 @@ impl DatagramRouter {
 
     /// Returns the worker or process that must handle a QUIC datagram that `worker` has received.
     fn destination(&self, worker: usize, datagram: &[u8]) -> Destination {
-        /// High bits of the first byte of a Handshake packet (RFC 9000 §17.2).
+        /// High bits of the first byte of a QUIC Handshake packet (RFC 9000 §17.2).
         const HANDSHAKE: u8 = 0xe0;
         let owner = self.key.owner(datagram).filter(|owner| owner.process == self.process);
         match owner.map(|owner| usize::from(owner.worker)) {

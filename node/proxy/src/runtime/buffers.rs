@@ -12,7 +12,8 @@ use std::{
 use flotilla_http::pool::FreeList;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// Size of a pooled read buffer in bytes, which is the most that one direction of a session has in transit.
+/// Size of a pooled read buffer, in bytes. It is also the most data that the proxy buffers for one direction of a
+/// session.
 pub(crate) const BUFFER_BYTES: usize = 32 * 1024;
 
 /// A read buffer of fixed capacity. It dereferences to the bytes that were read into it, and never to older ones.
@@ -53,8 +54,7 @@ impl Buffer {
         self.len -= n;
     }
 
-    /// Calls the closure `read` to fill the buffer's free space from its start, and returns the number of bytes that it
-    /// appended.
+    /// Calls the closure `read` with the unfilled part of the buffer, and returns the number of bytes that it appended.
     pub(crate) fn read_with(
         &mut self,
         read: impl FnOnce(&mut [u8]) -> io::Result<usize>,

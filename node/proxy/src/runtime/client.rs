@@ -1,4 +1,5 @@
-//! Identifies whose connection or request a timer belongs to, so that a ban can abort it.
+//! Identifies the client whose connection or request a timer belongs to, so that banning the client can abort that
+//! connection or request.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -7,7 +8,8 @@ use std::{
     sync::LazyLock,
 };
 
-/// Identifies an app within this process, without a reference count: a hash of its name with a random key.
+/// A compact id of an app within this process that needs no reference counting: the hash of the app's name, computed
+/// with a random key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AppId(NonZeroU64);
 

@@ -82,7 +82,8 @@ impl Clock {
         self.now.get()
     }
 
-    /// Returns the deadline `after` from now, in milliseconds; `NEVER` if `after` is zero, which disables the timeout.
+    /// Returns the deadline that lies the duration `after` in the future, in milliseconds of the worker's clock.
+    /// Returns `NEVER` if `after` is zero, which disables the timeout.
     pub(crate) fn after(&self, after: Duration) -> u64 {
         if after.is_zero() { NEVER } else { self.now.get().saturating_add(millis(after)) }
     }
@@ -112,7 +113,7 @@ impl Clock {
         }
     }
 
-    /// Advances the clock to `now` and wakes the tasks of expired timers.
+    /// Advances the worker thread's timer wheel to `now`, and wakes the tasks whose timers have expired.
     pub(crate) fn tick(&self, now: Instant) {
         let elapsed = millis(now.saturating_duration_since(self.start));
         self.now.set(elapsed);

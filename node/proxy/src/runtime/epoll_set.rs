@@ -1,4 +1,5 @@
-//! A nested epoll set: the kernel monitors its sockets, and only the set itself is registered with the runtime.
+//! A nested epoll set: sockets are added to this set, and only the set's own file descriptor is registered with the
+//! tokio runtime.
 
 use std::io;
 

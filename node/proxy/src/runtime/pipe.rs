@@ -28,7 +28,8 @@ pub(crate) struct PipePool {
     free: RefCell<Vec<Pipe>>,
     /// Number of splice pipes that this worker has open, in use or free.
     total: Rc<Cell<usize>>,
-    /// Whether opening a pipe has failed. No new one is opened until the next [`PipePool::reset_open_failure`].
+    /// Whether opening a pipe for `splice(2)` has failed. No new one is opened until the next
+    /// [`PipePool::reset_open_failure`].
     open_failed: Cell<bool>,
 }
 

@@ -78,7 +78,7 @@ impl ReadBuffer {
         true
     }
 
-    /// Puts `bytes` before the unconsumed bytes, so that they are read again.
+    /// Inserts `bytes` in front of the read buffer's unconsumed bytes, so that they are read again.
     pub(crate) fn prepend(&mut self, mut bytes: Vec<u8>, buffers: &ReadBufferPool) {
         bytes.extend_from_slice(self.bytes());
         std::mem::replace(self, ReadBuffer { buffer: Some(Buffer::from_vec(bytes)), start: 0 })

@@ -1,5 +1,5 @@
-//! A list of items that a worker sweeps periodically. It may hold tens of thousands, so a sweep runs in batches and
-//! does not delay requests.
+//! A list that a worker thread periodically walks to clean up its items. It may hold tens of thousands, so each walk
+//! runs in batches in order not to delay requests.
 
 use std::cell::RefCell;
 

@@ -1,8 +1,8 @@
-//! Joins two connections of which at least one uses TLS or HTTP/2. The data is copied through a buffer, because the kernel
-//! cannot move data that has to be encrypted or framed.
+//! Relays data between two connections, at least one of which uses TLS or HTTP/2. The data is copied through a buffer,
+//! because the kernel cannot splice data that has to be encrypted or framed.
 //!
-//! The rules are the same as in `tcp`: a session that one side has half-closed stays open in the other direction, and a
-//! failure on one side resets the other, after all data that preceded it.
+//! As in the `tcp` module, a session that one side has half-closed stays open in the other direction, and a failure on
+//! one side resets the other side once all earlier data has been delivered.
 
 use std::{
     future::poll_fn,
@@ -56,7 +56,7 @@ pub(crate) async fn copy_streams(
     }
 }
 
-/// The upstream side of a session: a connection, or one stream of a multiplexed connection.
+/// The upstream side of a relayed TCP session or tunnel: a connection, or one stream of a multiplexed connection.
 pub(crate) trait UpstreamIo: AsyncRead + AsyncWrite + Unpin {
     /// Waits until all data written to the upstream connection or stream has reached the peer.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer);
@@ -285,8 +285,8 @@ impl<'a> Direction<'a> {
 /// Lets an HTTP/2 stream be the upstream side of a relayed byte stream. An incomplete HTTP/2 stream is reset when it is
 /// dropped (RFC 9113 §5.4.2).
 impl UpstreamIo for ClientStreamIo {
-    /// Waits until the data written to the HTTP/2 stream is delivered, but only during a shutdown: RST_STREAM follows
-    /// the data in order, so data can be lost only when the process exits.
+    /// During a proxy shutdown, waits until the data written to the HTTP/2 stream is delivered. Otherwise returns
+    /// immediately: RST_STREAM follows the data in order, so data can be lost only when the process exits.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
         if worker.is_stopping() {
             let delivered = poll_fn(|cx| self.poll_delivered(cx));

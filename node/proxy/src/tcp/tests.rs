@@ -1,4 +1,4 @@
-//! Tests that drive a single session directly, so that the pipe pool of its worker can be inspected.
+//! Tests that drive a single TCP session directly, so that its worker's pool of `splice(2)` pipes can be inspected.
 
 use std::{iter, sync::Arc};
 

@@ -22,7 +22,7 @@ use crate::{
     secret::Secret,
 };
 
-/// The rules for client certificates on one port.
+/// The client certificate (mTLS) verification policy of one port.
 pub(crate) struct Policy {
     /// Unique id of a client certificate policy. A port keeps its policy for as long as its client CAs, CRLs and mode
     /// are unchanged.

@@ -65,10 +65,10 @@ pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<
     Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed }))
 }
 
-/// Returns the CRLs to pass to the client certificate verifier, or an error if they do not belong to the CA bundle. The
-/// input is sorted newest first. A CRL whose issuer is not in the bundle may be from an intermediate CA that clients
-/// send, or from a CA that is being added or removed. It is kept if another CRL in the file is signed by a CA of the
-/// bundle.
+/// Returns the CRLs to pass to the client certificate verifier, or an error if they do not belong to the CA bundle.
+/// `parsed_crls` is sorted newest first. A CRL whose issuer is not in the bundle may be from an intermediate CA that
+/// clients send, or from a CA that is being added or removed. Such a CRL is kept if another CRL in the file is signed
+/// by a CA of the bundle.
 fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Vec<ParsedCrl<'a>>, String> {
     let mut usable: Vec<ParsedCrl<'_>> = Vec::new();
     for crl in parsed_crls {
@@ -129,7 +129,7 @@ fn webpki_verifier(
 struct ParsedCrl<'a> {
     der: &'a Crl,
     parsed: CertificateRevocationList<'a>,
-    /// The public key of the CA in the bundle that signed the CRL; `None` if none did.
+    /// The public key of the CA that signed the CRL; `None` if no CA in the client CA bundle did.
     signer: Option<Der<'static>>,
 }
 
@@ -219,8 +219,8 @@ fn without_revoked<'a>(cas: Vec<Ca<'a>>, parsed_crls: &[ParsedCrl<'_>]) -> Vec<C
 
 /// A self-signed certificate in the client CA bundle, which a client may present as its own.
 ///
-/// `openssl req -x509` marks these as CAs, and webpki rejects a CA as an end entity. Accepting one grants nothing new:
-/// the holder of its key can issue any client certificate with it.
+/// `openssl req -x509` marks self-signed certificates as CAs, and webpki rejects a CA certificate as an end-entity
+/// certificate. Accepting it anyway is safe, because the holder of its key could issue any client certificate with it.
 #[derive(Debug)]
 struct SelfSigned {
     der: CertificateDer<'static>,

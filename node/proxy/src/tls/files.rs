@@ -38,7 +38,8 @@ pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
     }
 }
 
-/// Finds the certificates listed in the configuration, in order. Certificates that are selected by host are not included.
+/// Locates the certificate files that a TLS configuration lists, in order. Certificates that are selected by host name
+/// from a certificate store are not included.
 pub(super) fn find(config: &TlsConfig) -> Result<Vec<CertificateLocation>, String> {
     let is_only = config.certificates.len() == 1;
     let mut found = Vec::new();
@@ -116,8 +117,9 @@ fn strip_extension(name: &str) -> Option<&str> {
     name.rsplit_once('.').filter(|(_, extension)| EXTENSIONS.contains(extension)).map(|(name, _)| name)
 }
 
-/// Resolves a configured CA or CRL path. If the user wrote `staff.pem` instead of the name `staff`, the path became
-/// `staff.pem.pem`, and `staff.pem` is used.
+/// Resolves the configured path of a CA or CRL file. A file that is configured by name gets `.pem` appended, so a user
+/// who wrote `staff.pem` instead of `staff` produces the path `staff.pem.pem`. If that file does not exist, `staff.pem`
+/// is used.
 pub(super) fn ca_path(path: &Path) -> PathBuf {
     let stripped = path.with_extension("");
     let has_double_extension =

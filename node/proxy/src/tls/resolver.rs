@@ -28,7 +28,7 @@ const DEFAULTS_MAX: usize = 16;
 /// The certificates of one port. A host may have several, for clients that support only some kinds of keys.
 #[derive(Debug)]
 pub(super) struct Resolver {
-    /// The certificates listed in the configuration, in order.
+    /// The certificates listed in the port's TLS configuration, in the configured order.
     listed: Vec<Arc<Entry>>,
     /// The certificates listed in the TLS configuration, indexed by host name or wildcard.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
@@ -174,9 +174,9 @@ impl Resolver {
 }
 
 impl StoreHosts {
-    /// Selects the stored certificates for the TLS server name `name`. Certificates that the cluster obtains are looked
-    /// up by the host that the app configured, so an app with a wildcard host serves the wildcard certificate even if
-    /// other apps have certificates for its subdomains.
+    /// Selects the stored certificates for the TLS server name `name`. Certificates from ACME or the internal CA are
+    /// looked up by the host name in the app's configuration. An app with a wildcard host therefore serves the wildcard
+    /// certificate, even if other apps have certificates for its subdomains.
     fn select(&self, name: &str, now: i64) -> Ranked {
         if self.request == Request::Any || self.set.contains(name) {
             return self.store.select(name, self.request, now);

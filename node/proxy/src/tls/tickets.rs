@@ -46,7 +46,8 @@ pub struct TicketKeys {
 /// A proxy's TLS session ticket keys; empty unless the program that embeds the proxy supplies them.
 pub(crate) type TicketKeyStore = ArcSwapOption<TicketKeys>;
 
-/// The app for which a port issues TLS session tickets, and the proxy's ticket keys.
+/// The context in which a port issues TLS session tickets: the app that the tickets are valid for, and the proxy's
+/// ticket keys.
 #[derive(Clone)]
 pub(crate) struct TicketScope {
     pub(crate) app: Arc<str>,

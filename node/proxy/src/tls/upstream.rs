@@ -26,13 +26,13 @@ use crate::{
 pub(crate) struct UpstreamTransport {
     /// The upstream TLS settings that this transport was built from. Two transports with the same settings are equal.
     tls_config: Option<UpstreamTls>,
-    /// Whether any server certificate is accepted without verification.
+    /// Whether the upstream server's TLS certificate is accepted without verification.
     skip_verification: bool,
-    /// The HTTP version configured for the pool.
+    /// The HTTP version that the upstream pool is configured to use with its targets.
     pub(crate) protocol: UpstreamProtocol,
     /// The current TLS client config for upstream connections; `None` if they do not use TLS.
     tls: Option<ArcSwap<ClientConfig>>,
-    /// The ALPN protocols offered in the TLS handshake.
+    /// The ALPN protocols offered in TLS handshakes with upstream endpoints.
     alpn: Vec<Vec<u8>>,
     /// The metadata of the upstream TLS certificate, key and CA files when they were last loaded, used to detect
     /// changes.
@@ -80,7 +80,8 @@ impl std::fmt::Debug for UpstreamTransport {
 }
 
 impl UpstreamTransport {
-    /// Creates the upstream transport of a pool. Returns `None` if the pool uses HTTP/1.1 or raw TCP, without TLS.
+    /// Compiles a pool's TLS and HTTP version settings for upstream connections. Returns `None` if the pool uses
+    /// plaintext HTTP/1.1 or raw TCP.
     pub(crate) fn compile(
         pool: &PoolConfig,
         is_http: bool,
@@ -237,7 +238,7 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-/// A client certificate, presented to every server that requests one.
+/// The proxy's client certificate for upstream mTLS, presented to every server that requests one.
 #[derive(Debug)]
 struct Identity(Resolver);
 

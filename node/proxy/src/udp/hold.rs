@@ -1,11 +1,12 @@
-//! Applies bans and pauses to the sessions of a UDP port.
+//! Applies client bans and app pauses to the sessions of a UDP port.
 
 use std::{collections::VecDeque, mem};
 
 use super::{Relay, SWEEP_INTERVAL, session::FlowKey};
 use crate::{generation::state::WorkerConfig, net::close::CloseReason, suspension::Decision};
 
-/// Maximum memory of the datagrams that one worker holds for one port, in bytes. Further datagrams are dropped.
+/// Maximum memory of the UDP datagrams that one worker queues for one port while its app is paused, in bytes. Further
+/// datagrams are dropped.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
 /// A queue of the UDP datagrams that would start new sessions but are held while their app is paused, oldest first.

@@ -25,8 +25,8 @@ pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The local address that the client sent its datagrams to, if the UDP port listens on several addresses.
     pub(super) local: Option<LocalAddr>,
-    /// The upstream endpoint and the config generation, which are part of a UDP session's key if the session covers
-    /// only one request datagram and its responses; `None` if the session forwards all datagrams of its client.
+    /// The upstream endpoint and config generation, as part of the key of a UDP session that covers only one request
+    /// datagram and its responses. `None` if the session forwards all datagrams of its client.
     pub(super) route: Option<(usize, u64)>,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct SessionState {
     pub(super) idle_timeout: Duration,
     pub(super) metrics: Rc<AppMetrics>,
     pub(super) udp: Rc<UdpMetrics>,
-    /// Whether the session ends because its client was banned.
+    /// Whether the UDP session is ending because its client was banned.
     pub(super) is_banned: bool,
     picked: SessionEndpoint,
     admitted: AdmittedConnection,
@@ -121,8 +121,8 @@ impl SessionState {
         self.generation_guard.generation()
     }
 
-    /// Records a datagram from the client of a UDP session. Returns whether it resets the session's idle timeout, which
-    /// it does not while an earlier datagram still awaits its response.
+    /// Records a datagram from the client of a UDP session. Returns whether the session's idle timeout should be reset:
+    /// false while an earlier datagram still awaits its response.
     pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize) -> bool {
         let datagrams = bytes.len().div_ceil(segment.max(1)).max(1) as u64;
         if !mem::take(&mut self.is_counted) {
@@ -158,8 +158,11 @@ impl SessionState {
         }
     }
 
-    /// Whether the UDP session forwards all of a client's datagrams to an endpoint that service discovery has removed.
-    /// A host that is gone sends no "port unreachable", and the client's datagrams would keep the session alive forever.
+    /// Whether service discovery has removed the endpoint of this UDP session. Applies only to sessions that carry all
+    /// of a client's datagrams, rather than a single request.
+    ///
+    /// This needs an explicit check: a host that is gone sends no ICMP "port unreachable", and the client's datagrams
+    /// would keep the session alive forever.
     pub(super) fn has_lost_endpoint(&self) -> bool {
         self.responses_per_request == 0 && self.picked.is_removed()
     }
@@ -169,8 +172,9 @@ impl SessionState {
         self.responses_per_request > 0 && self.pending_responses == 0
     }
 
-    /// Ends a UDP session after an ICMP "port unreachable" from its target. Returns the state for a retry on another
-    /// target, if this target never responded, and the datagram that still awaits a response.
+    /// Ends a UDP session after an ICMP "port unreachable" from its target. Returns two values: the state for a retry
+    /// on another target, which is `Some` only if this target never responded, and the datagram that still awaits a
+    /// response.
     pub(super) fn on_port_unreachable(
         mut self: Box<Self>,
         worker: &Worker,

@@ -20,8 +20,9 @@ pub struct Candidates<'a> {
     pub set: &'a EndpointSet,
     /// Number of requests or sessions that this worker has in progress at an endpoint, by index in `set.endpoints`.
     pub pending: &'a dyn Fn(usize) -> u32,
-    /// Expected response time of an endpoint in microseconds: a peak EWMA in which failures count as slow responses.
-    /// `None` before its first response, and for every endpoint unless [`Balance::wants_latency`].
+    /// Returns the expected response time of an endpoint in microseconds: a peak EWMA in which failures count as slow
+    /// responses. Returns `None` before the endpoint's first response, and always `None` unless
+    /// [`Balance::wants_latency`] returns true.
     pub latency: &'a dyn Fn(usize) -> Option<f64>,
     /// Hash of the request attribute that is configured for hash-based load balancing. `None` if the request lacks that
     /// attribute, and always `None` unless [`Balance::wants_key`] returns true.
@@ -35,8 +36,8 @@ pub struct Candidates<'a> {
 
 /// A load balancing strategy with its per-worker state. It runs on the hot path and must not allocate, lock or block.
 pub trait Balance {
-    /// Picks an available endpoint that has not been tried yet, and returns its index in the endpoint set; `None` if
-    /// there is none.
+    /// Picks an available upstream endpoint that has not been tried yet, and returns its index in the pool's endpoint
+    /// set; `None` if there is none.
     fn pick(&self, candidates: &Candidates<'_>) -> Option<u32>;
 
     /// Whether the load balancing strategy needs [`Candidates::latency`], so that response times must be measured.

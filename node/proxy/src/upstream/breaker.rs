@@ -23,7 +23,8 @@ pub(super) enum CircuitState {
         until: Instant,
     },
     /// The circuit breaker is half-open: a few trial requests may be sent to the endpoint. If their outcome is never
-    /// reported, new ones are allowed once the duration `open_for` has passed after `since`.
+    /// reported, new trial requests are allowed once the breaker's configured open duration (`open_for`) has elapsed
+    /// from the time `since`.
     HalfOpen {
         since: Instant,
     },
@@ -64,7 +65,7 @@ pub(super) struct Circuit {
 pub(super) enum Transition {
     None,
     Opened,
-    /// The circuit is half-open: [`TRIAL_REQUESTS`] requests may pass.
+    /// The circuit breaker has become half-open, and lets [`TRIAL_REQUESTS`] trial requests through.
     HalfOpened,
     Closed,
 }

@@ -26,8 +26,8 @@ use crate::{
     net::address::Address,
 };
 
-/// How long after a paused app resumes its wait queue keeps extra room and a longer timeout for the requests and
-/// sessions that were held during the pause.
+/// How long after a paused app resumes its wait queue keeps a larger capacity and a longer timeout, for the requests
+/// and sessions that were held during the pause.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The concurrency limit state of one app: its in-flight and pending requests and sessions, across all config
@@ -39,9 +39,9 @@ pub(crate) struct ConcurrencyLimits {
     pub(crate) requests: Arc<Semaphore>,
     /// Counts all of an app's queued requests and sessions, whichever concurrency limit they are waiting on.
     pending: Arc<Semaphore>,
-    /// The app's largest fleet-wide concurrency limit. This many requests may be queued beyond the configured queue
-    /// size (`max_pending`), because they may be within the limit and only waiting for permits to be allocated to this
-    /// node.
+    /// The app's largest fleet-wide concurrency limit. The request queue may exceed its configured size (`max_pending`)
+    /// by this many entries, because those requests may be within the limit and only waiting for this node to be
+    /// granted permits.
     fleet_limit_max: AtomicUsize,
     pools: Mutex<BTreeMap<String, Arc<PoolLimits>>>,
     backlog: Mutex<Option<Backlog>>,
@@ -51,8 +51,8 @@ pub(crate) struct ConcurrencyLimits {
 #[derive(Clone, Copy)]
 struct Backlog {
     count: usize,
-    /// When the configured queue limits apply again, after being relaxed for the requests and sessions released
-    /// together at the end of an app's pause.
+    /// When the configured limits of the wait queue apply again. They are relaxed while a paused app resumes, because
+    /// all requests and sessions held during the pause are released at once.
     until: Instant,
 }
 
@@ -65,8 +65,9 @@ pub(crate) struct PoolLimits {
 }
 
 impl ConcurrencyLimits {
-    /// Returns the concurrency limit state for a new config generation, and stores it in `existing` if it is the app's
-    /// first; `None` if the generation has no concurrency limit.
+    /// Returns the app's concurrency limit state for a new config generation; `None` if the generation has no
+    /// concurrency limit. The state is shared between generations through `existing`, which is filled in if it is
+    /// empty.
     pub(crate) fn compile(
         config: &AppConfig,
         existing: &mut Option<Arc<Self>>,
@@ -133,16 +134,16 @@ impl ConcurrencyLimits {
         }
     }
 
-    /// Returns how long a request or session that is queued now may wait.
+    /// Returns the timeout for a request or session that enters a concurrency limit's wait queue now.
     pub(crate) fn pending_timeout(&self, limits: &Limits) -> Duration {
         let left = self.backlog().map(|backlog| backlog.until.saturating_duration_since(Instant::now()));
         // A timeout of zero would mean none.
         limits.pending_timeout.max(left.unwrap_or_default()).max(Duration::from_millis(1))
     }
 
-    /// Enlarges a concurrency limit's wait queue by one entry, and extends its timeout, for a request or session that
-    /// was held while its app was paused. The configured queue limits are meant for steady traffic, not for the burst
-    /// that follows a pause.
+    /// Makes room in a concurrency limit's wait queue for one request or session that was held while its app was
+    /// paused, by raising the queue's capacity by one and extending its timeout. The configured queue limits are meant
+    /// for steady traffic, not for the burst that follows a pause.
     pub(crate) fn add_to_backlog(&self) {
         let (mut backlog, now) = (lock(&self.backlog), Instant::now());
         let count = backlog.filter(|backlog| now < backlog.until).map_or(0, |backlog| backlog.count);
@@ -173,8 +174,9 @@ impl PoolLimits {
     }
 }
 
-/// Picks another endpoint when the chosen one is at its concurrency limit: the one with the fewest in-flight requests,
-/// if below `max`. On a tie, the first one from `start` on wins, so that equal hash keys still get the same endpoint.
+/// Picks a spillover endpoint when the load balancer's choice is at its concurrency limit: the one with the fewest
+/// in-flight requests, provided that it has fewer than `max`. Ties go to the first candidate counted from `start`, so
+/// that equal hash keys still get the same endpoint.
 pub(crate) fn pick_spillover(
     available: &[u32],
     in_use: impl Fn(u32) -> usize,

@@ -33,7 +33,7 @@ use crate::{
 /// from which `splice(2)` can forward it.
 const HEAD_READ_BYTES_MAX: usize = 16 * 1024;
 
-/// A connection to an endpoint, with the bytes that were read ahead from it.
+/// A connection to an upstream endpoint, with its read buffer.
 pub(crate) struct UpstreamConn {
     pub(crate) stream: UpstreamIo,
     pub(crate) read_buf: ReadBuffer,
@@ -46,9 +46,9 @@ pub(crate) struct UpstreamConn {
 
 /// The transport that carries a request to an upstream endpoint: an HTTP/1.1 connection or an HTTP/2 stream.
 pub(crate) enum UpstreamIo {
-    /// An HTTP/1.1 connection that only this request uses.
+    /// An upstream HTTP/1.1 connection, which the request uses exclusively.
     Http1(Stream),
-    /// One stream of an HTTP/2 connection that other requests use as well.
+    /// One stream of an upstream HTTP/2 connection that is shared with other requests.
     Http2(Box<ClientStreamIo>),
 }
 
@@ -78,7 +78,7 @@ impl UpstreamConn {
         matches!(self.stream, UpstreamIo::Http2(_))
     }
 
-    /// Resets the per-request state before the connection is used for a request.
+    /// Resets the upstream connection's per-request state before it is used for a request.
     pub(crate) fn start_request(&mut self) {
         self.has_received = false;
     }
@@ -118,7 +118,7 @@ impl UpstreamConn {
         }
     }
 
-    /// Reads until the head of a response is complete.
+    /// Reads from the upstream connection until the response head (status line and headers) is complete.
     pub(crate) fn poll_head(
         &mut self,
         cx: &mut Context<'_>,

@@ -45,7 +45,8 @@ impl LocalEndpoints {
         self.0.entry(endpoint.address.clone()).or_default().push(Rc::clone(endpoint));
     }
 
-    /// Closes connections that have been idle for too long, and removes unused endpoints.
+    /// Closes pooled upstream connections that have been idle for too long, and removes this worker's state for
+    /// endpoints that are no longer used.
     pub(crate) fn sweep(&mut self, now: u64) {
         self.0.retain(|_, endpoints| {
             endpoints.retain(|endpoint| {
@@ -106,9 +107,12 @@ impl EndpointSettings {
         self.transport.as_ref().is_some_and(|transport| transport.is_secure())
     }
 
-    /// Returns the upstream HTTP version for a request that requires the version `wanted`. The pool's configured
-    /// version takes precedence; if that is `Auto`, ALPN negotiates one. Without TLS nothing is negotiated, and only
-    /// gRPC requires HTTP/2. Protocol upgrades exist only in HTTP/1.1, which can be requested by ALPN.
+    /// Returns the upstream HTTP version for a request that requires the version `wanted`.
+    ///
+    /// The pool's configured version takes precedence, except that an HTTP/2 pool with TLS uses HTTP/1.1 for a request
+    /// that requires it, such as a protocol upgrade. If the pool's version is `Auto`, a request that requires HTTP/1.1
+    /// gets it, and other requests negotiate by ALPN. Without TLS nothing is negotiated, so `Auto` means HTTP/1.1
+    /// unless the request requires HTTP/2, as gRPC does.
     fn protocol(&self, wanted: UpstreamProtocol) -> UpstreamProtocol {
         match (self.protocol, wanted) {
             (UpstreamProtocol::Auto, UpstreamProtocol::Http1) => UpstreamProtocol::Http1,
@@ -141,8 +145,8 @@ pub(crate) struct LocalEndpoint {
     unused_sweeps: Cell<u32>,
     /// Idle HTTP/1.1 connections, reused in LIFO order so that few connections stay busy and the rest can time out.
     idle: RefCell<Vec<IdleConn>>,
-    /// Lowest number of idle connections since the last connection pool cleanup, which is the number that were never
-    /// needed in that period.
+    /// Lowest number of idle connections since the last connection pool cleanup. That many connections went unused for
+    /// the whole period.
     min_idle_since_sweep: Cell<usize>,
     /// The upstream target that this endpoint was resolved from, as written in the configuration.
     pub(crate) target: Arc<str>,
@@ -154,7 +158,8 @@ pub(crate) struct LocalEndpoint {
     /// Time until which all requests to the endpoint use HTTP/2, including protocol upgrades such as WebSocket, because
     /// it has rejected HTTP/1.1 in ALPN.
     force_h2_until: Cell<u64>,
-    /// Time until which requests use HTTP/1.1 if they can, because the endpoint has sent HTTP_1_1_REQUIRED.
+    /// Time until which requests to this endpoint use HTTP/1.1 where possible, because the endpoint has sent the HTTP/2
+    /// error code HTTP_1_1_REQUIRED.
     http1_required_until: Cell<u64>,
     /// Time until which this address is avoided, because another address of the same host won a Happy Eyeballs race
     /// against it.
@@ -400,8 +405,8 @@ impl LocalEndpoint {
         }
     }
 
-    /// Closes idle connections that have timed out or were closed by the peer. Also closes, oldest first, those above
-    /// `max_idle` that were not needed since the previous cleanup.
+    /// Closes idle upstream connections that have timed out or were closed by the peer. Also closes, oldest first,
+    /// those in excess of `max_idle` that were not needed since the previous sweep.
     fn sweep(&self, now: u64) {
         let timeout = millis(self.settings.idle_timeout);
         let mut cx = Context::from_waker(Waker::noop());

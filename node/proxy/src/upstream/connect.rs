@@ -102,7 +102,8 @@ pub(crate) struct Attempts<'a> {
     options: SocketOptionTiming,
     /// HTTP version that the request requires of the upstream connection, if the version is negotiated by ALPN.
     required_protocol: UpstreamProtocol,
-    /// The last backoff delay after every endpoint refused the connection; zero before the first one.
+    /// The last backoff delay that was taken because every upstream endpoint refused the connection; zero before the
+    /// first backoff.
     backoff: Duration,
     /// Records the upstream connection attempts for the access log; `None` if they are not logged.
     pub(crate) attempt_log: Option<&'a AttemptLog>,
@@ -112,14 +113,14 @@ pub(crate) struct Attempts<'a> {
 /// costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SocketOptionTiming {
-    /// The socket options of an upstream connection are set before it connects. This is used for pooled connections.
+    /// Sets the socket options before connecting to the upstream. Used for pooled connections.
     Now,
     /// The caller sets the options of the upstream socket later, after connecting (see [`crate::tcp`]), because most
     /// TCP sessions end before they need them.
     Later,
 }
 
-/// Counts a request or session as pending while it is queued for capacity.
+/// A guard that counts a request or session as pending while it waits in the queue for upstream capacity.
 pub(crate) struct PendingGuard(
     Rc<AppMetrics>,
     #[expect(dead_code, reason = "the permit is released on drop")] Permit,
@@ -129,7 +130,7 @@ pub(crate) struct PendingGuard(
 pub(crate) enum QueueError<E> {
     /// The queue of requests waiting for upstream capacity is full.
     Full,
-    /// A request that is queued for upstream capacity fails, because its pool has no endpoint left to wait for.
+    /// The request leaves the queue for upstream capacity because its pool has no endpoint left to wait for.
     NoEndpoint,
     Cancelled(E),
 }
@@ -268,7 +269,7 @@ impl<'a> Attempts<'a> {
         Attempts { options: SocketOptionTiming::Later, ..Attempts::new(services, pool, key, deadline) }
     }
 
-    /// Requires this HTTP version from endpoints that negotiate the version by ALPN.
+    /// Requires the given HTTP version from upstream endpoints that negotiate the version by ALPN.
     pub(crate) fn require_protocol(&mut self, protocol: UpstreamProtocol) {
         self.required_protocol = protocol;
     }

@@ -39,10 +39,11 @@ pub struct Endpoints {
 #[non_exhaustive]
 pub struct DiscoveredEndpoint {
     pub address: SocketAddr,
-    /// The endpoint's share of the traffic, relative to the other endpoints of its target. The largest weight
-    /// corresponds to the weight of the target.
+    /// The endpoint's share of the traffic, relative to the other endpoints discovered for the same target. The
+    /// endpoint with the largest weight gets the target's configured weight, and the others proportionally less.
     pub weight: u16,
-    /// The zone for zone-aware load balancing; `None` = the zone of the target.
+    /// The discovered endpoint's zone, for zone-aware load balancing; `None` = the zone of the configured target that
+    /// it was discovered for.
     pub zone: Option<String>,
     /// Whether the endpoint is shutting down. It then gets new traffic only if no other endpoint of its pool is
     /// available.
@@ -108,8 +109,9 @@ impl Endpoints {
     }
 }
 
-/// The registry of discovery sources. Targets use `docker:QUERY` for the source named `docker`, `k8s:QUERY` and
-/// `consul:QUERY` for those named `k8s:` and `consul:`, and `custom:NAME:QUERY` for all others.
+/// The registry of service discovery sources, by name. An upstream target selects a source by its prefix:
+/// `docker:QUERY` selects the source named `docker`, `k8s:QUERY` and `consul:QUERY` those named `k8s:` and `consul:`,
+/// and `custom:NAME:QUERY` any other.
 #[derive(Clone, Default)]
 pub struct Sources(BTreeMap<String, Arc<dyn Source>>);
 

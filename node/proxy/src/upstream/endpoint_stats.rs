@@ -19,7 +19,8 @@ use crate::{config::PoolConfig, metrics::Outcome};
 /// it has recovered.
 const FAILURE_VALIDITY: Duration = Duration::from_secs(30);
 
-/// Outcome counters of one endpoint. They exist only if the pool uses outlier detection or a circuit breaker.
+/// Counts of successful and failed requests to one upstream endpoint. They exist only if the pool uses outlier
+/// detection or a circuit breaker.
 #[derive(Debug)]
 pub(crate) struct EndpointStats {
     /// Number of consecutive failures at which the pool's background task is woken to eject the endpoint; 0 = off.

@@ -8,8 +8,9 @@ const DECAY_MILLIS: f64 = 10_000.0;
 /// Minimum response time recorded for a failure, in microseconds. A failure also counts as at least twice the expected
 /// time, so that it is penalized even where every response is slow.
 const FAILURE_MICROS: f64 = 1e6;
-/// Upper bound, in microseconds, on the response time that is recorded for a failed request, which counts as twice the
-/// endpoint's expected response time. Above this bound, the endpoint would need minutes to receive traffic again.
+/// Upper bound, in microseconds, on the response time that is recorded for a failed request. A failure is recorded as
+/// twice the endpoint's expected response time, so without this bound the endpoint could need minutes to receive
+/// traffic again.
 const FAILURE_MICROS_MAX: f64 = 60e6;
 
 /// The average response time of one endpoint.

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// Size of the prefix of each gRPC message, in bytes: a one-byte compression flag and a four-byte length.
 const PREFIX_BYTES: usize = 5;
-/// The gRPC status `NOT_FOUND`: the server has no service of that name.
+/// The gRPC status `NOT_FOUND`. In a health check, it means that the server does not know the requested service.
 const NOT_FOUND: &str = "5";
 const UNIMPLEMENTED: &str = "12";
 

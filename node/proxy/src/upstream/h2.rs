@@ -1,5 +1,5 @@
-//! The HTTP/2 client. Adapts one upstream stream to the interface of a connection, as `stream` does for the server.
-//! Many requests share one [`ClientConn`], which has its own task.
+//! The HTTP/2 client for upstream connections. It gives each upstream stream the interface of a connection, as the
+//! `stream` module does for the server side. Many requests share one [`ClientConn`], which has its own task.
 
 use std::{
     cell::RefCell,
@@ -23,7 +23,7 @@ mod websocket;
 pub(crate) use connection::ClientConn;
 use connection::SharedState;
 
-/// One request on a multiplexed upstream connection.
+/// The handle of one request's stream on an upstream HTTP/2 connection.
 pub(crate) struct ClientStreamIo {
     state: Rc<RefCell<SharedState>>,
     /// Index of the stream in its HTTP/2 connection's stream table; `None` until the request is sent.
@@ -37,8 +37,8 @@ pub(crate) struct ClientStreamIo {
     websocket_accept: Option<String>,
     /// Whether the upstream HTTP/2 stream has become a WebSocket tunnel.
     is_tunnel: bool,
-    /// The byte offset in an upstream HTTP/2 connection's output up to which the endpoint must have read for this
-    /// stream's data to count as delivered by [`ClientStreamIo::poll_delivered`].
+    /// The end of this stream's data, as a byte offset in the upstream HTTP/2 connection's output.
+    /// [`ClientStreamIo::poll_delivered`] waits until the endpoint has read up to this offset.
     end_offset: Option<u64>,
 }
 

@@ -8,8 +8,8 @@ use super::weighted_index::scale;
 
 /// Minimum delay between the health checks of a newly discovered endpoint that has not passed one yet.
 const STARTUP_CHECK_DELAY_MIN: Duration = Duration::from_millis(100);
-/// How long a newly discovered endpoint may fail its health checks before it is reported as down, if its target has
-/// another endpoint that works. A rolling update must not degrade an app.
+/// How long a newly discovered endpoint may fail its health checks before it is reported as down, provided that its
+/// target has another working endpoint. This keeps a rolling update of the backends from marking the app as degraded.
 pub(super) const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
 /// The health state of one endpoint, derived from its health check results.
@@ -66,17 +66,17 @@ impl Health {
 /// Returns the delay between one health check and the next.
 ///
 /// An endpoint is checked as soon as it appears, and when a node starts, all endpoints appear at once. So the first
-/// delay is a random fraction of the interval, which spreads the checks over it. After that, ±10 % jitter keeps them
-/// from synchronizing again, within a node and between nodes.
+/// delay is a random fraction of the interval, which spreads the checks evenly. After that, ±10 % jitter keeps the
+/// checks from synchronizing again, within a node and between nodes.
 pub(super) fn next_check_delay(interval: Duration, is_first: bool, random: u64) -> Duration {
     let percent = if is_first { 10 + scale(random, 91) } else { 90 + scale(random, 21) };
     let percent = u32::try_from(percent).expect("at most 110");
     interval * percent / 100
 }
 
-/// Returns the delay before the next health check of an endpoint that was discovered `age` ago and has failed every check
-/// so far; `None` once the regular `interval` applies. A container is listed before its server listens, and must get
-/// traffic before the one that it replaces is stopped.
+/// Returns the delay before the next health check of an endpoint that was discovered `age` ago and has failed every
+/// check so far; `None` once the regular `interval` applies. New endpoints are checked more often because a container
+/// is discovered before its server listens, and must get traffic before the container that it replaces is stopped.
 pub(super) fn startup_check_delay(interval: Duration, age: Duration) -> Option<Duration> {
     Some((age / 4).max(STARTUP_CHECK_DELAY_MIN)).filter(|delay| *delay < interval)
 }

@@ -27,7 +27,8 @@ mod http;
 
 use self::http::HttpCheck;
 
-/// How long a UDP check waits for an ICMP port unreachable: more than a round trip to a nearby data centre.
+/// How long a UDP health check waits for an ICMP "port unreachable" error. It is longer than a round trip to a nearby
+/// data centre.
 const PORT_UNREACHABLE_WAIT: Duration = Duration::from_millis(250);
 /// Maximum number of bytes of a UDP health check response that are searched for the expected content.
 const UDP_RESPONSE_BYTES_MAX: usize = 4_096;
@@ -170,8 +171,8 @@ async fn tls_handshake((config, name): TlsParams, stream: TcpStream) -> Result<T
         .map_err(|err| format!("TLS: {}", error::describe(&err)))
 }
 
-/// Returns the host with its port, which is omitted if it is the default port of the scheme (RFC 9110 §7.2). A Unix
-/// socket has no port.
+/// Returns the authority (`host:port`) for a health check request. The port is omitted if it is HTTP's default, 80 (RFC
+/// 9110 §7.2), or if the endpoint is a Unix socket.
 fn authority(Probe { address, host, .. }: &Probe) -> String {
     match address.inet().map(|address| address.port()) {
         None | Some(80) => host.to_string(),
@@ -179,7 +180,8 @@ fn authority(Probe { address, host, .. }: &Probe) -> String {
     }
 }
 
-/// Shortens an error, such as "Connection refused (os error 111)" to "connection refused".
+/// Returns a short description of a health check's I/O error, such as "connection refused" for "Connection refused (os
+/// error 111)".
 fn describe_io_error(err: &io::Error) -> String {
     match err.raw_os_error() {
         // Only a Unix socket gives this error.

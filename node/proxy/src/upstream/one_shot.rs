@@ -16,7 +16,8 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// The body of a response. Reading it drives the connection, and dropping it closes the connection.
+/// The response body of a one-off HTTP/1.1 request that is not proxied, such as a probe or a JWKS fetch. Reading it
+/// drives the connection, and dropping it closes the connection.
 pub struct ResponseBody {
     body: Incoming,
     /// The future that drives the HTTP connection; `None` once the connection has ended, when the rest of the body may

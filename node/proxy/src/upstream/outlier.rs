@@ -37,7 +37,8 @@ impl Ejection {
         self.until = Some(now + config.ejection.saturating_mul(self.count).min(longest));
     }
 
-    /// Ends the ejection if it has expired. Returns whether this call restored the endpoint.
+    /// Ends the endpoint's ejection by outlier detection if it has expired. Returns whether this call restored the
+    /// endpoint.
     pub(super) fn restore_if_expired(&mut self, now: Instant) -> bool {
         let is_expired = self.until.is_some_and(|until| until <= now);
         if is_expired {
@@ -48,7 +49,8 @@ impl Ejection {
     }
 }
 
-/// Whether one more of `total` endpoints may be ejected: never more than the configured percentage, and never the last one.
+/// Whether outlier detection may eject one more of a pool's `total` endpoints when `ejected` are already ejected. It
+/// never ejects more than the configured percentage, nor the last endpoint.
 pub(super) fn may_eject(ejected: usize, total: usize, config: &OutlierConfig) -> bool {
     ejected + 1 < total && (ejected + 1) * 100 <= total * config.max_ejected as usize
 }

@@ -1,4 +1,4 @@
-//! A pool of endpoints, and how one worker picks from it.
+//! A pool of upstream endpoints, and the per-worker load balancing that selects among them.
 
 use std::{cell::RefCell, rc::Rc, sync::Arc};
 
@@ -72,7 +72,7 @@ impl EndpointLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PickError {
     NoEndpoint,
-    /// Every endpoint is at its concurrency limit.
+    /// No upstream endpoint could be picked because all are at their concurrency limit.
     AtCapacity,
 }
 
@@ -81,7 +81,8 @@ pub(crate) enum PickError {
 pub(crate) struct EndpointView {
     pub(crate) set: Arc<EndpointSet>,
     pub(crate) endpoints: Vec<Rc<LocalEndpoint>>,
-    /// Requests and sessions in progress at each endpoint, across all workers; empty if they are not limited.
+    /// One semaphore per endpoint, which limits its concurrent requests and sessions across all workers; empty if there
+    /// is no limit.
     semaphores: Vec<Arc<Semaphore>>,
     /// The sticky session cookie value of each endpoint; `None` unless the pool has sticky sessions.
     pub(crate) sticky: Option<Box<StickySessions>>,

@@ -52,8 +52,8 @@ const LOOP_REASON: &str = "the address is a port of the app itself, which would 
 /// The status message that explains why an endpoint gets no traffic and no health checks when it is outside the
 /// networks that the app's group may connect to.
 const DENIED_REASON: &str = "the address is outside the target networks that are granted to the app";
-/// The priority of an endpoint that its discovery source has removed, while it is kept as a last resort because the
-/// endpoints that replace it have no health check result yet.
+/// The load balancing priority (the lowest possible) of an endpoint that service discovery has removed. The endpoint is
+/// kept as a last resort until its replacements have a health check result.
 const REPLACED_PRIORITY: u16 = u16::MAX;
 
 pub(super) struct PoolTask {
@@ -131,7 +131,7 @@ struct TargetAddress {
 /// that its host resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FamilyPreference {
-    /// The host has only IPv4 or only IPv6 addresses.
+    /// The upstream host has addresses of only one family, IPv4 or IPv6.
     SingleStack,
     /// The upstream host has both IPv4 and IPv6 addresses, and its traffic is balanced across both IP families.
     Equal,
@@ -145,8 +145,8 @@ enum FamilyPreference {
 /// The state of one upstream endpoint: its health, and the reasons why it may get no traffic.
 struct EndpointState {
     health: Health,
-    /// A handle that keeps alive the endpoint's health check, which pools with the same settings share, and its
-    /// schedule; `None` before the first check.
+    /// Keeps the endpoint's health check and its schedule alive; `None` before the first check. Pools with identical
+    /// settings share one check.
     shared_check: Option<Arc<SharedCheck>>,
     /// Whether the endpoint is one of the app's own listeners, which would cause a forwarding loop.
     is_loop: bool,
@@ -158,10 +158,11 @@ struct EndpointState {
     host: Arc<str>,
     target: Arc<str>,
     stats: Option<Arc<EndpointStats>>,
-    /// Cancelled when the endpoint is marked down, to close its sessions; `None` if sessions stay open then.
+    /// A token that is cancelled to close the endpoint's sessions when it is marked down; `None` if sessions stay open
+    /// on an endpoint that is down.
     session_token: Option<Arc<CancellationToken>>,
-    /// A flag that is set when service discovery removes the endpoint, which ends its UDP sessions; `None` for static
-    /// addresses and those from DNS.
+    /// Set when service discovery removes the endpoint, so that its UDP sessions end; `None` for static addresses and
+    /// addresses from DNS.
     is_removed: Option<Arc<AtomicBool>>,
     /// When service discovery added the endpoint, as long as its server may still be starting and is therefore checked
     /// more often; `None` once it has passed a health check.
@@ -296,8 +297,9 @@ impl PoolTask {
         }
     }
 
-    /// Applies the latest resolution of a target. Discovered endpoints that were removed stay until their replacements
-    /// have been checked: otherwise requests would fail between the update and the first health check.
+    /// Applies the latest DNS or service discovery result for the upstream target at `index`. Endpoints that service
+    /// discovery has removed stay until their replacements have been health-checked; otherwise requests would fail
+    /// between the update and the first health check.
     fn update_target(&mut self, index: usize) {
         let has_health_checks = self.has_health_checks();
         let target = &mut self.targets[index];
@@ -319,8 +321,9 @@ impl PoolTask {
         self.remove_replaced();
     }
 
-    /// Removes the endpoints with [`REPLACED_PRIORITY`] once another endpoint of their target is usable, or all others
-    /// have been checked. Returns whether any were removed.
+    /// Removes the endpoints that service discovery has replaced (those with [`REPLACED_PRIORITY`]) once another
+    /// endpoint of the same target is usable, or all its other endpoints have been health-checked. Returns whether any
+    /// were removed.
     fn remove_replaced(&mut self) -> bool {
         let is_replaced = |address: &TargetAddress| address.priority == REPLACED_PRIORITY;
         let mut has_changed = false;
@@ -728,7 +731,8 @@ impl PoolTask {
         (endpoints, select::select(&candidates, self.config.balance.panic_threshold))
     }
 
-    /// Whether one of the selected targets has an endpoint that gets traffic and is not shutting down.
+    /// Whether any target for which `is_selected` returns true has an endpoint that gets traffic and is not shutting
+    /// down.
     fn has_ready_endpoint(&self, is_selected: impl Fn(&Target) -> bool) -> bool {
         self.targets.iter().filter(|target| is_selected(target)).any(|target| {
             let mut ready = target.addresses.iter().filter(|address| !target.is_terminating(address));
@@ -847,8 +851,8 @@ impl EndpointState {
     }
 
     /// Ends the UDP sessions of an endpoint that service discovery has removed, and its TCP sessions if the pool sets
-    /// `close_sessions`. It is no longer checked, so nothing else would. An address that DNS no longer returns keeps its
-    /// sessions, because many servers return a different subset each time.
+    /// `close_sessions`. The endpoint is no longer health-checked, so nothing else would end them. An address that DNS
+    /// no longer returns keeps its sessions, because many DNS servers return a different subset each time.
     fn remove(self) {
         let Some(is_removed) = self.is_removed else { return };
         is_removed.store(true, Relaxed);
@@ -942,10 +946,10 @@ impl TargetAddress {
 
 /// Returns the addresses of a target with their priority, family preference and weight, ordered by address.
 ///
-/// A host with addresses of both families is treated as one dual-stack host: IPv6 is preferred, as in RFC 6724 §2.1,
-/// and IPv4 is a backup. If there are fewer IPv6 than IPv4 addresses, some of the machines are probably IPv4-only, and
-/// all addresses share the traffic; otherwise a host's first AAAA record would receive all of it.
-/// [`crate::upstream::connect()`] describes how connecting falls back from one family to the other.
+/// A host with both IPv4 and IPv6 addresses is treated as one dual-stack host: IPv6 is preferred, as in RFC 6724 §2.1,
+/// and IPv4 is a backup. But if there are fewer IPv6 than IPv4 addresses, some of the machines are probably IPv4-only,
+/// so all addresses share the traffic. Without that exception, the first AAAA record added to a host would receive all
+/// traffic. [`crate::upstream::connect()`] describes how connecting falls back from one family to the other.
 ///
 /// For SRV records, the record with the highest weight in each priority gets the weight of the target, and the others
 /// are scaled in proportion. A record of weight 0 gets minimal traffic, as RFC 2782 specifies, unless all records have

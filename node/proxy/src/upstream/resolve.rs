@@ -72,8 +72,8 @@ pub(super) enum QueryKind {
     Host,
     /// A service name, whose SRV records point to host names.
     Srv,
-    /// The query is a whole target string, which is resolved not by DNS but by a service discovery source that the
-    /// embedding program has registered.
+    /// The name to resolve is the whole address of an upstream target. It is resolved not by DNS but by a service
+    /// discovery source that the embedding program has registered.
     Source,
 }
 
@@ -117,7 +117,8 @@ pub(super) struct NameState {
     /// The resolved addresses, in the order of the DNS answer. After a failed lookup, the last good addresses are kept
     /// while they are younger than the configured `stale` limit.
     pub(super) addresses: Arc<[ResolvedAddress]>,
-    /// The zones that a service discovery source has reported for the addresses; `None` for DNS.
+    /// The availability zone that service discovery has reported for each resolved address; `None` if the addresses
+    /// come from DNS.
     pub(super) zones: Option<Arc<Zones>>,
 }
 
@@ -164,7 +165,7 @@ pub(super) fn select_addresses(
     }
 }
 
-/// A caching DNS resolver. Equal queries share one task.
+/// A caching DNS resolver. Identical queries share one background task.
 pub(crate) struct Resolver {
     shared: Arc<ResolverState>,
     /// One background task per DNS query; dropping the resolver aborts them.
@@ -231,7 +232,7 @@ impl Resolver {
         Arc::new(Self { shared, tasks: Mutex::new(tasks) })
     }
 
-    /// Subscribes to the resolution state of a name. Must be called inside a tokio runtime.
+    /// Subscribes to the addresses that an upstream target's name resolves to. Must be called inside a tokio runtime.
     pub(super) fn watch(&self, query: Query) -> watch::Receiver<NameState> {
         let mut names = self.shared.names.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(sender) = names.get(&query) {
@@ -250,7 +251,8 @@ impl Resolver {
     }
 }
 
-/// Keeps one name resolved: queries, publishes and sleeps in a loop, until the name has no subscribers.
+/// Keeps the DNS result for one name up to date: queries DNS, publishes the result and sleeps in a loop, until the name
+/// has no subscribers.
 async fn refresh_loop(shared: Arc<ResolverState>, query: Query, sender: watch::Sender<NameState>) {
     let (mut cache, mut family_cache) = (CacheEntry::default(), FamilyCache::default());
     let random = RandomState::new();

@@ -21,7 +21,8 @@ pub(super) struct Candidate {
     pub(super) slow_start_tenths: u32,
 }
 
-/// The share of its weight, in tenths, that an endpoint gets when it is not in slow start: the full weight.
+/// The value that stands for an endpoint's full load balancing weight, counted in tenths. An endpoint in slow start
+/// gets fewer tenths of its configured weight.
 pub(super) const FULL_WEIGHT_TENTHS: u32 = 10;
 
 /// The endpoints of a pool that the load balancer may choose from.
@@ -169,8 +170,9 @@ mod tests {
         text.split_whitespace().map(parse_word).collect()
     }
 
-    /// Asserts which endpoints are selected for load balancing. `expected` lists them as `index:weight`, then the
-    /// fallback endpoints after `|`, with a leading `!` for panic mode.
+    /// Asserts which endpoints are selected for load balancing. `text` describes the candidate endpoints. `expected`
+    /// lists the selected ones as `index:weight`, followed by `|` and the fallback endpoints; it starts with `!` in
+    /// panic mode.
     #[track_caller]
     fn check(text: &str, expected: &str) {
         let Selection { chosen, reserve, is_panic } = select(&candidates(text), 30);

@@ -48,7 +48,7 @@ pub(super) struct CheckOutcome {
     /// The result of a health check; `Err` holds the reason why the endpoint is unhealthy.
     pub(super) result: Result<(), String>,
     started_at: Instant,
-    /// When the next check of the endpoint is due.
+    /// When the next health check of the endpoint is due.
     pub(super) next_at: Instant,
 }
 
@@ -86,9 +86,9 @@ impl SharedCheck {
         check
     }
 
-    /// Returns an endpoint's first health check result for an upstream pool that was created at `created_at`. A check
-    /// that passed just before that time is reused, because after a restart the pool already receives traffic and
-    /// cannot wait for [`UNSCHEDULED_SPACING`], the minimum delay before an extra check.
+    /// Returns an endpoint's first health check result for an upstream pool created at `created_at`. A check that
+    /// passed shortly before that time is reused. Otherwise an extra check could be delayed by up to
+    /// [`UNSCHEDULED_SPACING`], which is too long after a restart, when the pool already receives traffic.
     pub(super) async fn first_outcome(&self, probe: &Probe, created_at: Instant) -> CheckOutcome {
         let latest = self.latest.lock().await.clone();
         match latest
@@ -99,8 +99,8 @@ impl SharedCheck {
         }
     }
 
-    /// Returns the outcome of an endpoint's health check that started at or after `not_before`, and runs the check
-    /// (`probe`) if there is no such outcome. Cancel-safe.
+    /// Returns the outcome of a health check of the endpoint that started at or after `not_before`. Runs the check
+    /// (`probe`) if there is no such outcome yet. Cancel-safe.
     pub(super) async fn outcome(&self, probe: &Probe, not_before: Instant) -> CheckOutcome {
         let mut latest = self.latest.lock().await;
         if let Some(latest) = &*latest {

@@ -85,7 +85,7 @@ impl StickySessions {
     }
 }
 
-/// Adds a `Set-Cookie` header for a cookie that the proxy issues to a response.
+/// Adds a `Set-Cookie` header with the proxy's sticky session cookie to a response.
 pub(crate) fn add_set_cookie(cookie: &StickyCookie, value: &str, is_secure: bool, response: &mut Head) {
     let StickyCookie { name, max_age, same_site } = cookie;
     let max_age = if max_age.is_zero() { String::new() } else { format!("; Max-Age={}", max_age.as_secs()) };

@@ -1,4 +1,5 @@
-//! What a worker keeps for each app across its generations: metrics, and the connections to its endpoints.
+//! The state that a worker thread keeps for each app across config generations: metrics, and the connections to the
+//! app's endpoints.
 
 use std::{
     cell::RefCell,
@@ -53,7 +54,7 @@ struct LocalApp {
     endpoints: LocalEndpoints,
 }
 
-/// One worker's local state for each app that it has served.
+/// One worker thread's metrics and upstream connections for each app that it has served.
 pub(crate) struct LocalApps {
     apps: RefCell<HashMap<Arc<str>, LocalApp>>,
     sweep_list: SweepList<Arc<str>>,
@@ -126,8 +127,8 @@ impl LocalApps {
         local
     }
 
-    /// Closes the app's upstream connections that have been idle for too long, and removes the app if it is no longer
-    /// used. Returns whether it is still in use.
+    /// Closes an app's upstream connections that have been idle for too long, and removes this worker's upstream state
+    /// for the app if it is no longer used. Returns whether that state is still in use.
     fn sweep_app(&self, now: u64, app: &Arc<str>) -> bool {
         let mut apps = self.apps.borrow_mut();
         let Some(existing) = apps.get_mut(app) else { return false };

@@ -1,4 +1,4 @@
-//! Authentication and signing: Basic auth, JWT, forward auth, `ext_authz`, and request signers.
+//! Tests authentication and request signing: Basic auth, JWT, forward auth, `ext_authz`, and request signers.
 
 use std::{
     net::SocketAddr,
@@ -279,7 +279,8 @@ struct JwtSigner {
 }
 
 impl JwtSigner {
-    /// A signer from an RSA key in PKCS #1, as `openssl genrsa -traditional 2048` writes it.
+    /// Creates a test JWT signer from an RSA key in PKCS #1 PEM format, as `openssl genrsa -traditional 2048` writes
+    /// it.
     fn rsa(pem: &[u8]) -> JwtSigner {
         let key = PrivatePkcs1KeyDer::from_pem_slice(pem).unwrap();
         let der = key.secret_pkcs1_der();

@@ -136,7 +136,8 @@ async fn a_client_keeps_its_target_over_connections_and_generations() {
 #[tokio::test]
 async fn a_custom_strategy_picks_the_endpoint() {
     use flotilla_proxy::upstream::balance::{Balance, Candidates};
-    /// A test load balancing strategy that always picks the last endpoint in the list, regardless of the hash key.
+    /// A test load balancing strategy that picks the last available endpoint that has not been tried. It requires a
+    /// hash key but ignores its value.
     struct Last;
     impl Balance for Last {
         fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {

@@ -1,4 +1,4 @@
-//! Bans: who is rejected, and what happens to their open connections.
+//! Tests client bans: which clients are rejected, and what happens to their open connections.
 
 use std::{
     fs,

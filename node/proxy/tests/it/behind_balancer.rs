@@ -1,5 +1,5 @@
-//! The proxy behind a load balancer: client addresses, traffic splits between two generations, and its duties as an
-//! intermediary.
+//! Tests the proxy behind a load balancer: client addresses, traffic splits between two config generations, and the
+//! rules that the proxy must follow as an HTTP intermediary.
 
 use std::{net::SocketAddr, time::Duration};
 

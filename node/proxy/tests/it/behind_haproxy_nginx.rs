@@ -1,4 +1,4 @@
-//! The proxy behind real HAProxy and nginx processes with typical configurations.
+//! Tests the proxy behind real HAProxy and nginx processes with typical configurations.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Bulk transfers through TCP sessions: splicing through a kernel pipe must not lose, mix up or delay data.
+//! Tests bulk transfers through TCP sessions: splicing through a kernel pipe must not lose, mix up or delay data.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The HTTP cache: what it stores and for whom, collapsed requests, stale responses, purges and its memory bound.
+//! Tests the HTTP cache: which responses it stores and to whom it serves them, request collapsing, stale responses,
+//! purges and its memory limit.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,11 +30,12 @@ use crate::{
 
 const CHUNKED_HEAD: &str = "HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n";
 const FRESH: &str = "x-respond: cache-control: max-age=600\r\n";
-/// Makes the target hand the request to the test, see [`Target::next_request`].
+/// A request header that makes the test target pass the request to the test instead of responding; see
+/// [`Target::next_request`].
 const MANUAL: &str = "x-manual: 1\r\n";
 
-/// A target that responds with the headers in the request's `x-respond` headers. Its body is the number of the request,
-/// padded to the length in `x-length`.
+/// A test upstream server for the cache tests. It responds with the headers given in the request's `x-respond` headers.
+/// The response body is the request's sequence number, padded to the length in `x-length`.
 struct Target {
     origin: Origin,
     manual: Mutex<mpsc::Receiver<(String, TcpStream)>>,
@@ -67,12 +69,14 @@ impl Target {
         Target { origin, manual: Mutex::new(manual) }
     }
 
-    /// Returns the head and the connection of the next request that has [`MANUAL`].
+    /// Waits for the next request that reaches the test target with the [`MANUAL`] header. Returns the request's head
+    /// and its connection, on which the test sends the response itself.
     async fn next_request(&self) -> (String, TcpStream) {
         timeout(TIMEOUT, self.manual.lock().await.recv()).await.expect("a request in time").unwrap()
     }
 
-    /// Responds to the next request that has [`MANUAL`], and returns its head.
+    /// Waits for the next request to the test target that has the [`MANUAL`] header, sends the given response, and
+    /// returns the request's head.
     async fn respond(&self, status_and_headers: &str, body: &str) -> String {
         let (request, mut stream) = self.next_request().await;
         send(&mut stream, response(status_and_headers, body)).await;
@@ -124,7 +128,8 @@ impl Cached {
         cache_status(&head).starts_with("Flotilla; hit")
     }
 
-    /// Stores a response for `/` that has been stale for ten seconds, with further cache directives.
+    /// Puts a response for `/` into the cache that has already been stale for ten seconds. `directives` are appended to
+    /// its `Cache-Control` header.
     async fn store_stale(&self, directives: &str) {
         let headers = format!("200 OK\r\netag: \"a\"\r\nage: 20\r\ncache-control: max-age=10, {directives}");
         assert_eq!(tokio::join!(self.get("/", MANUAL), self.target.respond(&headers, "old")).0, "old");
@@ -276,7 +281,8 @@ async fn a_truncated_body_is_not_stored_and_one_that_is_too_large_arrives_whole(
     assert!(received.ends_with(b"0\r\n\r\n") && !site.is_hit("/large", "").await);
 }
 
-/// Sets a lock timeout that a test can wait for, and that a busy machine does not reach by chance.
+/// Sets the cache lock timeout to a value that is short enough for a test to wait for, but too long to expire by chance
+/// on a busy machine.
 fn short_lock_timeout(app: &mut AppConfig) {
     app.cache.as_mut().unwrap().lock_timeout = Duration::from_secs(2);
 }

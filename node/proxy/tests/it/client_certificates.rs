@@ -1,4 +1,4 @@
-//! Client certificates on a shared port, and clients that send no server name.
+//! Tests client certificates on a port that several apps share, and clients that send no server name (SNI).
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
@@ -73,7 +73,8 @@ async fn head_echo_origin() -> Origin {
     .await
 }
 
-/// Returns the app `name` for the host `name.test`. It forwards the client certificate's SANs in `x-san`.
+/// Builds the configuration of a test app called `name` that serves the host `name.test`. The app forwards the client
+/// certificate's SANs in the `x-san` header.
 fn site(name: &str, listen: SocketAddr, origin: &Origin, tls: TlsConfig) -> AppConfig {
     let (mut app, _) = app(Protocol::Http, &[origin.address]);
     app.app = name.into();

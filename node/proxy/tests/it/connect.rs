@@ -1,4 +1,4 @@
-//! CONNECT requests, which are rejected unless a route enables them.
+//! Tests CONNECT requests, which are rejected unless a route enables them.
 
 use std::{
     net::SocketAddr,

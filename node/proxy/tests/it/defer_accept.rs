@@ -1,5 +1,5 @@
-//! A port whose clients send one request per connection enables `TCP_DEFER_ACCEPT`. Clients that send nothing at first
-//! must still be served.
+//! Tests that the proxy enables `TCP_DEFER_ACCEPT` on a port whose clients send one request per connection, and still
+//! serves clients that send nothing at first.
 
 use std::{net::SocketAddr, process::Command};
 

@@ -1,4 +1,4 @@
-//! Under faults on both sides, no request ever gets the response to another request.
+//! Tests that no request ever gets the response to another request, even if both clients and the origin misbehave.
 //!
 //! Every request has a number. The origin responds with only that number, or misbehaves in one of many ways; clients
 //! pipeline, abort and reset. `SEED=7` reproduces the run with that seed.

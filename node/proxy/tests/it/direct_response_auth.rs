@@ -1,4 +1,5 @@
-//! Authentication, rate limits and error pages apply to direct responses as they do to upstream responses.
+//! Tests that authentication, rate limits and error pages apply to a route's direct responses as they do to upstream
+//! responses.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::config::{

@@ -1,4 +1,5 @@
-//! How sessions, queues and health checks follow the endpoints that a service discovery source publishes.
+//! Tests how sessions, wait queues and health checks react to changes in the endpoints that a service discovery source
+//! publishes.
 
 use std::{collections::BTreeSet, net::SocketAddr, pin::Pin, time::Duration};
 
@@ -14,7 +15,8 @@ use tokio::{
 
 use crate::support::*;
 
-/// A discovery source whose endpoints the test sets. Each is listed under a query: `NAME/tcp` or `NAME/udp`.
+/// A fake service discovery source whose endpoints are set by the test. Each endpoint is stored with the query that
+/// returns it: `NAME/tcp` or `NAME/udp`.
 #[derive(Clone, Default)]
 struct Registry(watch::Sender<Vec<(&'static str, DiscoveredEndpoint)>>);
 

@@ -1,4 +1,4 @@
-//! Host names whose DNS records change while sessions and requests are in progress.
+//! Tests upstream host names whose DNS records change while sessions and requests are in progress.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -20,7 +20,7 @@ const SESSIONS: usize = 50;
 const FIRST: &str = "127.0.0.1";
 const SECOND: &str = "127.0.0.2";
 
-/// Binds listeners to the same port on two addresses.
+/// Binds two listeners with the same port number on different IP addresses.
 async fn same_port_listeners() -> [TcpListener; 2] {
     loop {
         let one = TcpListener::bind((FIRST, 0)).await.unwrap();

@@ -1,4 +1,5 @@
-//! Hosts with IPv4 and IPv6 addresses: which family is used, and how sessions fall back when one is unreachable.
+//! Tests upstream hosts that have both IPv4 and IPv6 addresses: which address family is used, and how sessions fall
+//! back when one is unreachable.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -20,7 +21,8 @@ use tokio::{
 
 use crate::{name_server::NameServer, support::*};
 
-/// The proxy's Connection Attempt Delay (RFC 8305 §5).
+/// The proxy's Happy Eyeballs Connection Attempt Delay: the time before it tries an upstream host's next address (RFC
+/// 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Binds listeners to the same port on 127.0.0.1 and ::1. `backlog` applies to the IPv6 listener.

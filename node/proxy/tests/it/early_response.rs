@@ -1,4 +1,4 @@
-//! Responses that reach an HTTP/2 client while it is still uploading.
+//! Tests responses that reach an HTTP/2 client while it is still uploading the request body.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ struct Upload {
     body: Vec<u8>,
     has_head: bool,
     is_complete: bool,
-    /// The error code of the proxy's RST_STREAM.
+    /// The error code of the RST_STREAM with which the proxy reset the test's upload, if it did.
     reset: Option<u32>,
 }
 

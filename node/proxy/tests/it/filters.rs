@@ -1,4 +1,5 @@
-//! WebAssembly filters between real clients and a real endpoint. The fleet tests cover filters built with the public SDK.
+//! Tests WebAssembly filters between real clients and a real upstream endpoint. Filters built with the public SDK are
+//! covered by the multi-node tests.
 
 use std::{net::SocketAddr, time::Duration};
 

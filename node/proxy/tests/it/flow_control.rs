@@ -24,8 +24,7 @@ use crate::{
     tls_support::{TestCa, tls},
 };
 
-/// A number of in-flight bytes that exceeds the initial flow-control window of 64 KiB, used to detect that the window
-/// has grown.
+/// The test treats a flow-control window as having grown beyond its initial 64 KiB once this many bytes are in flight.
 const GROWN_WINDOW_BYTES: usize = 128 << 10;
 /// The flow-control window of the test's clients and targets, large enough never to limit a transfer.
 const PEER_WINDOW: u32 = 32 << 20;
@@ -303,8 +302,9 @@ async fn an_upload_continues_after_an_early_success() {
     .await;
 }
 
-/// Benchmarks 8 MB transfers at a round-trip time of 100 ms, and prints the tables of docs/benchmarks.md: the first
-/// transfer on a connection, and in brackets the second. With `LINK_HOST` set, it measures over [`Network::External`].
+/// Benchmarks 8 MB transfers at a round-trip time of 100 ms, and prints the tables of docs/benchmarks.md. Each cell
+/// shows the result of the first transfer on a connection, with that of the second in brackets. If the environment
+/// variable `LINK_HOST` is set, measures over [`Network::External`].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
 #[allow(clippy::print_stdout, reason = "the figures are its result")]

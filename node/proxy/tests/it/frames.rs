@@ -1,4 +1,4 @@
-//! Raw HTTP/2 frames, for sending what no client library would.
+//! Test helpers for raw HTTP/2 frames, used to send input that no client library would produce.
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,4 +1,4 @@
-//! gRPC through the proxy, with tonic as both client and server.
+//! Tests gRPC through the proxy, with tonic as both client and server.
 
 use std::{
     convert::Infallible,

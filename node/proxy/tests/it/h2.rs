@@ -1,4 +1,4 @@
-//! HTTPS and HTTP/2 with real client libraries.
+//! Tests HTTPS and HTTP/2 with real client libraries.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! HTTP/3 with real clients, and what happens to their connections on a configuration change, hot restart or shutdown.
+//! Tests HTTP/3 with real clients, including what happens to their connections on a configuration change, hot restart
+//! or shutdown.
 
 use std::{
     net::{SocketAddr, UdpSocket},

@@ -1,4 +1,4 @@
-//! HTTP/3 protocol violations, sent as raw bytes, and HTTP/3 limits.
+//! Tests HTTP/3 limits, and the handling of HTTP/3 protocol violations, which are sent as raw bytes.
 
 use std::{net::UdpSocket, time::Duration};
 

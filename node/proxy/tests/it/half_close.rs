@@ -1,4 +1,5 @@
-//! One side closes before the other: clients that half-close after their request, and origins that abort.
+//! Tests of connections on which one side closes before the other: clients that half-close after their request, and
+//! origins that abort.
 
 use std::{io, io::Read, time::Duration};
 

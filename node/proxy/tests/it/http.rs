@@ -1,4 +1,4 @@
-//! Proxying of HTTP/1.x requests.
+//! Tests the proxying of HTTP/1.x requests.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! Nothing of one request shows up in the outputs of another, although a worker reuses its buffers for all of them.
+//! Tests that no data of one request leaks into the outputs of another, although a worker reuses its buffers for all
+//! requests.
 //!
 //! Two apps share one worker. Clients send valid and malformed requests over HTTP/1.1, HTTP/2 and HTTP/3 at the same
-//! time, and every part of a request carries its marker: the name of its app and a number. Every output is then searched
-//! for other markers. `SEED=7` sends other requests.
+//! time, and every part of a request carries a marker: the name of its app and a number. Every output is then searched
+//! for the markers of other requests. Setting an environment variable such as `SEED=7` generates different requests.
 
 use std::{
     collections::BTreeSet,
@@ -168,7 +169,7 @@ impl Client {
 type Received = Arc<Mutex<Vec<String>>>;
 
 /// A test upstream server that echoes HTTP/1.1 requests. A segment of the request path, such as `close` or `truncate`,
-/// makes it misbehave in that way.
+/// selects a fault for the server to simulate.
 async fn http1_target(mut stream: TcpStream, received: Received) {
     while let Ok(head) = read_head(&mut stream).await {
         let mut echo = head.clone();
@@ -199,7 +200,8 @@ async fn http1_target(mut stream: TcpStream, received: Received) {
     }
 }
 
-/// An HTTP/2 target that, like [`http1_target`], echoes requests and misbehaves as their paths specify.
+/// A test HTTP/2 upstream server that, like [`http1_target`], echoes each request, or misbehaves in the way that the
+/// request's path specifies.
 async fn http2_target(stream: TcpStream, received: Received) {
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
     let mut streams = JoinSet::new();

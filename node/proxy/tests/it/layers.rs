@@ -1,4 +1,4 @@
-//! User-defined middleware: real tower layers applied to real requests and responses.
+//! Tests user-defined middleware by applying real tower layers to real requests and responses.
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -1,4 +1,4 @@
-//! Concurrency limits, their wait queues, and rate limits.
+//! Tests concurrency limits, their wait queues, and rate limits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! A download arrives intact when its connection closes gracefully, even if the client reads slowly or pauses.
+//! Tests that a download arrives intact when its connection closes gracefully, even if the client reads slowly or
+//! pauses.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The steps before the application protocol: TLS, PROXY headers and connection access control.
+//! Tests the steps that a connection goes through before the application protocol: TLS, PROXY protocol headers and
+//! connection access control.
 
 use std::{net::SocketAddr, time::Duration};
 

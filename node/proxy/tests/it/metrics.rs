@@ -1,4 +1,4 @@
-//! Metrics as a Prometheus scrape reports them.
+//! Tests the proxy's metrics as they appear in a Prometheus scrape.
 
 use std::time::Duration;
 

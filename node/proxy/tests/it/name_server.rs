@@ -41,9 +41,10 @@ enum Reply {
     SilentV6(Vec<IpAddr>),
     /// The test DNS server has these addresses for the name, but responds to AAAA queries with SERVFAIL.
     FailingV6(Vec<IpAddr>),
-    /// The test DNS server responds to no query for the name.
+    /// The test DNS server does not respond to any query for the name.
     Silence,
-    /// An empty response from a server that is not authoritative for the name and offers no recursion.
+    /// The test DNS server sends an empty response, like a server that is not authoritative for the name and offers no
+    /// recursion (a lame delegation).
     Lame,
     /// The test DNS server responds with this RCODE (RFC 1035 §4.1.1).
     Code(u8),

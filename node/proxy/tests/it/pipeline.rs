@@ -1,4 +1,5 @@
-//! The phases of a request, in every HTTP version: paths, the order of filters and rewrites, and protected headers.
+//! Tests the phases of request processing in every HTTP version: path handling, the order of filters and rewrites, and
+//! protected headers.
 
 use std::{net::SocketAddr, time::Duration};
 

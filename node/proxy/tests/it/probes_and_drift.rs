@@ -1,4 +1,5 @@
-//! Probe listeners, which route to one specific generation of an app, and the drift check of what workers actually serve.
+//! Tests probe listeners, which route to one specific config generation of an app, and the drift check, which compares
+//! what the workers actually serve with the desired configuration.
 
 use std::time::Duration;
 

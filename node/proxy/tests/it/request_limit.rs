@@ -1,4 +1,4 @@
-//! `max_requests_per_connection` in HTTP/2 and HTTP/3.
+//! Tests that `max_requests_per_connection` is enforced on HTTP/2 and HTTP/3 connections.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use flotilla_proxy::{Proxy, config::Protocol};
 
 use crate::{frames::*, h3, support::*, tls_support::TestCa};
 
-/// The last stream ID of the initial GOAWAY in a graceful shutdown.
+/// The highest possible HTTP/2 stream ID, which the first GOAWAY of a graceful shutdown carries as its last stream ID.
 const MAX_STREAM_ID: u32 = u32::MAX >> 1;
 
 /// Starts a test proxy that allows three requests per client connection, and two concurrent HTTP/2 streams.

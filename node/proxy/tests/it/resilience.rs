@@ -1,4 +1,4 @@
-//! Handling of failing endpoints: outlier detection, circuit breakers, retries and hedging.
+//! Tests the handling of failing endpoints: outlier detection, circuit breakers, retries and hedging.
 
 use std::{
     sync::{

@@ -1,4 +1,5 @@
-//! A client gets the response to its own request or none at all: thousands of requests with injected faults.
+//! Tests that a client receives either the response to its own request or none, over thousands of requests with
+//! injected faults.
 
 use std::{
     collections::HashSet,

@@ -1,4 +1,4 @@
-//! Route matching and route actions, for HTTP/1.1 and HTTP/2 clients.
+//! Tests route matching and route actions, for HTTP/1.1 and HTTP/2 clients.
 
 use std::{
     io::Read,

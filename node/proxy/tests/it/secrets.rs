@@ -1,4 +1,4 @@
-//! Secrets as header values, and configured paths that are not regular files.
+//! Tests secrets that are used as header values, and configured file paths that are not regular files.
 
 use std::{net::SocketAddr, process::Command};
 

@@ -1,4 +1,4 @@
-//! Identical health checks of one endpoint run once, whichever apps use them.
+//! Tests that identical health checks of one endpoint run only once, even if several apps use them.
 
 use std::{
     net::SocketAddr,

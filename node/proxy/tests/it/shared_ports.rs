@@ -1,4 +1,4 @@
-//! Several apps on one port.
+//! Tests several apps that share one port.
 
 use std::{
     net::SocketAddr,

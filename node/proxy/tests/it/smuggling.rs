@@ -289,7 +289,8 @@ async fn the_origin_receives_at_most_one_request_for_each_smuggling_class() {
     }
 }
 
-/// Smuggling through an HTTP/2 downgrade, where a header value may contain HTTP/1.1 delimiters (RFC 9113 §10.3).
+/// Tests that requests cannot be smuggled through an HTTP/2 to HTTP/1.1 downgrade, where a header value may contain
+/// HTTP/1.1 delimiters (RFC 9113 §10.3).
 #[tokio::test]
 async fn the_origin_receives_at_most_one_request_for_each_http2_downgrade_class() {
     const EVIL: &str = "GET /evil HTTP/1.1\r\nHost: a\r\n\r\n";

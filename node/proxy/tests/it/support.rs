@@ -167,7 +167,7 @@ impl Origin {
         .await
     }
 
-    /// An origin that sends `name` on each connection and closes it.
+    /// A test origin that sends `name` on each new connection, and then closes the connection.
     pub(crate) async fn greeter(name: &'static str) -> Origin {
         Origin::new(move |mut stream| {
             Box::pin(async move {
@@ -268,7 +268,7 @@ pub(crate) async fn assert_reset_at(address: SocketAddr) {
     }
 }
 
-/// Reads one message head, byte for byte, without reading beyond it.
+/// Reads one HTTP/1 message head from a test connection, one byte at a time so that nothing after it is consumed.
 pub(crate) async fn read_head(stream: &mut TcpStream) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {

@@ -1,4 +1,4 @@
-//! Apps that are paused or in maintenance.
+//! Tests apps that are paused or in maintenance mode.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Targets that are non-conforming, respond early, are slow or are unhealthy.
+//! Tests with upstream targets that violate the protocol, respond early, are slow or are unhealthy.
 
 use std::{
     sync::{

@@ -1,4 +1,4 @@
-//! TCP sessions.
+//! Tests the proxying of TCP sessions.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},

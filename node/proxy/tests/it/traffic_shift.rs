@@ -1,4 +1,4 @@
-//! Shifting traffic between generations, and its effect on ports and connections.
+//! Tests of shifting traffic between config generations, and of its effect on ports and connections.
 
 use std::{
     io::ErrorKind,

@@ -1,4 +1,4 @@
-//! UDP ports.
+//! Tests of UDP proxying.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! Targets that are Unix sockets.
+//! Tests upstream targets that are Unix sockets.
 
 use std::{
     path::{Path, PathBuf},

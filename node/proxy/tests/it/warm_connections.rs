@@ -1,4 +1,4 @@
-//! Warm connections: upstream connections that are opened before the first request.
+//! Tests warm connections: upstream connections that are opened before the first request.
 
 use std::{
     sync::{

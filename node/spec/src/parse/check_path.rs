@@ -1,7 +1,8 @@
-//! The meaning of `check = { path = "/" }`. The default path is also `/`, so only the source text shows that it was set.
+//! Decides whether `check = { path = "/" }` in an app spec means an HTTP health check. The default path is also `/`, so
+//! only the source text shows that the path was set.
 //!
-//! On a pool it is an HTTP check, like any other path. On the app it stays a TCP check, as in versions 0.1 and 0.2,
-//! which rejected all other paths without `type = "http"`.
+//! On a pool, the setting selects an HTTP check, as any other path does. On the app, the check stays a TCP check, as in
+//! versions 0.1 and 0.2, which rejected all other paths without `type = "http"`.
 
 use crate::{AppSpec, Check, CheckKind, document::Node};
 

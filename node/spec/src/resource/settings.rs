@@ -1,5 +1,6 @@
-//! The parts of a spec that refer to nothing outside the app. These functions do nothing: they exist so that a new field
-//! fails to compile here. If it names a resource, list it in the parent module.
+//! Destructures the parts of an app spec that refer to no external resource, such as a file or a secret. These
+//! functions do nothing at runtime: they exist so that adding a spec field causes a compile error here. If the new
+//! field names a resource, list it in the parent module.
 
 use crate::{
     AbortOn, Autoscale, Backoff, Balance, Breaker, Cache, Compression, Cors, Hedge, Limits, Metrics, Mirror,

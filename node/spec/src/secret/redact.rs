@@ -1,4 +1,4 @@
-//! Redacts possible credentials from a spec that is shared with third parties.
+//! Redacts possible credentials from an app spec before it is shared with third parties.
 
 use std::collections::BTreeSet;
 

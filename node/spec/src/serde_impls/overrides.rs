@@ -1,4 +1,4 @@
-//! Serde implementations for the settings that routes and pools override.
+//! Serde implementations for the app settings that a route or an upstream pool can override.
 
 use std::{fmt, marker::PhantomData, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Access control settings.
+//! The access control settings of an app spec: IP allow and deny lists, and authentication.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -119,7 +119,7 @@ pub struct Jwt {
     /// Minimum time between two fetches of the JWKS, however many tokens refer to an unknown key.
     #[serde(deserialize_with = "units::duration")]
     pub refresh_floor: Duration,
-    /// How long a request may wait for the JWKS.
+    /// How long a request may wait for the JWKS to be fetched so that its JWT can be verified.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
     /// Name of a cookie that may carry the JWT, as an alternative to the request header.

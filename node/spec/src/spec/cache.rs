@@ -1,4 +1,4 @@
-//! The HTTP cache (RFC 9111).
+//! App spec settings for the HTTP cache (RFC 9111).
 
 use std::time::Duration;
 
@@ -10,19 +10,21 @@ use crate::units;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Cache {
-    /// Size of the largest response body that is stored, in bytes.
+    /// Maximum size of a response body that the HTTP cache stores, in bytes.
     #[serde(deserialize_with = "units::size")]
     pub max_object_size: u64,
-    /// Lifetime of a response that states none; zero = it is estimated from `Last-Modified`.
+    /// Cache lifetime of a response that does not specify one; zero = the lifetime is estimated from `Last-Modified`.
     #[serde(deserialize_with = "units::duration")]
     pub default_ttl: Duration,
     /// Longest lifetime that is estimated from `Last-Modified`; zero = such responses are not stored.
     #[serde(deserialize_with = "units::duration")]
     pub heuristic_max: Duration,
-    /// How long a stale response is served while no target responds, unless it forbids that.
+    /// How long a stale cached response is served while no target responds, unless the response's headers forbid
+    /// serving it stale.
     #[serde(deserialize_with = "units::duration")]
     pub stale_if_unreachable: Duration,
-    /// How long a request waits for a concurrent one with the same URL, before it goes to a target itself.
+    /// How long a request that misses the cache waits for the response to a concurrent request for the same URL, before
+    /// it is sent to a target itself.
     #[serde(deserialize_with = "units::duration")]
     pub lock_timeout: Duration,
 }

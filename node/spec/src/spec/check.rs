@@ -37,8 +37,9 @@ pub struct Check {
     pub close_sessions: bool,
     /// Payload of the datagram that a `udp` health check sends.
     pub send: String,
-    /// Text that the response must contain: the datagram of a `udp` check, or the first 64 KiB of the body of an `http`
-    /// check. If empty, a `udp` check also passes without a response, unless the port is reported unreachable.
+    /// Text that the health check response must contain: in the reply datagram for a `udp` check, or in the first 64
+    /// KiB of the body for an `http` check. If it is empty, a `udp` check also passes without a response, unless the
+    /// port is reported unreachable.
     pub body: String,
     /// Additional request headers of an `http` health check. A value `secret:NAME` expands to that secret of the fleet.
     pub headers: BTreeMap<String, String>,

@@ -16,7 +16,7 @@ pub struct Cors {
     pub methods: Vec<String>,
     /// Request headers that the CORS policy allows in preflight requests; empty = any.
     pub headers: Vec<String>,
-    /// Response headers that scripts may read, besides the CORS-safelisted ones.
+    /// Response headers that the CORS policy lets browser scripts read, besides the CORS-safelisted ones.
     pub expose: Vec<String>,
     /// Whether the CORS policy lets browser scripts read the responses to requests with cookies or other credentials.
     pub credentials: bool,

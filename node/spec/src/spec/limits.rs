@@ -1,4 +1,4 @@
-//! Timeouts, size limits and rate limits.
+//! The timeouts, size limits and rate limits of an app spec.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ pub struct Limits {
     pub max_body_size: u64,
     /// Whether request bodies are received completely before a target is picked. Requires `max_body_size`.
     pub buffer_requests: bool,
-    /// Largest number of HTTP requests in progress, over all targets. Further requests wait.
+    /// Maximum number of HTTP requests in flight, summed over all targets. Further requests wait.
     pub max_in_flight: u32,
     /// Maximum number of requests and sessions that may be queued because a concurrency limit is reached; further ones
     /// are rejected.

@@ -15,7 +15,7 @@ pub struct Log {
     pub headers: Vec<String>,
     /// Fraction of requests and sessions to log, from 0 to 1. Failed ones are always logged.
     pub sample: f64,
-    /// Whether logged paths include the query string.
+    /// Whether request paths in the access log include the query string.
     pub query: bool,
 }
 

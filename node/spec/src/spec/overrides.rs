@@ -169,7 +169,8 @@ impl AppSpec {
         named.chain((!self.targets.is_empty()).then(|| self.default_pool()))
     }
 
-    /// Returns the app-level pool settings, with the app's own `targets`, which may be empty.
+    /// Returns the settings of the app's default upstream pool, which consists of the app's top-level `targets` and may
+    /// be empty.
     pub(crate) fn default_pool(&self) -> PoolSettings<'_> {
         PoolSettings {
             name: DEFAULT_POOL,
@@ -202,7 +203,8 @@ impl PoolSettings<'_> {
         self.upstream.host == UpstreamHost::Target && self.authorities().any(|host| Some(host) != first)
     }
 
-    /// Returns each target's address as the value of a `Host` header.
+    /// Returns the address of each target in the upstream pool in the form of a `Host` header value, without the
+    /// scheme's default port.
     pub(crate) fn authorities(&self) -> impl Iterator<Item = &str> {
         let has_tls = self.upstream.tls.as_ref().is_some_and(|tls| tls.enabled);
         self.targets.iter().map(move |target| authority(&target.address, has_tls))

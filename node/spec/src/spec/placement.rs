@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::units;
 
-/// Rules that select the nodes that run an app.
+/// Placement rules of an app, which select the cluster nodes that run it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Placement {
@@ -53,7 +53,7 @@ pub enum Replicas {
     Count(u32),
 }
 
-/// The failure domain that replicas are spread across.
+/// The failure domain that an app's replicas are spread across: zones or nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Spread {

@@ -31,7 +31,7 @@ pub struct Breaker {
     /// Time window over which the circuit breaker counts errors.
     #[serde(deserialize_with = "units::duration")]
     pub window: Duration,
-    /// Minimum number of requests in the window before the breaker can open.
+    /// Minimum number of requests in the circuit breaker's sliding window before the breaker can open.
     pub min_requests: u32,
     /// How long the circuit breaker stays open before it lets a few trial requests through (half-open).
     #[serde(deserialize_with = "units::duration")]
@@ -39,7 +39,7 @@ pub struct Breaker {
 }
 
 /// Retry policy for HTTP requests. A request is never retried once any part of a response was sent to the client, or
-/// once a part of its body was sent.
+/// once part of the request body was sent upstream.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Retry {
@@ -55,7 +55,7 @@ pub struct Retry {
     /// The retry budget: the maximum percentage of the requests of the last ten seconds that may be retries. A few
     /// retries are always allowed.
     pub budget: u32,
-    /// Methods that may be retried even though a target may have processed the request.
+    /// HTTP methods whose requests may be retried even if an upstream target may already have processed them.
     pub methods: RetryMethods,
     /// Request hedging, which also sends a slow request to another target; `None` = off.
     pub hedge: Option<Hedge>,
@@ -69,7 +69,7 @@ pub struct Hedge {
     /// How long to wait for a response head before sending each hedged request.
     #[serde(deserialize_with = "units::duration")]
     pub after: Duration,
-    /// Largest number of hedged requests, in addition to the original one.
+    /// Maximum number of hedged copies of a request, in addition to the original.
     pub max: u32,
 }
 

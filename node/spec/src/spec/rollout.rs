@@ -15,8 +15,8 @@ pub struct Rollout {
     /// any other [`MaxParallel`] setting encoded as an integer with `into()`; [`Rollout::parallelism`] decodes it.
     #[serde(deserialize_with = "max_parallel")]
     pub max_parallel: u32,
-    /// Number of canary nodes, which shift traffic to the new generation in the configured percentage steps before all
-    /// other nodes; 0 = the default of the rollout strategy.
+    /// Number of canary nodes; 0 = the default of the rollout strategy. Canaries shift traffic to the new config
+    /// generation before all other nodes do, in the configured percentage steps.
     pub canary: u32,
     /// The successive shares of a node's traffic that the new generation receives, as percentages that increase to 100.
     /// They apply to the canary nodes, or to every node if there are none.
@@ -107,8 +107,8 @@ pub enum RolloutStrategy {
     AllAtOnce,
 }
 
-/// Thresholds for how much worse the new generation may perform than the old one over the same period. Problems that
-/// affect both generations do not count.
+/// Thresholds that abort a rollout: how much worse the new config generation may perform than the old one over the same
+/// period. Problems that affect both generations do not count.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AbortOn {

@@ -42,7 +42,7 @@ pub struct Route {
     /// How a route rewrites the request path before the request is forwarded upstream.
     #[serde(default)]
     pub rewrite: Rewrite,
-    /// Changes to the headers of requests to targets.
+    /// Changes that the route makes to request headers before it forwards a request upstream.
     #[serde(default)]
     pub request_headers: HeaderEdits,
     /// Changes to the headers of responses from targets.
@@ -214,8 +214,8 @@ pub struct Rewrite {
     /// Replacement for the part of the request path that the rewrite's regex matches. `$1` expands to the first capture
     /// group; empty: the match is removed.
     pub replace: String,
-    /// Whether the route's path prefix rewrite and the `upstream.host` override are reversed in the `Location` and
-    /// `Set-Cookie` headers of responses.
+    /// Whether the `Location` and `Set-Cookie` headers of responses are rewritten to undo the route's path prefix
+    /// rewrite and the `upstream.host` override, like nginx's `proxy_redirect`.
     pub reverse: bool,
 }
 
@@ -264,7 +264,8 @@ pub struct ResponseHeaders {
     pub remove: Vec<String>,
 }
 
-/// Redirect of a port's requests to https, written as `true` or as the port to redirect to.
+/// Whether a listener redirects HTTP requests to HTTPS. The spec enables this with `true`, or with the port to redirect
+/// to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RedirectHttps {
     #[default]

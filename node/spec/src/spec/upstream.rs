@@ -1,4 +1,4 @@
-//! Connections to targets.
+//! App spec settings for connections to upstream targets.
 
 use std::time::Duration;
 
@@ -63,8 +63,8 @@ impl From<UpstreamHost> for String {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpstreamProtocol {
-    /// The version of HTTP is negotiated if there is TLS. Without TLS it is HTTP/2 for gRPC and HTTP/1.1 for everything
-    /// else. Protocol upgrades (WebSockets) always use HTTP/1.1.
+    /// The upstream HTTP version is chosen automatically. With TLS it is negotiated by ALPN; without TLS it is HTTP/2
+    /// for gRPC and HTTP/1.1 for everything else. Protocol upgrades (WebSockets) always use HTTP/1.1.
     #[default]
     Auto,
     Http1,

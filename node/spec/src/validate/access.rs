@@ -1,4 +1,5 @@
-//! Validates access control settings. Networks are already validated when they are parsed.
+//! Validates the access control settings in an app spec. IP networks are not checked here, because parsing has already
+//! validated them.
 
 use std::time::Duration;
 

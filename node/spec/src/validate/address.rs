@@ -164,7 +164,7 @@ fn looks_like_ipv4(host: &str) -> bool {
     host.rsplit('.').next().is_some_and(|last| !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Whether the text is a host, or `*.` and a host name.
+/// Whether the text is a valid host, or a wildcard: `*.` followed by a host name.
 pub(super) fn is_host_pattern(pattern: &str) -> bool {
     pattern.strip_prefix("*.").map_or_else(|| is_host(pattern), is_host_name)
 }

@@ -9,7 +9,8 @@ use crate::{
 };
 
 const MAX_COOKIE_NAME_BYTES: usize = 128;
-/// Longest lifetime of a cookie. Browsers cap it at this value (RFC 6265bis §5.5).
+/// Largest `Max-Age` allowed for a sticky session cookie. Browsers cap cookie lifetimes at this value (RFC 6265bis
+/// §5.5).
 const MAX_COOKIE_AGE: Duration = Duration::from_secs(400 * 24 * 3600);
 
 pub(super) fn validate(balance: &Balance, findings: &mut Findings) {

@@ -6,7 +6,8 @@ use crate::{
     validate::Findings,
 };
 
-/// The largest `max_object_size`, in bytes. A stored body is copied once, which delays its worker's other requests.
+/// Upper bound for the cache setting `max_object_size`, in bytes. Caching a body copies it once, which delays the other
+/// requests on that worker thread.
 const OBJECT_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {

@@ -8,7 +8,7 @@ use crate::{
     diagnostic::{CONTRADICTION, MISSING, WRONG_VALUE},
 };
 
-/// Longest time for which any browser caches the response to a preflight request.
+/// Longest time for which any browser caches the response to a CORS preflight request.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of entries in each list of a CORS policy, such as the allowed origins. Requests are compared with all
 /// entries.

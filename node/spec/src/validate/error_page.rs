@@ -7,7 +7,7 @@ use crate::{
     units::format_size,
 };
 
-/// Largest number of error pages. They are searched for every error response of the proxy.
+/// Maximum number of custom error pages per app. The list is searched for every error response that the proxy sends.
 const MAX_PAGES: usize = 20;
 /// Largest error page, in bytes. The Raft log and every node store it, and it is sent with every matching error.
 pub(crate) const MAX_PAGE_BYTES: usize = 64 << 10;

@@ -13,7 +13,7 @@ use crate::{
 
 /// Maximum number of headers that an access log line may include. Each one is looked up in every request.
 const MAX_HEADERS: usize = 20;
-/// Headers that carry credentials, which anyone with access to the log could reuse.
+/// Headers that carry credentials, which anyone who can read the access log could reuse if they were logged.
 const SENSITIVE_HEADERS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "set-cookie"];
 
 pub(super) fn validate(log: &Log, findings: &mut Findings) {

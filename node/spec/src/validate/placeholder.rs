@@ -1,6 +1,6 @@
-//! Finds placeholders that are not expanded, and would be sent as literal text.
+//! Finds placeholders in an app spec that the proxy would not expand, and would send as literal text.
 //!
-//! Braces are a placeholder only around a name, so JSON such as `{"a":1}` is text.
+//! Braces count as a placeholder only if they enclose a name, so JSON such as `{"a":1}` is plain text.
 
 use super::{Findings, Violation};
 use crate::{
@@ -38,7 +38,7 @@ enum TextContext {
     /// A response header value, in which no placeholders are expanded. URI templates such as `</users/{id}>` are common
     /// there, so only known placeholder names are reported as errors.
     ResponseHeader,
-    /// A URL path, in which no placeholders are expanded.
+    /// The text being validated is a URL path, in which no placeholders are expanded.
     Path,
     /// The replacement text of a path rewrite, in which capture groups of `rewrite.regex` are expanded.
     Replacement,

@@ -1,4 +1,5 @@
-//! Rejects rollouts that could never finish, and settings that would have no effect.
+//! Validates an app's rollout settings: rejects those with which a rollout could never finish, and those that would
+//! have no effect.
 
 use super::{MAX_DURATION, MIN_DURATION, findings::Findings};
 use crate::{

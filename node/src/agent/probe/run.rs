@@ -1,4 +1,4 @@
-//! Runs one probe once. `Err` holds a short, human-readable reason for the failure.
+//! Runs an app's readiness or liveness probe once. A failure is returned as a short, human-readable reason.
 
 use std::{
     io,

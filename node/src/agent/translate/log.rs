@@ -1,4 +1,4 @@
-//! Translates an app's access log settings.
+//! Converts the access log settings of an app spec to the proxy's configuration.
 
 use std::sync::Arc;
 

@@ -47,7 +47,8 @@ const HANDSHAKES_MAX: usize = 1_024;
 pub(crate) struct AcceptedStream {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     connection: ConnectionInfo,
-    /// The limits on an unauthenticated connection; `None` if the caller is authenticated.
+    /// The connection-limit permit and the deadline of an unauthenticated API connection; `None` if the caller is
+    /// authenticated.
     preauth: Option<PreauthGuard>,
 }
 

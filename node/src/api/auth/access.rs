@@ -38,7 +38,8 @@ pub(crate) struct Access {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Credential {
-    /// A connection to the cluster port, and its authenticated peer: the user, or a node that forwards the call.
+    /// The API call is authenticated by its connection to the cluster port. The peer is either the user or a node that
+    /// forwards the call.
     Connection(ConnectionInfo, Caller),
     /// The id of the bearer token with which an API call was authorized.
     Token(String),

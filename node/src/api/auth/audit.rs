@@ -16,8 +16,8 @@ use crate::{
     },
 };
 
-/// Rate limits the audit log entries for denied changes per client address and second, because each one costs a Raft
-/// log entry.
+/// Limits how many denied changes are written to the audit log per second for each client address, because each one
+/// costs a Raft log entry.
 static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);
 
 /// Reports an unauthorized attempt to change the cluster state to the leader for the audit log, without waiting for the

@@ -289,7 +289,8 @@ fn parse_caller(value: &HeaderValue) -> Option<Principal> {
     serde_json::from_slice(value.as_bytes()).ok()
 }
 
-/// Parses the metadata value that identifies the original caller, and drops the result. For fuzzing.
+/// Fuzzing entry point: parses the gRPC metadata value that identifies the original caller of a request forwarded
+/// between nodes, and discards the result.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz_caller_header(bytes: &[u8]) {
     drop(HeaderValue::from_bytes(bytes).map(|value| parse_caller(&value)));

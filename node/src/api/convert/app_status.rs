@@ -1,8 +1,9 @@
-//! Computes `App.state`, `App.troubles` and the node counts, which describe how many of its nodes serve an app. Performs
-//! no I/O. They keep their released meaning; [`crate::health`] decides whether an app is healthy.
+//! Computes the API fields `App.state` and `App.troubles` and the node counts, which describe how many of an app's
+//! nodes serve it. Performs no I/O. These fields keep the meaning that they had in earlier releases; [`crate::health`]
+//! decides whether an app is healthy.
 //!
-//! An assignment alone does not show that an app is serving: the node may be down, may have rejected the generation, or
-//! may have no available target.
+//! That an app is assigned to a node does not show that it is serving there: the node may be down, may have rejected
+//! the config generation, or may have no available target.
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -24,7 +25,7 @@ const APPS_LISTED_MAX: usize = 10;
 pub(super) struct AppStatus {
     /// Number of nodes that are serving the app's traffic.
     pub(super) serving: usize,
-    /// Number of nodes that have any generation of the app, including one that is being removed.
+    /// Number of nodes that have any config generation of the app, including one that is being removed.
     pub(super) placed: usize,
     /// Whether fewer nodes are serving the app than required.
     pub(super) is_degraded: bool,

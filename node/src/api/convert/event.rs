@@ -1,10 +1,10 @@
-//! Converts events for the API. Performs no I/O.
+//! Converts entries of the cluster's event log to API messages. Performs no I/O.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{EVENTS_MAX, Event, Fleet, Timestamp};
 use flotilla_spec::AppName;
 
-/// Filter for a list of events.
+/// A filter that selects entries of the cluster's event log.
 pub(crate) struct EventQuery {
     /// Selects only cluster events about this app; `None` selects all events.
     pub(crate) app: Option<AppName>,

@@ -1,4 +1,4 @@
-//! Converts teams from and to the API. Performs no I/O.
+//! Converts teams, with their grants and quotas, to and from gRPC API messages. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

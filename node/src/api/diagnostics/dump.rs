@@ -33,7 +33,7 @@ pub(crate) fn collect(shared: &NodeContext) -> NodeDump {
     }
 }
 
-/// The last whole lines of a text, at most `max` bytes in total.
+/// Returns the last whole lines of a text, at most `max` bytes in total. Used to truncate the files of a debug dump.
 fn tail(text: &str, max: usize) -> &str {
     let from = text.len().saturating_sub(max);
     if from == 0 {

@@ -31,7 +31,7 @@ pub struct HostInfo {
     pub free_bytes_min: u64,
     /// The kernel's limit on the listen backlog (`net.core.somaxconn`).
     pub backlog_max: Option<u64>,
-    /// Size of `net.ipv4.ip_local_port_range`.
+    /// Number of ephemeral ports on the host (`net.ipv4.ip_local_port_range`).
     pub local_ports: Option<u64>,
     /// The number of conntrack entries, and their limit (`nf_conntrack_count`, `nf_conntrack_max`).
     pub followed: Option<u64>,

@@ -1,4 +1,4 @@
-//! What `flotilla check` reports about teams and limited deployers.
+//! The findings that `flotilla check` reports about teams, and about deployers whose access is limited to some apps.
 
 use flotilla_raft_store::Fleet;
 

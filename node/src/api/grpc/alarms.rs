@@ -1,4 +1,5 @@
-//! Operator requests for a node that has diverged: list the changes that it lost, and make it rejoin.
+//! Handles operator requests for a node whose Raft store has diverged from the cluster: listing the changes that the
+//! cluster lacks, and making the node rejoin.
 
 use flotilla_api::v1;
 use flotilla_raft_store::Store;

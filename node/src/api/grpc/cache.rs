@@ -1,4 +1,5 @@
-//! The gRPC services of the HTTP cache: `Cache` purges it, and through `PeerCache` members stay in step with the purges.
+//! The gRPC services of the HTTP cache: `Cache` purges cached responses, and `PeerCache` keeps cluster members up to
+//! date with the purges.
 
 use flotilla_api::v1::{self, cache_client::CacheClient, cache_server::Cache, peer_cache_server::PeerCache};
 use flotilla_proxy::UrlPattern;
@@ -71,7 +72,7 @@ impl PeerCache for peers::Service {
     }
 }
 
-/// Rejects a purge that could match nothing because of how it is written, or that is too large.
+/// Rejects a cache purge that is too large, or that is malformed so that it could never match a response.
 fn validate(CachePurge { urls, prefixes, tags, .. }: &CachePurge) -> Result<(), String> {
     if let Some(url) = urls.iter().chain(prefixes).find(|url| UrlPattern::parse(url).is_none()) {
         return Err(format!("invalid URL {url:?}: expected https://HOST/PATH, or /PATH for all hosts"));

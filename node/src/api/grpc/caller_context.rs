@@ -1,5 +1,5 @@
-//! Context of a request that the leader executes for a caller: checks the caller's permissions, and names the caller in
-//! the audit log.
+//! The context of an API request that the leader executes. It checks the caller's permissions, and records the caller
+//! in the audit log.
 
 use std::{ops::Deref, sync::Arc};
 

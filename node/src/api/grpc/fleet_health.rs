@@ -68,8 +68,8 @@ async fn query_leader(
     }
 }
 
-/// Derives the fleet's health from other API replies of an older leader that lacks the `GetHealth` RPC, and from this
-/// node's certificate list.
+/// Derives the fleet's health when the leader runs an older version that lacks the `GetHealth` RPC. Uses the leader's
+/// replies to other RPCs, and this node's certificate list.
 async fn query_older_leader(
     control: &Arc<ControlPlane>,
     channel: Channel,

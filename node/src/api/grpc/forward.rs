@@ -35,8 +35,8 @@ pub(super) fn leader_for_stream<T>(replica: &Replica, request: &Request<T>) -> R
     leader_on(PeerChannel::for_watch(), replica, request)
 }
 
-/// Returns the leader to forward a normally local read to, if this node's disk has failed. Such a node applies no Raft
-/// log entries, and after a restart it knows only the apps assigned to it.
+/// Returns a channel to the leader if this node's disk has failed, so that a read that is normally served locally can
+/// be forwarded. Such a node applies no Raft log entries, and after a restart it knows only the apps assigned to it.
 pub(super) fn leader_for_stale_read<T>(replica: &Replica, request: &Request<T>) -> Option<Channel> {
     match leader(replica, request) {
         Ok(Leader::Other(channel)) if replica.disk().is_unwritable => Some(channel),

@@ -1,4 +1,5 @@
-//! The gRPC services for limits: `Limits` shows their use, and through `PeerLimits` members exchange their state.
+//! The gRPC services for rate and concurrency limits: `Limits` reports their usage, and cluster members exchange limit
+//! state through `PeerLimits`.
 
 use std::time::Duration;
 

@@ -36,7 +36,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to keep reading after the past log records have been sent, if the request does not follow the log: a worker
 /// may buffer newer records for up to one timer tick.
 const FLUSH_GRACE: Duration = Duration::from_millis(250);
-/// Maximum number of buffered log records. The oldest are dropped first.
+/// Maximum number of log records that are buffered while the log streams of several nodes are merged. The oldest are
+/// dropped first.
 const BUFFERED_MAX: usize = 100_000;
 /// Maximum number of log records in one gRPC message.
 const RECORDS_MAX: usize = 1000;
@@ -96,7 +97,8 @@ impl RateLimiter {
         Self { max: usize::try_from(max).unwrap_or(usize::MAX), window_start: Instant::now(), passed: 0 }
     }
 
-    /// Drops the log records that exceed the rate limit, and returns how many were dropped.
+    /// Drops the access log records that exceed the log stream's limit on records per second, and returns how many were
+    /// dropped.
     fn limit(&mut self, records: &mut Vec<LogRecord>, now: Instant) -> u64 {
         if self.max == 0 {
             return 0;

@@ -23,7 +23,7 @@ struct PeerState {
     /// Whether the cluster member can vote: it responds, its Raft store is up to date, and it shares this node's log
     /// history.
     can_vote: bool,
-    /// The member's last Raft log index and its current leader; `None` if it does not respond or its log is not
+    /// The cluster member's last Raft log index and its current leader; `None` if it does not respond or its log is not
     /// comparable with this node's.
     progress: Option<(u64, Option<NodeId>)>,
 }

@@ -7,8 +7,8 @@ use tonic::Status;
 use crate::{api::convert, cluster::observed::ObservedState, error::ApiError};
 
 /// Builds the cluster state change for a request to drain an upstream target or override its weight. The target may be
-/// in the app's latest spec or in the one that is currently serving traffic; the latter is used to check that the pool
-/// keeps a usable target. Performs no I/O.
+/// in the app's latest spec or in the spec that currently serves traffic. The serving spec is used to check that the
+/// pool keeps a usable target. Performs no I/O.
 pub(super) fn prepare_change(
     fleet: &Fleet,
     stored: &App,

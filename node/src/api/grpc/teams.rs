@@ -1,4 +1,4 @@
-//! The service that manages teams.
+//! The gRPC service that manages teams.
 
 use std::collections::BTreeSet;
 
@@ -110,9 +110,9 @@ async fn propose(
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Finds the apps and certificates that, after a change to a team, would exceed their team's permissions or conflict
-/// with others. If `hint` is given, a violation by the changed team is an error, with `hint` as its help text. All
-/// other violations are returned as warnings.
+/// Checks which apps and certificates would exceed their team's permissions, or conflict with others, after a change to
+/// `team`. Violations are returned as warnings. If `hint` is given, a violation by `team` itself is an error instead,
+/// with `hint` as its help text.
 async fn check_consequences(
     caller: &CallerContext,
     team: &str,

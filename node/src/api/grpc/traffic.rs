@@ -33,7 +33,7 @@ struct TrafficWatch {
     is_first: bool,
 }
 
-/// The traffic of this node alone, for the apps that the caller may see.
+/// Returns the traffic history of this node alone, for the apps that the API caller may see.
 pub(super) fn local(shared: &NodeContext, request: &Request<WatchTrafficRequest>) -> TrafficReply {
     let (fleet, visibility) = (shared.fleet().unwrap_or_default(), Visibility::of_request(request));
     let is_visible =

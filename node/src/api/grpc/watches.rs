@@ -1,4 +1,5 @@
-//! Streaming responses that last as long as the client watches: exports, events and rollouts.
+//! gRPC response streams that stay open while the client watches for changes: load balancer configuration exports,
+//! cluster events and rollout progress.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

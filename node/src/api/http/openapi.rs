@@ -11,7 +11,7 @@ use super::{
     routes::{RENAMED_PATHS, ResponseMode, Route, route},
 };
 
-/// Builds the OpenAPI document. Performs no I/O.
+/// Builds the OpenAPI document of the HTTP API. Performs no I/O.
 pub(super) fn document() -> Value {
     let mut document = DocumentBuilder::default();
     let mut paths = Map::new();
@@ -124,7 +124,8 @@ fn error_response() -> Value {
 #[derive(Default)]
 struct DocumentBuilder {
     schemas: BTreeMap<String, Value>,
-    /// The comments of each protobuf file, by the path of the item that they describe.
+    /// The comments of each protobuf file, keyed by the descriptor path of the item that they document. They provide
+    /// the descriptions in the OpenAPI document.
     comments: HashMap<String, HashMap<Vec<i32>, String>>,
 }
 

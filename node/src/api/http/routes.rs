@@ -4,12 +4,12 @@
 
 use flotilla_api::Method;
 
-/// The HTTP route of a gRPC method.
+/// The HTTP method and path under which the HTTP API exposes a gRPC method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) http_method: HttpMethod,
-    /// The path template. A `{field}` segment sets that field of the request message. Other fields come from the query
-    /// string, or from the body if there is one.
+    /// The URL path template of an HTTP API route. A `{field}` segment sets that field of the gRPC request message.
+    /// Other fields come from the query string, or from the body if there is one.
     pub(crate) path: &'static str,
     pub(crate) response_mode: ResponseMode,
 }
@@ -25,14 +25,15 @@ pub(crate) enum HttpMethod {
 /// How the response messages of a gRPC call become an HTTP response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseMode {
-    /// The gRPC call returns one message. As server-sent events, the message is sent again after every change.
+    /// The gRPC method behind this HTTP API route returns a single message. If the client requests server-sent events,
+    /// the message is sent again after every change.
     Single,
     /// Each message of the gRPC response stream holds the complete current state, and replaces the previous message.
     Latest,
     /// Each message of the gRPC response stream is an incremental update. `follow` names the boolean request field that
     /// keeps the stream open for new messages; it is set when the stream is delivered as server-sent events.
     Incremental { follow: &'static str, cursor: Cursor },
-    /// The gRPC response messages are the chunks of a file download.
+    /// The HTTP API sends the messages of the gRPC response stream as the chunks of a file download.
     File,
 }
 

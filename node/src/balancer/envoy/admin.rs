@@ -108,8 +108,8 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
 }
 
 /// Replaces the backend server states that Envoy acknowledged over xDS with the actual states from its admin API. A
-/// server that already differs from its desired state is left unchanged, so with several Envoys the one that is
-/// furthest behind counts.
+/// server that already differs from its desired state is left unchanged, so that with several Envoy instances the
+/// result reflects the one that is furthest behind.
 pub(super) fn apply_actual_state(servers: &mut [Server], clusters: &Clusters) {
     for server in servers {
         let Some(hosts) = clusters.get(&server.service) else { continue };

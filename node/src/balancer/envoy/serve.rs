@@ -37,7 +37,7 @@ use crate::{
     host::sockets::incoming,
 };
 
-/// HTTP/2 keepalive interval, which detects clients that disappear without a FIN.
+/// HTTP/2 keepalive interval of the xDS server, which detects clients that disappear without a FIN.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum concurrent streams per xDS connection. Envoy opens one stream with ADS, or one per upstream cluster without
 /// it.

@@ -41,8 +41,8 @@ pub(super) struct StreamState {
     sent_services: BTreeMap<String, Arc<Service>>,
     /// The xDS responses that await an ACK or NACK, oldest first.
     unacked: VecDeque<SentResponse>,
-    /// The last version that the xDS client acknowledged of each service (an app's listener and the nodes that serve
-    /// it); `None` if it has acknowledged none yet.
+    /// For each service (an app's listener and the nodes that serve it), the last version that the xDS client
+    /// acknowledged; `None` if it has acknowledged none yet.
     pub(super) acked: BTreeMap<String, Option<Arc<Service>>>,
     /// Sequence number of the last xDS response that the client has acknowledged.
     last_acked: u64,

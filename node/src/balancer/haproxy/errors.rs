@@ -4,7 +4,7 @@
 const SUCCESS_PREFIXES: [&str; 5] =
     ["IP changed from", "no need to change", "nothing changed", "port changed from", "New server registered"];
 
-/// Substrings of HAProxy's error messages, each with a hint.
+/// Substrings of error messages from HAProxy's runtime API, each with a hint that tells the user how to fix the error.
 const HINTS: [(&str, &str); 4] = [
     ("No such backend", "add it to the HAProxy configuration, or set the backend name with `--backend`"),
     (
@@ -91,8 +91,8 @@ impl CommandError {
     }
 }
 
-/// Whether an HAProxy runtime API command had no effect for an unknown reason: the caller found it still necessary
-/// after sending it, yet HAProxy reported no error for the command's backend.
+/// Whether no error in `failures` explains why an HAProxy runtime API command had no effect, that is, none concerns the
+/// command's backend. Called for commands that are still needed after a sync.
 pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
     failures.iter().all(|failure| failure.backend() != backend(command))
 }

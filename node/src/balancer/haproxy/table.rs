@@ -10,7 +10,7 @@ pub(super) type Backends = BTreeMap<String, Vec<Server>>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Server {
     pub(super) name: String,
-    /// Address of the server; `None` if HAProxy has not resolved its name.
+    /// IP address of the HAProxy backend server; `None` if HAProxy has not resolved its name.
     pub(super) address: Option<IpAddr>,
     pub(super) port: u16,
     /// The weight that was set for the HAProxy server; an agent check may make the effective weight lower.

@@ -1,5 +1,5 @@
-//! The fleet's account with the CA: created by the first leader that needs it, updated when the contact changes, and
-//! replaced when the CA no longer accepts it.
+//! The fleet's ACME account. It is created by the first Raft leader that needs it, updated when the contact address
+//! changes, and replaced when the CA no longer accepts it.
 
 use std::sync::Arc;
 
@@ -122,7 +122,7 @@ impl AcmeClient {
         Ok(account)
     }
 
-    /// Updates the account's contact at the CA if it has changed (RFC 8555 §7.3.2).
+    /// Updates the ACME account's contact addresses at the CA if the configured ones have changed (RFC 8555 §7.3.2).
     pub(in crate::certificates) async fn update_contact(&self) -> Result<(), Failure> {
         let fleet = self.replica.fleet();
         let Some(issuer) = &fleet.issuer else { return Ok(()) };

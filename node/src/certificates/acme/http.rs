@@ -43,7 +43,7 @@ pub(super) struct HttpError {
     pub(super) status: StatusCode,
     pub(super) retry_after: Option<Duration>,
     pub(super) problem: Option<Problem>,
-    /// The beginning of the CA's error response body, without HTML markup.
+    /// The beginning of the ACME server's error response body, without HTML markup.
     excerpt: String,
 }
 

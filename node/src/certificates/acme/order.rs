@@ -34,7 +34,7 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 const BALANCER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl AcmeClient {
-    /// Obtains a certificate for `host`. On failure, records the error and the time of the next attempt.
+    /// Orders a certificate for `host` through ACME. On failure, records the error and the time of the next attempt.
     pub(in crate::certificates) async fn order(&self, host: &str) {
         let before = self.order_state(host).unwrap_or_default();
         let failure = match self.existing_or_new_account().await {

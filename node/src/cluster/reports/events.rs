@@ -18,24 +18,24 @@ type Key = (AppName, GenerationId);
 /// Minimum interval between two event log entries for one app on one node. This keeps flapping health from flooding the
 /// Raft log; the latest state is reported once the interval has passed.
 const EVENT_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time since the previous entry in the cluster's event log for an app on a node before another is added that
-/// only reports that upstream endpoints were ejected or returned to service. Ejections expire automatically.
+/// Minimum time since the previous event for an app and node before the cluster's event log accepts an event that only
+/// reports upstream endpoints being ejected or returned to service. Ejections expire automatically.
 const EJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of cluster events that the leader derives from node status reports within `EVENT_INTERVAL`, across
 /// all nodes and apps. Further events are dropped, as the event log is bounded anyway.
 const EVENTS_MAX: usize = 256;
-/// Maximum number of apps for which the same change on one node becomes an event within `EVENT_INTERVAL`. Otherwise one
-/// target that hundreds of apps share would push everything else out of the event log.
+/// Maximum number of identical events that are recorded for different apps on one node within `EVENT_INTERVAL`. Without
+/// this limit, a change in one target that hundreds of apps share would push everything else out of the event log.
 const EQUAL_EVENTS_MAX: usize = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct EventDetector {
     pub(super) pending: Vec<Transition>,
     last_event_at: BTreeMap<(NodeId, AppName), Instant>,
-    /// For each recent event message of a node, when it first occurred and for how many apps.
+    /// For each node and message of a recent cluster event: when the message first occurred, and for how many apps.
     recent_messages: BTreeMap<(NodeId, String), (Instant, usize)>,
-    /// For each config generation whose status change event is delayed by rate limiting, the status that its node
-    /// reported before the change. The node's next report is compared with it, so that the change is not missed.
+    /// The previously reported status of each config generation whose status change event is delayed by rate limiting.
+    /// The node's next report is compared with this status, so that the change is not missed.
     deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
 }
 

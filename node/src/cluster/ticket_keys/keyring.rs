@@ -32,8 +32,8 @@ const SEND_MARGIN: Duration = Duration::from_secs(60);
 /// How long the cluster member with the lowest id waits for a TLS session ticket key from its peers before it generates
 /// one.
 const GENERATION_DELAY: Duration = Duration::from_secs(1);
-/// Extra delay before a cluster member generates a TLS session ticket key, per member with a lower id, so that usually
-/// only one member generates a key.
+/// Staggers the generation of TLS session ticket keys, so that usually only one cluster member generates a key. Each
+/// member waits this long for every member with a lower id.
 const GENERATION_STAGGER: Duration = Duration::from_millis(500);
 /// Interval between exchanges of TLS session ticket keys with a peer. A change of the keys triggers an earlier
 /// exchange.

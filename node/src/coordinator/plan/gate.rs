@@ -251,7 +251,7 @@ mod tests {
     }
 
     /// Builds test traffic counters for a rollout observation period of `seconds`. `baseline` holds three per-second
-    /// rates from before the rollout: requests, minimum requests and rejected connections.
+    /// rates from before the rollout: the request rate, the lowest request rate and the rate of rejected connections.
     fn traffic(seconds: u64, (requests, rejected): (u64, u64), baseline: (u64, u64, u64)) -> BakeWindow {
         BakeWindow {
             age: Duration::from_secs(seconds),

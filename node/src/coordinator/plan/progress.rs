@@ -24,9 +24,9 @@ use crate::{
 /// Minimum interval between restarts of the period for which a rollout monitors a node before advancing. Each restart
 /// is a Raft log entry, so this limits the entries that a flapping upstream target causes.
 const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time for which a rollout observes a node's traffic while there are too few requests to evaluate the new
-/// version, as a multiple of the normal observation period. After that it uses the requests seen so far, so that a
-/// rollout with little traffic also finishes.
+/// Maximum length of a rollout's observation period on a node, as a multiple of its normal length. The period is
+/// extended while there are too few requests to evaluate the new version. At this limit the rollout decides from the
+/// requests seen so far, so that it also finishes when there is little traffic.
 const BAKES_MAX: u32 = 3;
 /// Minimum time for which a rollout must monitor a new config generation on a node before a lack of traffic can fail
 /// the rollout. Nodes send their traffic counters to the leader about once per second, so in a shorter period the
@@ -66,7 +66,7 @@ struct ActiveRollout<'a> {
     awaits_join: bool,
 }
 
-/// The app that takes over a host name from the app being rolled out, together with its own latest rollout.
+/// The app that takes over a host name from the app being rolled out, and the latest rollout of that new owner.
 struct NextOwner<'a> {
     app: AppName,
     host: String,
@@ -146,8 +146,8 @@ pub(super) fn progress(
     plan.waiting.extend(waits.into_iter().map(|(node, cause)| view.wait_status(generation, node, cause)));
 }
 
-/// Returns the reason for this app's rollout to wait, if another app that takes over one of its host names has not
-/// finished its own rollout.
+/// Returns a reason for this app's rollout to wait if one of its host names is moving to another app whose own rollout
+/// has not finished.
 fn pending_handover(next_owners: &[NextOwner<'_>]) -> Option<WaitReason> {
     let owner = next_owners.iter().find(|owner| !owner.rollout.state.is_finished())?;
     Some(WaitReason::HostHandover { host: owner.host.clone(), to: owner.app.clone() })
@@ -229,8 +229,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a config generation that a node has rejected because a port was in use is about to be retried there with
-    /// newly allocated ports.
+    /// Whether the rollout's config generation is about to be retried on `node` with newly allocated ports, after that
+    /// node rejected it because a port was in use.
     fn will_reallocate_ports(&self, node: NodeId) -> bool {
         let entry = |entry: &&DesiredState<'_>| entry.node == node && entry.generation == self.generation;
         let entry = self.view.assigned.iter().find(entry);
@@ -536,10 +536,10 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a node counts as still shifting traffic to the new config generation, and so against the rollout's limit
-    /// on concurrently updated nodes (`max_parallel`). A node that went down while shifting counts until it is back and
-    /// has reported its status, because the new generation may have crashed it. It does not count in an app's first
-    /// rollout, in which all nodes shift together, or in one that skips its canary checks.
+    /// Whether a node is still shifting traffic to the new config generation, and so counts against the rollout's
+    /// `max_parallel` limit. A node that went down while shifting keeps counting until it is back and has reported its
+    /// status, because the new generation may have crashed it. That rule does not apply to an app's first rollout, in
+    /// which all nodes shift together, or to a rollout that skips its canary checks.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {

@@ -95,8 +95,8 @@ struct Simulation {
     /// Tracks which apps have changed, so that the simulation replans the same apps as the real rollout coordinator
     /// would.
     dirty_set: DirtySet,
-    /// The traffic measurements taken while simulated rollouts observe a new config generation. As in the real rollout
-    /// coordinator, they are updated only for apps that changed.
+    /// The traffic measurements that the rollout simulation takes while it monitors new config generations. As in the
+    /// real rollout coordinator, they are updated only for apps that changed.
     incremental_windows: BakeWindows,
     verbose: bool,
     /// The kinds of state transitions that the rollout planner has produced in this simulation run.
@@ -416,8 +416,8 @@ fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, trans
     assert!(alone || !ready.is_subset(&moving), "{moving:?} are shifting, but only {ready:?} are healthy");
 }
 
-/// Checks that the number of nodes on which a rollout is changing the new config generation's traffic share, up or
-/// down, does not exceed the rollout's batch size.
+/// Checks that a rollout is shifting traffic to or from the new config generation on no more nodes at once than its
+/// batch size allows.
 fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);

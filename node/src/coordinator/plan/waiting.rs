@@ -25,7 +25,8 @@ pub(crate) enum WaitReason {
     Preparing {
         detail: String,
     },
-    /// The digest of the spec that the node compiled differs from that in the cluster state.
+    /// The rollout is waiting because the digest of the app spec that the node compiled differs from the digest in the
+    /// cluster state.
     SpecMismatch,
     /// The rollout is waiting because all its nodes must be ready before the first one shifts traffic to the new config
     /// generation.
@@ -42,8 +43,8 @@ pub(crate) enum WaitReason {
     Promotion,
     /// The rollout waits because the maximum number of apps are already shifting traffic to a new config generation.
     ShiftLimit,
-    /// The rollout waits for another app to take over one of this app's host names; otherwise no app would serve that
-    /// host in between.
+    /// The rollout is waiting for another app to take over one of this app's host names, so that the host is never left
+    /// without an app to serve it.
     HostHandover {
         host: String,
         to: AppName,
@@ -131,8 +132,8 @@ impl WaitStatus {
         self.reason == WaitReason::Promotion
     }
 
-    /// Describes the fault that blocks a rollout; `None` if the rollout is waiting for a normal reason, or only as a
-    /// result of another wait.
+    /// Describes the fault that blocks a rollout; `None` if the wait is a normal part of the rollout, or is only a
+    /// consequence of waiting for something else.
     pub(crate) fn blocker(&self, fleet: &Fleet) -> Option<String> {
         let node = fleet.node_name(self.node);
         match &self.reason {

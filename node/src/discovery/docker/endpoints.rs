@@ -25,7 +25,7 @@ pub(super) struct Query {
     pub(super) is_udp: bool,
 }
 
-/// The facts about the node's machine that determine which address of a container it can reach.
+/// The properties of the node's machine that determine at which address the node can reach a Docker container.
 #[derive(Debug, Default)]
 pub(super) struct Host {
     /// Whether the Docker engine runs in rootless mode, so that its networks are in a separate network namespace.
@@ -144,7 +144,7 @@ impl Network {
         [&self.v4, &self.v6].into_iter().filter_map(|ip| ip.parse().ok())
     }
 
-    /// Returns the container's address on this network if the node has an interface on that network.
+    /// Returns the container's address on this Docker network, if the node also has an interface on it.
     fn attached_address(&self, host: &Host) -> Option<IpAddr> {
         // The bridges of a rootless engine are not visible to the node. A local interface with the gateway's address
         // belongs to another engine that uses the same subnet.

@@ -20,7 +20,7 @@ pub(super) struct Engine {
     is_rootless: OnceCell<bool>,
 }
 
-/// The field of the Docker API's system information that discovery uses.
+/// The part of the Docker API's system information that container discovery uses.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SystemInfo {

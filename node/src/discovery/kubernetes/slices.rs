@@ -49,7 +49,7 @@ struct ObjectReference {
 struct Port {
     name: Option<String>,
     protocol: Option<String>,
-    /// The port on which the endpoints listen; `None` = all ports.
+    /// The port number in a Kubernetes `EndpointSlice`, on which its endpoints listen; `None` = all ports.
     #[serde(rename = "port")]
     number: Option<i32>,
 }

@@ -1,4 +1,4 @@
-//! The list and watch protocol against a scripted server.
+//! Tests the Kubernetes list and watch protocol against a scripted API server.
 
 use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, join};

@@ -1,8 +1,9 @@
-//! The aggregator's record of which process holds how many permits of each fleet-wide concurrency limit.
+//! The record of which process holds how many permits of each fleet-wide concurrency limit. It is kept by the
+//! aggregator, the node that allocates these permits.
 //!
 //! A permit is granted only while no other process holds it, so the permits in use never add up to more than the limit.
-//! To move permits, the aggregator shrinks one lease, and enlarges another once the first holder reports that it has
-//! returned them.
+//! To move permits, the aggregator shrinks one process's allocation (its lease), and enlarges another's once the first
+//! process reports that it has returned them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,25 +28,25 @@ pub(super) struct Leases {
     /// The nodes that should report their usage of fleet-wide concurrency limits immediately, so that their permits can
     /// be reallocated to requests that are waiting.
     pub(super) urgent: BTreeSet<NodeId>,
-    /// The proxy processes that have not reported their usage since their node was notified of a change in their
-    /// permits under a cluster-wide concurrency limit. The notification is not repeated, because it cannot reach the
-    /// old process of a binary upgrade.
+    /// The proxy processes that have a pending notification: their node was notified that their share of a cluster-wide
+    /// concurrency limit changed, and they have not reported their usage since. The notification is not repeated,
+    /// because after a binary upgrade it could never reach the old process.
     notified: BTreeSet<Process>,
 }
 
-/// The inputs, such as which nodes are reachable, from which the aggregating node decides how many permits of a
-/// fleet-wide concurrency limit to grant to each node.
+/// The inputs from which the aggregator, the node that coordinates fleet-wide limits, decides how many permits of a
+/// concurrency limit to grant to each node. They include which nodes are reachable.
 pub(super) struct Conditions<'a> {
     pub(super) now: Duration,
     /// Returns the fraction of an app's nodes that are in contact with the aggregator, the node that coordinates
     /// fleet-wide limits.
     pub(super) share: &'a dyn Fn(&str) -> Share,
-    /// Whether most nodes are in contact with the node that distributes the permits of cluster-wide concurrency limits.
-    /// If so, it distributes all permits, including those of the missing nodes; otherwise only a fraction, proportional
-    /// to the nodes in contact.
+    /// Whether a majority of nodes is in contact with the aggregator, the node that distributes the permits of
+    /// cluster-wide concurrency limits. If so, the aggregator distributes all permits, including those of the missing
+    /// nodes; otherwise it distributes only a fraction, proportional to the nodes in contact.
     pub(super) is_majority: bool,
-    /// Whether the node that allocates the permits of fleet-wide concurrency limits has received from every reachable
-    /// node the number of permits that it holds. Until then, no permit is known to be free.
+    /// Whether every reachable node has reported how many permits of fleet-wide concurrency limits it holds. Until
+    /// then, the node that allocates the permits cannot know that any permit is free.
     pub(super) is_complete: bool,
 }
 
@@ -60,8 +61,8 @@ struct Limit {
 }
 
 struct Holder {
-    /// The number of permits of a cluster-wide concurrency limit that a proxy process may be using: the larger of the
-    /// number that it last reported as held and the number granted to it.
+    /// Upper bound on the permits of a cluster-wide concurrency limit that one proxy process is using: the number that
+    /// it last reported as held, or the number granted to it if that is larger.
     held: u32,
     claim: Claim,
 }
@@ -98,9 +99,9 @@ impl Leases {
         });
     }
 
-    /// Returns the cluster-wide concurrency limits of which a proxy process was using permits at its last usage report,
-    /// with the number of permits in `held`. Per-client connection limits are left out, because a client whose node has
-    /// failed connects to another.
+    /// Returns a report for each cluster-wide concurrency limit under which a proxy process was using permits when it
+    /// last reported; the `held` field is the number of permits. Per-client connection limits are omitted, because a
+    /// client whose node has failed connects to another node.
     pub(super) fn in_use_by(&self, process: Process) -> Vec<LeaseReport> {
         let in_use = |(&id, limit): (&u64, &Limit)| {
             let holder = limit.holders.get(&process).filter(|_| limit.wants_spare)?;

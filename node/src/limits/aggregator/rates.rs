@@ -1,4 +1,5 @@
-//! The aggregator's buckets of fleet-wide rate limits, and their copying to another node.
+//! The token buckets of fleet-wide rate limits on the aggregator (the node that sums all nodes' usage), and their
+//! replication to a standby or successor node.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,9 +8,9 @@ use flotilla_proxy::shared_limits::{Buckets, KeyReply, RateReply, RateReport, Sh
 use crate::limits::message::BucketCopy;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
-/// Minimum refill time at which a bucket of a cluster-wide rate limit is replicated to the standby node, which takes
-/// over counting requests after a failover. Most buckets never reach it, and a failover loses no more than this much of
-/// a bucket's usage.
+/// Minimum refill time, in nanoseconds, at which a token bucket of a cluster-wide rate limit is replicated to the
+/// standby node, which takes over counting requests after a failover. Most buckets are never this depleted, and a
+/// failover loses at most this much of a bucket's usage.
 const COPIED_DEBT_MIN: u64 = 100 * NANOS_PER_MILLI;
 /// Maximum number of rate limit buckets per replication message from the node that aggregates cluster-wide limits to
 /// its standby node.
@@ -36,8 +37,8 @@ struct Limit {
     max_keys: u32,
     /// When the last of the rate limit's buckets is fully replenished, in nanoseconds.
     all_full_at: u64,
-    /// When the last of the rate limit's buckets that were charged at a lowered rate, while nodes were out of contact,
-    /// is fully replenished; in nanoseconds.
+    /// When all token buckets that were charged under a reduced rate limit will be full again, in nanoseconds. A
+    /// fleet-wide rate limit is reduced while some nodes are out of contact with the node that aggregates usage.
     reduced_until: u64,
     /// The fleet-wide rate limit keys whose token buckets have changed since they were last replicated to the standby
     /// node, which takes over the buckets if this node fails.
@@ -53,9 +54,11 @@ pub(in crate::limits) enum Forward {
 }
 
 impl Rates {
-    /// Charges the requests that a node has allowed to the token buckets of a fleet-wide rate limit, and allows or
-    /// rejects the requests that await a decision. While some nodes are unreachable, the limit's rate is scaled down. A
-    /// node's first usage report is still charged at the full rate, because the node did not know of the reduction yet.
+    /// Applies a node's usage report to the token buckets of a fleet-wide rate limit: charges the requests that the
+    /// node has already allowed, and allows or rejects those that await a decision.
+    ///
+    /// While some nodes are unreachable, the limit's rate is scaled down. A node's first report is still charged at the
+    /// full rate, because the node was not yet aware of the reduction.
     pub(super) fn charge(
         &mut self,
         report: &RateReport,
@@ -161,8 +164,8 @@ impl Rates {
         copies.collect()
     }
 
-    /// Whether more changed buckets of cluster-wide rate limits are waiting to be replicated to the failover standby
-    /// node than fit into one message.
+    /// Whether the changed token buckets of a cluster-wide rate limit are enough to fill a replication message to the
+    /// standby node, so that more may be waiting.
     pub(in crate::limits) fn has_backlog(&self) -> bool {
         self.limits.values().any(|limit| limit.changed.len() >= COPY_KEYS_MAX)
     }
@@ -172,7 +175,7 @@ impl Rates {
     }
 
     /// Removes a rate limit key's token buckets that were created while the limit had a different rate. Returns how
-    /// long the tokens consumed from them take to refill at the current rate, given as the interval per request.
+    /// long the tokens consumed from them take to refill at the current rate, which is one token per `interval`.
     fn take_debt_at_other_rates(&mut self, (id, interval): (u64, u64), key: u64, now: u64) -> u64 {
         let others = self.limits.range_mut((id, 0)..=(id, u64::MAX));
         let debts = others.filter_map(|(&(_, other_interval), other)| {

@@ -1,8 +1,9 @@
-//! Keeps revocation working for the connections that an upgraded process still drains.
+//! Keeps client certificate revocation working for the connections that the old process of a binary upgrade is still
+//! draining.
 //!
-//! The old process is no longer a member, so it gets no new secrets or specs. Instead, the serving process publishes
-//! its client CAs and CRLs on a local socket, as lines of JSON, and draining processes enforce them. After a further
-//! upgrade they reconnect to the next serving process.
+//! The old process is no longer a cluster member, so it gets no new secrets or specs. Instead, the serving process
+//! publishes its client CAs and CRLs on a local socket, as lines of JSON, and draining processes enforce them. After a
+//! further upgrade they reconnect to the next serving process.
 
 use std::{
     convert::Infallible,
@@ -30,7 +31,8 @@ use crate::host::local_socket::{address, check_peer_uid, listen};
 /// Name of the local socket on which client CAs and CRLs are published to draining processes after a binary upgrade. It
 /// is separate from the control socket, where version 0.2 treats any message as an upgrade request.
 const SOCKET: &str = "client-policies";
-/// How often client certificate policies (CAs and CRLs) are checked for changes, and the retry delay after a failure.
+/// How often client certificate policies (CAs and CRLs) are checked for changes to send to the draining processes of a
+/// binary upgrade. Also the retry delay after a failure.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The updated client certificate policy (CAs and CRLs) of one port, sent to a draining process after a binary upgrade.

@@ -38,9 +38,9 @@ struct Request {
     /// The binary to upgrade to; `None` means the file that the node was started from, which may have been replaced
     /// since.
     binary: Option<PathBuf>,
-    /// Whether the executable path in this upgrade request (`binary`) is only the CLI's guess of the path by which the
-    /// node was started. The guess is meant for nodes of version 0.2, which resolve the symbolic links in that path and
-    /// would otherwise restart their old binary.
+    /// Whether `binary`, the executable path in this upgrade request, is only the CLI's guess at the path from which
+    /// the node was started. Nodes of version 0.2 need the guess: they resolve symbolic links in their own path, and
+    /// would otherwise restart the old binary.
     is_guess: bool,
 }
 

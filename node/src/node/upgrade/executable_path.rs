@@ -69,7 +69,7 @@ pub(crate) fn absolute(path: &Path) -> io::Result<PathBuf> {
     if path.is_absolute() { Ok(path.to_owned()) } else { Ok(logical_current_dir()?.join(path)) }
 }
 
-/// The working directory with the symbolic links through which it was entered, as `pwd -L` prints it.
+/// Returns the working directory without resolving the symbolic links in its path, as `pwd -L` prints it.
 fn logical_current_dir() -> io::Result<PathBuf> {
     let logical = env::var_os("PWD").map(PathBuf::from);
     let logical = logical.filter(|path| path.is_absolute() && is_same_file(path, Path::new(".")));

@@ -1,5 +1,5 @@
-//! The new process's side of an upgrade. Until it reports that it is serving, it may fail at any point, and only the
-//! old process notices.
+//! The new process's side of a binary upgrade. Until the new process reports that it is serving, it may fail at any
+//! point without affecting clients; only the old process detects the failure.
 
 use std::{
     collections::BTreeSet,

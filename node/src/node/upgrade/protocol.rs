@@ -1,5 +1,5 @@
-//! The protocol between the two processes of an upgrade: JSON lines over a Unix stream socket that is the new process's
-//! standard input. Sockets are passed as `SCM_RIGHTS` ancillary data on one-byte messages (unix(7)).
+//! The protocol between the old and the new process of a binary upgrade: JSON lines over a Unix stream socket that is
+//! the new process's standard input. Sockets are passed as `SCM_RIGHTS` ancillary data on one-byte messages (unix(7)).
 //!
 //! The two processes may be of different versions: unknown fields are ignored, and missing ones get their default.
 #![allow(unsafe_code, reason = "taking ownership of a received file descriptor needs `from_raw_fd`")]
@@ -79,7 +79,8 @@ pub(super) struct Handoff {
     /// Listening addresses of apps, each with its number of sockets. In a binary upgrade, their file descriptors are
     /// passed to the new process in this order.
     pub(super) apps: Vec<(IpAddr, u16, usize)>,
-    /// The node's own listening addresses, as opposed to those of apps, with one socket each.
+    /// The addresses of the node's own listeners, as opposed to those of apps. One socket for each is passed to the new
+    /// process in a binary upgrade.
     pub(super) own: Vec<SocketAddr>,
     /// The TLS session ticket keys, passed on in a binary upgrade so that the new process can resume the TLS sessions
     /// of the old one.

@@ -1,7 +1,8 @@
-//! Lets the old process of a binary upgrade fetch the cluster state that the new process serves, over a local socket.
+//! A local socket over which the old process of a binary upgrade fetches the current cluster state from the new
+//! process.
 //!
-//! The old process needs it only for apps that are paused. It sends the Raft log index of the state that it has, as eight
-//! bytes. The reply is the encoded state, or empty if its index is the same.
+//! The old process needs that state only for paused apps. Its request is the Raft log index of its own copy, as eight
+//! bytes. The reply is the encoded state, or empty if the index is unchanged.
 
 use std::{
     path::{Path, PathBuf},
@@ -27,7 +28,8 @@ use crate::host::local_socket::{address, check_peer_uid, listen};
 const SOCKET: &str = "served-state";
 /// Timeout for one transfer of the cluster state between the new and the old process of a binary upgrade.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay after a failure to accept a connection.
+/// Delay before accepting again after an accept error on the socket that sends the cluster state to the old processes
+/// of a binary upgrade.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends the cluster state that this node serves to each old process of a binary upgrade that requests it, until the

@@ -30,12 +30,13 @@ use tokio::{
 
 /// How often to poll for exited children. When two exit at once, their SIGCHLD signals may be merged.
 pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a process that is becoming the supervisor after a binary upgrade waits for a stop signal that one of its
-/// runtime threads may have received just before exiting.
+/// How long to wait for a late stop signal while this process becomes the supervisor after a binary upgrade. One of its
+/// runtime threads may have received the signal just before exiting.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_millis(20);
 const FORWARDED_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
 
-/// Makes this process a child subreaper, so that it adopts the process of a later upgrade when that one's parent exits.
+/// Makes this process a child subreaper, so that it adopts the new process started by a later binary upgrade once that
+/// process's parent exits.
 pub(in super::super) fn become_subreaper() -> io::Result<()> {
     Ok(set_child_subreaper(true)?)
 }
@@ -94,8 +95,9 @@ impl SignalRelay {
     }
 }
 
-/// Re-executes this process, after a binary upgrade has replaced it, as a supervisor that keeps the node's original
-/// process id alive and forwards signals. Returns only if that fails, or if the node is stopped at that moment.
+/// Re-executes this process as a supervisor, once the new process of a binary upgrade has taken over. The supervisor
+/// keeps the node's original process id alive and forwards signals. Returns only if the exec fails, or if the node is
+/// being stopped at that moment.
 pub(in super::super) fn exec_supervisor(
     control: Runtime,
     mut stop_signals: StopSignals,
@@ -155,7 +157,7 @@ pub(super) async fn wait_for_children(
     }
 }
 
-/// Reaps exited children, and returns whether none is left. `last` is set to the most recent exit status.
+/// Reaps exited child processes, and returns true if no child remains. `last` is set to the most recent exit status.
 fn reap_children(last: &mut Option<ExitStatus>) -> anyhow::Result<bool> {
     loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {

@@ -1,4 +1,5 @@
-//! The alarms of a node, for `cluster status`, `check` and the metrics.
+//! Reports a node's alarms about lost or diverged Raft state, for `flotilla cluster status`, `flotilla check` and the
+//! metrics.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{Alarm, NodeId};

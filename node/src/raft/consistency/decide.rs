@@ -35,7 +35,7 @@ pub(crate) struct LocalNode {
     pub(crate) participation: Participation,
     /// The current leader, which may be this node; `None` if no leader with a quorum is known.
     pub(crate) leader: Option<NodeId>,
-    /// Whether the cluster has no other member.
+    /// Whether this node is the only member of its cluster.
     pub(crate) is_only_member: bool,
     /// Whether the node is starting and has only just opened its Raft store.
     pub(crate) is_starting: bool,
@@ -89,8 +89,8 @@ pub(crate) struct RelatedNode {
     pub(crate) is_leader: bool,
     pub(crate) is_read_only: bool,
     pub(crate) keeps_history: bool,
-    /// Whether the other cluster, which disaster recovery (`cluster recover`) split from this node's cluster, has
-    /// removed this node from its members and so would not admit it.
+    /// Whether the other cluster has removed this node from its members, and so would not admit it. The other cluster
+    /// is one that disaster recovery (`cluster recover`) split from this node's cluster.
     pub(crate) has_removed_us: bool,
     pub(crate) lacks_our_history: bool,
     pub(crate) lacks_our_write: bool,
@@ -171,7 +171,7 @@ pub(crate) enum Action {
     Rejoin(Destination),
     /// The cluster has removed this node.
     Removed,
-    /// Another process is running with this node's cluster identity.
+    /// Another process is running with this node's identity (node id) in the cluster.
     Duplicate,
 }
 
@@ -179,7 +179,7 @@ pub(crate) enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) cluster: ClusterRef,
-    /// Addresses at which members of the cluster that this node is to rejoin may be reachable.
+    /// Candidate member addresses of the cluster that this node will rejoin.
     pub(crate) addresses: Vec<String>,
     /// Whether this node's Raft store has committed entries that the cluster it rejoins lacks.
     pub(crate) has_diverged: bool,
@@ -273,7 +273,8 @@ fn check_membership(view: &ClusterView) -> Option<Action> {
     view.trusted_peers().any(is_duplicate).then_some(Action::Duplicate)
 }
 
-/// Decides what this node does if `cluster recover` has created a new cluster from another member of its cluster.
+/// Decides how this node reacts if another member of its cluster has formed a new cluster through disaster recovery
+/// (`cluster recover`).
 fn check_successor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Successor) else { return };
     let has_quorum = view.me.leader.is_some() || view.leader().is_some();
@@ -294,8 +295,8 @@ fn check_successor(view: &ClusterView, decision: &mut Decision) {
     ));
 }
 
-/// Decides how this node reacts if disaster recovery (`cluster recover`) created its cluster from another one that is
-/// still running.
+/// Decides how this node reacts if its cluster was created by disaster recovery (`cluster recover`) and the original
+/// cluster is still running.
 fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Predecessor) else { return };
     let is_about_to_join = !related.has_write_we_lack && related.lacks_our_write;

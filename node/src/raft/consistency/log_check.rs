@@ -1,7 +1,8 @@
-//! Rejects Raft messages that contradict a log before they reach openraft.
+//! Rejects Raft messages that contradict a node's log, before they reach openraft.
 //!
 //! openraft assumes that committed entries never differ and that a log never loses acknowledged entries. If either
-//! assumption fails, it panics in a debug build, and appends one history to another in a release build.
+//! assumption fails, it panics in a debug build, and appends entries from one history to a diverged log in a release
+//! build.
 
 use std::{
     collections::BTreeMap,
@@ -118,7 +119,8 @@ impl Replica {
     }
 }
 
-/// Whether one log can contain both entries: terms never decrease along a log, and each index has one entry (Raft §5.3).
+/// Whether two log ids can belong to the same Raft log: terms never decrease along a log, and each index has only one
+/// entry (Raft §5.3).
 fn are_compatible(one: LogId, other: LogId) -> bool {
     one.index.cmp(&other.index) == one.cmp(&other)
 }

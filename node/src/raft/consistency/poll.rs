@@ -1,5 +1,5 @@
-//! Client and server side of the `Recall` RPC, with which a member queries its peers for their state and their records
-//! about it.
+//! Client and server side of the `Recall` RPC, which is used for Raft consistency checks. A member calls it to get each
+//! peer's Raft state, and what the peer has recorded about the caller.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,12 +16,12 @@ use crate::raft::{convert, peer, replica::Replica};
 /// How long a Raft consistency check waits for a peer's response. The timeout is short because no peer may be running
 /// yet when the cluster starts.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of nodes that a member polls from each of three groups (members, seed addresses and former members)
-/// to check that its Raft store is consistent with theirs. A subset is enough: all members record the voters' log
-/// progress, and the leader records every member's.
+/// Maximum number of nodes that a member polls from each group (current members, seed addresses, former members) to
+/// check that its Raft store is consistent with theirs. Polling a subset is enough, because every member records how
+/// far each voter's log has progressed, and the leader records this for every member.
 const POLLED_MAX: usize = 32;
-/// Maximum number of predecessor clusters (those from which disaster recovery created this one) whose ids a Raft
-/// consistency check uses to poll former members.
+/// Maximum number of earlier cluster ids, from before disaster recoveries, that a Raft consistency check tries when it
+/// polls former members.
 const PREDECESSORS_MAX: usize = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -52,8 +52,8 @@ pub(crate) struct PollTarget {
     /// The node id that this node's Raft store records for the peer address being queried. The node at that address may
     /// since have rejoined under a newer id.
     node: Option<NodeId>,
-    /// The cluster id to send when querying another node's Raft state: this cluster's id or, for a member that disaster
-    /// recovery (`cluster recover`) removed, the id that the cluster had before.
+    /// The cluster id to send when querying this peer's Raft state. Normally this is the current id; for a member that
+    /// disaster recovery (`cluster recover`) removed, it is the id from before the recovery.
     cluster: ClusterId,
 }
 

@@ -24,8 +24,8 @@ const FILE: &str = "progress.json";
 /// Minimum interval between two writes of the file that records the highest committed Raft log index that each voter is
 /// known to have stored.
 const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Throttles writes of the file that records how far each voter has stored the Raft log: the pause after a write is at
-/// least the write's duration times this factor.
+/// Limits how often the file that records each voter's Raft log progress is written. The pause after a write lasts at
+/// least this many times as long as the write took.
 const WRITE_PAUSE_FACTOR: u32 = 10;
 
 #[derive(Default)]
@@ -33,8 +33,8 @@ pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
 
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
-    /// The cluster id and node id of the node that wrote the file of Raft log progress, which records each voter's
-    /// highest acknowledged committed index. Indexes recorded under an earlier id may belong to a different Raft
+    /// The cluster id and node id under which this file of Raft log progress was written. The file records the highest
+    /// committed index that each voter has acknowledged; indexes written under other ids may belong to a different Raft
     /// history.
     owner: (String, NodeId),
     indexes: BTreeMap<NodeId, u64>,

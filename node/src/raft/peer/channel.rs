@@ -8,7 +8,8 @@ use std::time::Duration;
 /// Maximum size of a node-to-node message that is sent on the same connection as Raft heartbeats: about TCP's initial
 /// congestion window (RFC 6928).
 const SMALL_BYTES_MAX: usize = 16 << 10;
-/// The minimum supported bandwidth between members. A slower transfer times out and is restarted.
+/// Minimum supported bandwidth between cluster members, in bytes per second. A slower transfer times out and is
+/// restarted.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// Number of connections per peer over which forwarded watch streams are spread at random. A stream waits if its
 /// connection has reached the stream limit.

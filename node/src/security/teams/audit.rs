@@ -1,4 +1,5 @@
-//! Checks what teams already own against the current grants and the other apps. Both can change after an apply.
+//! Rechecks the resources that teams already own against the teams' current grants and against the other apps. Both can
+//! change after an app was applied.
 
 use std::collections::BTreeMap;
 

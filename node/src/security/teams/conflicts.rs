@@ -1,4 +1,5 @@
-//! Prevents a team, or a deployer who is limited with `--app`, from taking or using what belongs to others.
+//! Prevents a team, or a deployer whose access is limited to some apps with `--app`, from claiming or using resources
+//! that belong to others.
 //!
 //! A resource that the caller's apps already use in the same way stays allowed: either a more privileged user
 //! configured it, or the caller's app used it first.
@@ -21,8 +22,8 @@ const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app on
 /// detecting conflicts between them.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
-    /// The team whose apps are being checked for using resources, such as host names, that belong to others; `None` if
-    /// the check is instead for a user who may deploy only certain apps.
+    /// The team whose apps are checked for conflicts with other apps over resources such as host names; `None` if the
+    /// check is for a user who is restricted to certain apps.
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
@@ -35,7 +36,7 @@ struct UsedResources<'a> {
     apps: BTreeSet<&'a AppName>,
     resources: BTreeSet<Resource<'a>>,
     hosts: BTreeSet<String>,
-    /// The host names with a wildcard or a path prefix that a set of apps serves, which may overlap with other host
+    /// The host patterns of a set of apps that have a wildcard or a path prefix, and so may overlap with other host
     /// names.
     wildcards: BTreeSet<String>,
     terminates_tls_for_hosts: bool,
@@ -241,8 +242,8 @@ impl<'a> Conflicts<'a> {
         Ok(())
     }
 
-    /// Rejects a host that another team's imported certificate covers. Nodes prefer imported certificates, so that team
-    /// would have the private key for the host.
+    /// Rejects a host name that is covered by a certificate that another team has imported. Nodes prefer imported
+    /// certificates, so they would serve the host with a private key that the other team holds.
     fn check_certificate_owner(&self, spec: &AppSpec, host: &str) -> Result<(), ConflictError> {
         let terminates_tls = spec.listen.iter().any(|listen| listen.tls.is_some());
         let mut foreign =

@@ -1,4 +1,4 @@
-//! Why a change is not authorized, and what to do about it.
+//! Authorization errors: why a change to the cluster state was denied, and a hint on how to resolve it.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ const LISTED_MAX: usize = 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Denial {
-    /// The error code of the denial, which `flotilla explain` accepts.
+    /// The error code of an authorization denial for a team, which users can look up with `flotilla explain`.
     pub(crate) code: &'static str,
     pub(crate) message: String,
     pub(crate) help: String,
@@ -27,8 +27,8 @@ pub(super) struct MissingGrant {
     /// The permission that the team would have to be granted to use the denied resource; `None` if the app spec has to
     /// change instead.
     pub(super) grant: Option<Grant>,
-    /// A hint on what a team can do, such as changing the app spec, instead of obtaining the permission (grant) that it
-    /// lacks.
+    /// A hint on how the team can proceed without the permission (grant) that it lacks, for example by changing the app
+    /// spec.
     pub(super) hint: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Compares the resources of a spec with the grants of a team.
+//! Checks the resources that an app spec refers to against those that its team has been granted permission to use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! Which secrets and certificates the members of a team may change. Callers outside teams may change all of them.
+//! Decides which secrets and certificates the members of a team may change. Callers that belong to no team may change
+//! all of them.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +23,8 @@ impl Scope {
         }
     }
 
-    /// The team on whose behalf the caller changes secrets and certificates, if any. Fails for a team member who is
-    /// limited to some apps, because all apps of the team share its secrets and certificates.
+    /// Returns the team on whose behalf the caller changes secrets and certificates, if any. Fails for a team member
+    /// who is limited to some apps, because a team's secrets and certificates are shared by all of its apps.
     fn team_for_keys(&self) -> Result<Option<&str>, Denial> {
         match self.apps.is_empty() {
             true => Ok(self.team()),
@@ -54,8 +55,8 @@ impl Scope {
         }
     }
 
-    /// Checks that the caller's team may import a certificate for `hosts`. Apps select certificates by host and by
-    /// name, so neither may match anything that apps outside the team serve.
+    /// Checks that the caller's team may import a certificate called `name` for `hosts`. Apps select certificates by
+    /// host and by name, so neither the hosts nor the name may be in use by apps outside the team.
     pub(crate) fn check_import(&self, fleet: &Fleet, name: &str, hosts: &[String]) -> Result<(), Denial> {
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
         let (object, conflicts) = (Object::Certificate(name.to_owned()), Conflicts::of_team(fleet, team));

@@ -1,10 +1,11 @@
-//! Matches names against the patterns of grants and of app limits.
+//! Matches names against the patterns that define which resources a team is granted, and which apps a user may change.
 
 use std::path::{Component, Path};
 
 use flotilla_spec::{ANY_HOST, split_claim};
 
-/// The domain of the names in the client certificates that apps present to their targets.
+/// The domain suffix of an app's identity (`APP.app.internal`) in the client certificate that it presents to its
+/// targets.
 const IDENTITY_DOMAIN: &str = ".app.internal";
 
 /// Whether `name` matches a glob pattern in which `*` matches any text.

@@ -1,4 +1,4 @@
-//! Which apps a caller may change, and with which specs.
+//! Authorizes changes to apps: which apps an API caller may change, and which specs it may apply.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Looks up the team and apps to which an API caller's changes are restricted. Fails if the caller has the deployer
-    /// role and its user was removed after the request was authenticated.
+    /// Returns the scope of an API caller: the team and the apps that its changes are restricted to. Fails if the
+    /// caller has the deployer role and its user was removed after the request was authenticated.
     pub(crate) fn of(fleet: &Fleet, principal: Option<&Principal>) -> Result<Self, Denial> {
         let Some(Caller::User { name, role, team }) = principal.map(|principal| &principal.caller) else {
             return Ok(Self::default());

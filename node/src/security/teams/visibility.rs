@@ -1,4 +1,4 @@
-//! What a caller may see: everything, or what concerns one team.
+//! Determines what an API caller may see: everything, or only what concerns the caller's team.
 
 use std::collections::BTreeSet;
 
@@ -71,8 +71,8 @@ impl Visibility {
         });
     }
 
-    /// If the API caller is confined to one team, counts only that team's apps in a list of nodes, and removes the
-    /// details of node drains that may name other teams' apps.
+    /// Filters a node list for an API caller that is restricted to one team: each node's app count covers only that
+    /// team's apps, and drain details that may name other teams' apps are removed. Does nothing for other callers.
     pub(crate) fn filter_nodes(&self, fleet: &Fleet, nodes: &mut [v1::Node]) {
         for node in nodes.iter_mut().filter(|_| self.team().is_some()) {
             let assigned = fleet.assignments.get(&NodeId(node.id)).into_iter().flat_map(|of| of.keys());

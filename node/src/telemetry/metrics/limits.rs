@@ -42,8 +42,8 @@ pub(super) fn observe(registry: &Registry, fleet: &Fleet, limits: &[Limit]) {
     }
 }
 
-/// Whether an app's metrics include the rate limit keys that are limited most often. This is off by default, because
-/// the keys become label values and clients choose them.
+/// Whether an app exports metrics for its most frequently rate-limited keys. This is off by default, because the keys
+/// become label values and are chosen by clients.
 fn exports_keys(fleet: &Fleet, app: &str) -> bool {
     let app = AppName::parse(app).ok().and_then(|name| fleet.apps.get(&name));
     app.is_some_and(|app| app.spec.metrics.detail >= MetricsDetail::Route)

@@ -81,9 +81,9 @@ impl Registry {
         bits.into_iter().for_each(|bits| bits.store(total.to_bits(), Relaxed));
     }
 
-    /// Removes the metric series of `app` that the predicate `is_live` rejects and to which no handle is held. An empty
-    /// `app` selects the series without an `app` label. Returns whether stale series remain because a handle is still
-    /// held.
+    /// Removes the stale metric series of `app`: those for which `is_live` returns false. An empty `app` selects the
+    /// series without an `app` label. A stale series is kept while a handle to it is held; returns whether any was
+    /// kept.
     pub(super) fn remove_stale(&self, app: &str, is_live: impl Fn(&Key) -> bool) -> bool {
         let group = self.0.groups.read().unwrap_or_else(PoisonError::into_inner).get(app).cloned();
         let Some(group) = group else { return false };
@@ -116,7 +116,7 @@ impl Registry {
         has_stale_in_use
     }
 
-    /// Returns all counters and gauges with these names.
+    /// Returns the current values of all counter and gauge series with these metric names.
     #[allow(clippy::cast_precision_loss, reason = "counts stay far below 2^53")]
     pub(super) fn read(&self, names: &[&str]) -> Vec<MetricReading> {
         let groups: Vec<_> =

@@ -11,8 +11,8 @@ use flotilla_spec::AppName;
 use metrics::{counter, gauge, histogram};
 
 pub(super) const DURATION: &str = "flotilla_rollout_duration_seconds";
-/// Bucket bounds of the rollout duration histogram, in seconds. Monitoring a new generation after a traffic shift alone
-/// takes ten seconds.
+/// Bucket bounds of the rollout duration histogram, in seconds. For scale: monitoring a new config generation after a
+/// traffic shift takes ten seconds by itself.
 pub(super) const DURATION_BUCKETS: [f64; 10] =
     [1.0, 5.0, 15.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1_800.0, 3_600.0];
 pub(super) const PHASES: [&str; 5] = ["preparing", "shifting", "monitoring", "paused", "rolling_back"];
@@ -63,7 +63,8 @@ fn phase(rollout: &Rollout) -> Option<&'static str> {
     }
 }
 
-/// The outcome of a rollout, to be recorded once the change that causes it is committed.
+/// The result and duration of a rollout, to be recorded in the metrics once the Raft change that ends the rollout is
+/// committed.
 pub(crate) struct RolloutOutcome {
     app: AppName,
     result: &'static str,

@@ -11,13 +11,14 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::config::{OtlpConfig, OtlpProtocol, Remote};
 
-/// Timeout for one export request, unless `OTEL_EXPORTER_OTLP_TIMEOUT` sets another.
+/// Timeout for one OTLP export request, unless `OTEL_EXPORTER_OTLP_TIMEOUT` sets another.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between metric exports, unless `[otlp]` or `OTEL_METRIC_EXPORT_INTERVAL` sets another.
 const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(60);
 /// The port that OTLP reserves for gRPC.
 const GRPC_PORT: u16 = 4317;
-/// The exporter options that cannot be changed, each with the value that is in effect, if it has one.
+/// The OTLP exporter options that are not configurable in Flotilla, each with the fixed value that applies, if there is
+/// one.
 const UNSUPPORTED_OPTIONS: [(&str, Option<&str>); 4] = [
     ("COMPRESSION", Some("none")),
     ("CLIENT_CERTIFICATE", None),
@@ -35,7 +36,7 @@ pub(crate) struct Settings {
     pub(super) metrics_interval: Duration,
     /// OpenTelemetry resource attributes that are added to the node's default attributes, or replace them.
     pub(super) resource: BTreeMap<String, String>,
-    /// One message for each environment variable that is invalid.
+    /// One warning for each invalid `OTEL_*` environment variable.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -109,7 +110,8 @@ impl Environment<'_> {
         if self.get(&own).is_some() { own } else { format!("OTEL_EXPORTER_OTLP_{option}") }
     }
 
-    /// Returns the collector for `signal`, which is `TRACES` or `METRICS`; `None` if the signal is not exported.
+    /// Returns the OTLP collector settings for `signal`, which is `TRACES` or `METRICS`; `None` if the signal is not
+    /// exported.
     fn destination(&mut self, signal: &str, config: Option<&OtlpConfig>) -> Option<Destination> {
         let exporters = self.get(&format!("OTEL_{signal}_EXPORTER"));
         if exporters

@@ -27,7 +27,7 @@ pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServi
 const KNOWN_METHODS: [&str; 9] =
     ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE"];
 
-/// Returns the spans of one request, starting with the server span.
+/// Builds the OpenTelemetry spans of one traced request, starting with the server span.
 pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
     let method = String::from_utf8_lossy(trace.record.method());
     let trace_id = decode_hex(trace.record.trace_id());

@@ -33,7 +33,7 @@ impl Resolution {
 /// Selects the apps whose traffic is summed into one traffic history series.
 pub(crate) enum Selection {
     All,
-    /// The apps that a caller who is confined to a team may see.
+    /// Selects the apps that are visible to an API caller whose access is restricted to one team.
     Team,
     App(AppName),
 }
@@ -49,8 +49,9 @@ pub(super) struct Series {
 struct Step {
     /// How long traffic was actually measured during this time step of the traffic history.
     duration: Duration,
-    /// The traffic of each app in this time step, with the oldest config generation that served it. The generation
-    /// distinguishes the app from a deleted app of the same name, which may have belonged to another team.
+    /// The traffic of each app in this sampling interval of the traffic history, with the oldest config generation that
+    /// served it. The generation distinguishes the app from a deleted app of the same name, which may have belonged to
+    /// another team.
     apps: BTreeMap<AppName, (GenerationId, StepStats)>,
     /// The combined traffic of the apps that exceed the limit of [`APPS_MAX`] separately recorded apps per time step.
     overflow: StepStats,
@@ -84,8 +85,8 @@ impl Series {
         }
     }
 
-    /// Returns the number of the newest time step in the traffic history, and the traffic after step number `after` of
-    /// the apps that the caller may see.
+    /// Returns the index of the newest sampling interval in the traffic history, and the traffic in the intervals after
+    /// index `after`. Only apps for which `is_visible` returns true are included.
     pub(super) fn steps_after(
         &self,
         after: u64,
@@ -98,8 +99,9 @@ impl Series {
         (self.steps.keys().next_back().copied().unwrap_or(0), steps.collect())
     }
 
-    /// Sums, for each time step, the traffic of the selected apps that the caller may see. A step is omitted if it had
-    /// too many apps to record separately and the selected app may be among those left out.
+    /// Returns the traffic per time step, summed over the selected apps that the caller may see. A step stores separate
+    /// counts for only a limited number of apps. It is omitted if it exceeded that limit and the selected app's counts
+    /// may be missing.
     pub(super) fn points(
         &self,
         selection: &Selection,

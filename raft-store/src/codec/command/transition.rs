@@ -1,4 +1,4 @@
-//! Protobuf encoding of the coordinator's transitions and of users' rollout actions.
+//! Protobuf encoding of the rollout coordinator's state transitions, and of users' rollout actions.
 
 use super::{member::read_drain_phase, member::read_liveness, wire};
 use crate::codec::{DecodeError, corrupt, read_app_name, read_port, required};

@@ -1,4 +1,4 @@
-//! Golden tests: every later version must be able to decode what an earlier one wrote.
+//! Golden tests for the encoding of Raft data: every later version must be able to decode what an earlier one wrote.
 
 use flotilla_spec::AppName;
 

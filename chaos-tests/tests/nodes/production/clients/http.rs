@@ -28,7 +28,7 @@ use tokio_util::either::Either;
 
 use super::{PAUSE, Session};
 
-/// What a slow client reads or writes between two pauses, in bytes.
+/// Number of bytes that a slow test client reads or writes between two pauses.
 pub(super) const CHUNK: usize = 32 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,8 @@ enum Sender {
     H3(h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>),
 }
 
-/// A complete response, with its trailers merged into the headers; `None` if the server has not processed the request.
+/// The result of one request attempt by a test HTTP client: the complete response, with its trailers merged into the
+/// headers, or `None` if the server has not processed the request.
 type Attempt = anyhow::Result<Option<Response<Bytes>>>;
 
 impl<'a> Http<'a> {

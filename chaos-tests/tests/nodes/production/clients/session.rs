@@ -1,4 +1,5 @@
-//! How a client connects, through the balancer or directly to a node, and what it has observed.
+//! The sessions of test clients: how a client connects (through the load balancer or directly to a node), and what it
+//! has observed.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
@@ -50,7 +51,7 @@ pub(in crate::production) struct Session {
     route: Route,
     app_port: u16,
     pub(super) credentials: Arc<Credentials>,
-    /// Whether the client presents its certificate when the server requests one.
+    /// Whether the test client presents its TLS certificate when the server requests one.
     pub(super) has_client_certificate: bool,
     /// The number of requests, queries and messages that this test client session has started to send.
     pub(in crate::production) sent: u64,

@@ -1,4 +1,4 @@
-//! The clients of WebSocket, PostgreSQL and DNS.
+//! Test clients for WebSocket, PostgreSQL and DNS.
 
 use std::time::Duration;
 

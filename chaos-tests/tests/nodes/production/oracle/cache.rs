@@ -8,7 +8,8 @@ use crate::production::{
 
 const URL: &str = "https://api.example.com/docs/news";
 
-/// Checks that a page is served from the cache, and no longer once a purge has returned.
+/// Checks that a page is served from the HTTP cache, and that the cached copy is no longer served once a purge has
+/// completed.
 pub(super) async fn check() {
     if !has_0_3_settings() {
         return;

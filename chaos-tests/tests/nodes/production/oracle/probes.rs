@@ -1,4 +1,5 @@
-//! Runs every client directly against every live node, and checks the version, the certificate and the secrets.
+//! Runs every test client directly against every live node, and checks the app version, TLS certificate and secrets
+//! that the node uses.
 
 use std::{fmt, fs, net::SocketAddrV4};
 

@@ -1,4 +1,5 @@
-//! Compares what the commands, `/readyz` and the balancer report with the expected state.
+//! Compares the fleet status reported by CLI commands, `/readyz` and the load balancer with the state that the test
+//! expects.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! Recovery from the loss of a majority of the nodes, and of all nodes.
+//! Test steps that recover the cluster after it has lost a majority of its nodes, or all of them.
 
 use std::path::Path;
 

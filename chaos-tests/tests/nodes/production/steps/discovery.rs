@@ -1,4 +1,4 @@
-//! Targets that are discovered in Consul and in Kubernetes.
+//! Test steps for upstream targets that are discovered through Consul and Kubernetes.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use crate::{
     },
 };
 
-/// Test step: replaces the Consul instance and the pod of the app `help`, and then restarts a node while both sources are
-/// down.
+/// Test step: replaces the Consul service instance and the Kubernetes pod of the test app `help`, and then restarts a
+/// node while both discovery sources are down.
 pub(super) async fn update_and_outage(deployment: &mut Deployment) {
     let (consul, kubernetes) = (&deployment.targets.consul, &deployment.targets.kubernetes);
     for (old, new) in [(0, 1), (1, 0)] {
@@ -36,8 +36,8 @@ pub(super) async fn update_and_outage(deployment: &mut Deployment) {
     wait_for_targets("\"resolution\":\"resolved\"").await;
 }
 
-/// Waits until three nodes have exactly these endpoints for the test app `help`, given by their last octets, and reach
-/// them.
+/// Waits until three nodes report exactly these upstream endpoints for the test app `help`, and can reach them. `hosts`
+/// holds the last octet of each endpoint's IP address.
 async fn wait_for_endpoints(hosts: &[u8]) {
     let expected: BTreeSet<_> = hosts.iter().map(|host| format!("\"10.0.1.{host}:3000\" \"up\" 3")).collect();
     wait_until(&format!("the endpoints of `help` are {expected:?}"), async || {

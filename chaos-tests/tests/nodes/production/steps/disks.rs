@@ -1,4 +1,4 @@
-//! Restarts of a node on a disk that is full, read-only, corrupt or outdated.
+//! Test steps that restart a node on a disk that is full, read-only, corrupt or outdated.
 
 use nix::sys::signal::Signal;
 

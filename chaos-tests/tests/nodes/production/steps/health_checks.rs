@@ -1,4 +1,4 @@
-//! Health checks that several apps share.
+//! Tests health checks that several apps share.
 
 use std::sync::atomic::Ordering;
 

@@ -1,4 +1,4 @@
-//! Changes of certificates, secrets and the cluster's CA. None of them is a rollout.
+//! Test steps that change certificates, secrets and the cluster's CA. None of these changes starts a rollout.
 
 use crate::production::{
     deployment::{Deployment, ISSUED_CERTIFICATES, flotilla, issued_certificate, try_flotilla, wait_until},

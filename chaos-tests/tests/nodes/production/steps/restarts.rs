@@ -1,4 +1,4 @@
-//! Stops, crashes and upgrades of nodes.
+//! Test steps that stop, crash and upgrade nodes.
 
 use std::{fs, path::PathBuf};
 

@@ -1,4 +1,4 @@
-//! Bans, pauses and maintenance, while the background traffic continues.
+//! Test steps that ban clients, pause apps and put them in maintenance mode while the background traffic continues.
 
 use super::rollouts::as_deployer;
 use crate::production::{

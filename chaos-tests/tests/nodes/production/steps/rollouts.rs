@@ -1,4 +1,4 @@
-//! App changes, made by a deployer with limited permissions, as a CI system would make them.
+//! Test steps that change apps as a CI system would: as a deployer with limited permissions.
 
 use crate::production::{
     deployment::{Deployment, Role, flotilla, wait_until},
@@ -31,7 +31,8 @@ pub(super) async fn canary(deployment: &mut Deployment) {
     promote(deployment, "").await;
 }
 
-/// Rolls out a version that is too slow, so the rollout's latency check rolls it back although no request fails.
+/// Test step: rolls out a version that is too slow, so that the rollout's latency check rolls it back although no
+/// request fails.
 pub(super) async fn automatic_rollback(deployment: &mut Deployment) {
     let (stable, _) = versions(deployment, "shop");
     edit_shop(stable, SLOW_VERSION);

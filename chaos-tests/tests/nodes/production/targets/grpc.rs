@@ -1,4 +1,4 @@
-//! The gRPC targets. Their messages are so small that they are written as bytes.
+//! The gRPC upstream servers of the test deployment. Their protobuf messages are small enough to be encoded by hand.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! HTTP/1.1 and HTTP/2 servers on 10.0.1.0/24, with or without TLS.
+//! The HTTP/1.1 and HTTP/2 backend servers of the production test, on 10.0.1.0/24, with or without TLS.
 
 use std::{convert::Infallible, fs, net::Ipv4Addr, sync::Arc};
 

@@ -45,7 +45,8 @@ pub(super) async fn app(app: &'static str, version: u16, request: Request) -> Re
     response
 }
 
-/// Counts the requests whose path starts with `prefix`.
+/// A request handler for test servers that counts the requests whose path starts with `prefix`, and responds with an
+/// empty 200.
 pub(super) fn count(prefix: &str, count: Arc<AtomicU64>, request: Request) -> std::future::Ready<Response> {
     count.fetch_add(request.uri().path().starts_with(prefix).into(), Ordering::Relaxed);
     std::future::ready(text(200, String::new()))

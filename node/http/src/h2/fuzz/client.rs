@@ -81,7 +81,8 @@ impl LocalPeer for Client {
     }
 }
 
-/// Checks that a response has the status and headers that were sent, and that they are safe to write in HTTP/1.1.
+/// Checks that a response parsed by the fuzzed HTTP/2 client has the status and headers in `sent`, and that they are
+/// safe to write in HTTP/1.1.
 fn check_response(head: &Head, sent: &[Header]) {
     assert_eq!(sent[0], (b":status".to_vec(), head.status().to_string().into_bytes()));
     // Lengths are merged, and added to an empty response.

@@ -82,7 +82,8 @@ pub(crate) struct Task {
     has_response: bool,
     /// Number of body bytes read from the simulated HTTP/2 peer on this stream; `None` once the body has ended.
     read: Option<usize>,
-    /// The part of the body that the fuzzed proxy has yet to send on this stream; `None` once the body has ended.
+    /// The body bytes that the proxy under test has yet to send on this fuzzed HTTP/2 stream; `None` once the body has
+    /// ended.
     unsent: Option<&'static [u8]>,
     trailers: Vec<u8>,
 }

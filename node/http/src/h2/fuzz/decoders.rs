@@ -27,7 +27,8 @@ pub(super) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     Some(Frame { kind: *kind, flags: *flags, stream_id: u32::from_be_bytes([d & 0x7f, *e, *f, *g]), payload })
 }
 
-/// Returns the data or the header block fragment of a frame; `None` if its padding or priority does not fit.
+/// Returns the data or header block fragment of an HTTP/2 frame; `None` if the payload is too short for its padding or
+/// priority fields.
 pub(super) fn frame_content<'a>(frame: &Frame<'a>) -> Option<&'a [u8]> {
     let is_padded = frame.kind != CONTINUATION && frame.flags & PADDED != 0;
     let has_priority = frame.kind == HEADERS && frame.flags & PRIORITY_FLAG != 0;

@@ -168,7 +168,7 @@ fn forward(head: &Head, stream_id: u32, body: &[u8], encoder: &mut Encoder, targ
     assert_eq!((sorted(header_list(&parts)), &found[..]), (sorted(headers), body));
 }
 
-/// A server from the `h2` crate on an in-memory connection.
+/// The reference HTTP/2 server for differential fuzzing: a server from the `h2` crate on an in-memory connection.
 struct ReferenceServer {
     connection: server::Connection<DuplexStream, Bytes>,
     client: DuplexStream,

@@ -39,8 +39,8 @@ pub(crate) struct StreamHalf {
     pub(crate) body: Vec<u8>,
     pub(crate) has_ended: bool,
     pub(crate) is_reset: bool,
-    /// The net change of the stream's flow-control window, in bytes: WINDOW_UPDATE increments minus DATA sent. The
-    /// initial window is not included.
+    /// The net change of a fuzzed HTTP/2 stream's flow-control window, in bytes: WINDOW_UPDATE increments minus DATA
+    /// sent. The initial window is not included.
     credit: i64,
 }
 
@@ -227,7 +227,8 @@ impl RemotePeer {
         self.sent.unfinished.is_some()
     }
 
-    /// Returns the record of frames sent by the client, which is the side of the connection that opens streams.
+    /// Returns the fuzzer's record of the frames sent by the HTTP/2 client, which is the side of the connection that
+    /// opens streams.
     fn client(&self) -> &Sender {
         if self.role == Peer::Client { &self.sent } else { &self.received }
     }
@@ -358,7 +359,7 @@ fn padded(content: &[u8], padding: u8) -> Vec<u8> {
     [&[padding], content, &[0; 255][..padding.into()]].concat()
 }
 
-/// Puts a header block into a HEADERS frame and maybe CONTINUATION frames.
+/// Encodes a header block as a HEADERS frame, possibly followed by CONTINUATION frames.
 pub(super) fn header_frames(
     stream_id: u32,
     block: &[u8],

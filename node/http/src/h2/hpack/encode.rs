@@ -37,14 +37,14 @@ pub struct PseudoOptions {
 
 #[derive(Clone, Copy, Default)]
 struct CacheEntry {
-    /// The bits of a header's hash that are not used to choose its slot in the encoder's cache. They distinguish
+    /// The bits of a header's hash that are not used to choose its slot in the HPACK encoder's cache. They distinguish
     /// headers that map to the same slot.
     fingerprint: u32,
     /// The HPACK dynamic table's insertion count right after this header was inserted, which identifies its entry; 0 if
     /// the header is not in the table.
     inserted_at: u32,
-    /// Whether this header in the HPACK encoder's cache has been sent again since the last hash collision on its cache
-    /// slot.
+    /// Whether this entry of the HPACK encoder's header cache has been used again since another header last hashed to
+    /// the same slot.
     is_referenced: bool,
 }
 

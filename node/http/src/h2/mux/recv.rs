@@ -26,7 +26,8 @@ use crate::h2::{
 const LOW_WINDOW: i64 = 16 * 1024;
 
 impl Mux {
-    /// Records that the head of a final response was received. `content_length` is the length of its body, if known.
+    /// Records that the head of a final (non-1xx) response was received on the HTTP/2 stream at index `slot` of the
+    /// stream table. `content_length` is the length of its body, if known.
     pub(crate) fn recv_response_head(&mut self, slot: usize, end_stream: bool, content_length: Option<u64>) {
         self.streams[slot].content_length_left = content_length;
         if end_stream { self.close_recv(slot) } else { self.wake_stream(slot) }

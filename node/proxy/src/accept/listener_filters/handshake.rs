@@ -33,7 +33,7 @@ pub(super) struct PeekedHello {
     pub(super) read: Bytes,
 }
 
-/// Why no ClientHello could be read, with the bytes read so far.
+/// A failure to read a client's TLS ClientHello: the reason, and the bytes read so far.
 pub(super) struct PeekError {
     pub(super) close_reason: CloseReason,
     pub(super) read: Bytes,

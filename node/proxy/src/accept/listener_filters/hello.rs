@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 const PLAIN_HTTP_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 62\r\n\
     Connection: close\r\n\r\nplain HTTP was sent to a port for HTTPS; use https:// instead\n";
-/// Maximum number of bytes to read and discard after rejecting a plain HTTP request. Closing with unread data would
-/// send a reset, which could discard the response.
+/// Maximum number of bytes to read and discard after rejecting a plain HTTP request on a TLS port. Closing with unread
+/// data would send a reset, which could discard the response.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024;
 
 /// Reads the ClientHello. Any other data fails with `InvalidData`; the client then gets a TLS alert, or a 400 response

@@ -35,7 +35,7 @@ const DECODE_ERROR: u8 = 50;
 /// TLS alert for a server-side failure (RFC 8446 §6.2).
 const INTERNAL_ERROR: u8 = 80;
 
-/// Whether a handshake failed because no app serves the server name.
+/// Whether a QUIC handshake failed because no app serves the server name (SNI) that the client requested.
 pub(crate) fn is_unrecognized_name(error: &TransportError) -> bool {
     error.code == TransportErrorCode::crypto(UNRECOGNIZED_NAME)
 }
@@ -49,7 +49,8 @@ pub(crate) struct ConfigSelector {
     /// Random bits for choosing between two config generations in a traffic split.
     pub(crate) random: u64,
     pub(crate) initial_crypto: Arc<QuicServerConfig>,
-    /// Set if the QUIC handshake resumes a TLS session, which the quinn library does not report.
+    /// A flag that is set if the QUIC handshake resumes a TLS session. It is needed because the quinn library does not
+    /// report resumption.
     pub(crate) is_resumed: Arc<AtomicBool>,
 }
 
@@ -130,7 +131,7 @@ struct LazySession {
 }
 
 enum SessionStage {
-    /// The ClientHello bytes received so far.
+    /// The QUIC handshake is still waiting for the complete ClientHello. Holds the bytes received so far.
     ReadingHello(Vec<u8>),
     Started(Box<dyn crypto::Session>),
 }

@@ -2,7 +2,7 @@ use rcgen::{CertificateParams, CertifiedIssuer, KeyPair};
 
 use super::*;
 
-/// A certificate and its key, as openssl writes them.
+/// Generates a self-signed test certificate and its key, in PEM as openssl writes them.
 fn pair() -> (String, String) {
     let params = CertificateParams::new(vec!["shop.test".to_owned()]).unwrap();
     let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();

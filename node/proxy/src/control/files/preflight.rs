@@ -1,5 +1,5 @@
-//! Reads the files of a configuration while it is compiled, when no lock is held. Preparing a generation loads them
-//! under the proxy's state lock, so a hung mount must be detected before that.
+//! Reads the files that an app's configuration refers to while the configuration is compiled and no lock is held, to
+//! detect a hung mount early. Preparing the config generation later loads the same files under the proxy's state lock.
 
 use std::{io, path::Path};
 

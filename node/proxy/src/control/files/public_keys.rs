@@ -1,5 +1,5 @@
-//! Lists the public keys of the certificates that a configuration would present, so that the caller can forbid some of
-//! them.
+//! Lists the public keys of the TLS certificates that an app's configuration would present, so that the embedding
+//! program can reject configurations that use certain keys.
 
 use std::path::Path;
 

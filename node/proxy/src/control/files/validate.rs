@@ -1,4 +1,5 @@
-//! Loads one file the way an app does, with the loaders that preparing the app uses, and discards the result.
+//! Validates a single file, such as a certificate, by loading it with the same code that loads an app's files and
+//! discarding the result.
 
 use std::path::Path;
 

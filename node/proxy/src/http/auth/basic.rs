@@ -34,7 +34,8 @@ const CACHE_ENTRIES_MAX: usize = 10_000;
 /// its stored hash is unchanged.
 const CACHE_TTL: Duration = Duration::from_secs(300);
 
-/// A keyed hash of a user name and a password, which reveals neither.
+/// A keyed hash of a Basic auth user name and password, which reveals neither. It is the key under which verification
+/// results are cached.
 type Fingerprint = [u8; 32];
 type Hash = Secret<Arc<str>>;
 
@@ -50,7 +51,7 @@ pub(super) struct BasicAuth {
     queue_permits: Arc<Semaphore>,
 }
 
-/// The users with their password hashes, and the verification results cached for those hashes.
+/// The Basic auth users with their password hashes, and a cache of password verification results.
 struct Users {
     hashes: BTreeMap<String, Hash>,
     /// A dummy bcrypt hash that the passwords of unknown Basic auth users are verified against, so that response time
@@ -114,7 +115,7 @@ impl BasicAuth {
         Ok(())
     }
 
-    /// Verifies the value of an `Authorization` header.
+    /// Verifies the Basic auth credentials in the value of an `Authorization` header.
     pub(super) async fn verify(&self, authorization: Option<&[u8]>) -> Result<(), BasicAuthError> {
         let Some((name, password)) = authorization.and_then(parse_credentials) else {
             return Err(BasicAuthError::Denied);
@@ -211,8 +212,8 @@ fn parse_htpasswd(content: &[u8]) -> Result<Vec<(usize, &str, &str)>, String> {
         .collect()
 }
 
-/// Checks that a hash is a bcrypt hash: `$2y$10$…`, sixty characters (OpenBSD's modular crypt format). The error for
-/// any other hash names only its algorithm.
+/// Checks that a password hash is a bcrypt hash: `$2y$10$…`, sixty characters (OpenBSD's modular crypt format). For any
+/// other hash, the error names only the algorithm and does not quote the hash.
 fn check_hash(hash: &str) -> Result<(), String> {
     const HINT: &str = "make one with `htpasswd -nB NAME`";
     let mut parts = hash.split('$');
@@ -255,7 +256,8 @@ fn parse_credentials(authorization: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((String::from_utf8(decoded).ok()?, password))
 }
 
-/// A cache of password verification results, in two halves: when the newer one is full, it replaces the older one.
+/// A cache of password verification results, kept in two maps. New results go into the newer map; when it is full, it
+/// replaces the older map, whose results are dropped.
 #[derive(Default)]
 struct VerdictCache {
     newer: HashMap<Fingerprint, (bool, Instant)>,

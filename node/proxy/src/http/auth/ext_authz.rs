@@ -24,8 +24,8 @@ use super::{
 use crate::generation::state::WorkerConfig;
 
 const METHOD: &str = "/envoy.service.auth.v3.Authorization/Check";
-/// Length of the prefix of a gRPC message, in bytes: whether it is compressed, and its size (the gRPC protocol over
-/// HTTP/2, "Length-Prefixed-Message").
+/// Length in bytes of the prefix of a gRPC message, which holds a compression flag and the message's size
+/// ("Length-Prefixed-Message" in the gRPC protocol over HTTP/2).
 const PREFIX_BYTES: usize = 5;
 
 #[derive(Clone, PartialEq, prost::Message)]

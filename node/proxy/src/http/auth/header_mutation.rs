@@ -13,8 +13,8 @@ pub(super) enum AppendAction {
     AddIfAbsent,
     /// Adds the authorization service's header to the HTTP message, replacing any headers with the same name.
     Overwrite,
-    /// The authorization service's header replaces existing headers with the same name, and is not added if there are
-    /// none.
+    /// Replaces existing headers of the same name with the authorization service's header. Does nothing if the HTTP
+    /// message has no such header.
     OverwriteIfExists,
 }
 

@@ -1,7 +1,7 @@
-//! The JWKS that JWTs are verified against. The control side fetches it and refreshes it periodically.
+//! The JWKS that JWTs are verified against. It is fetched and periodically refreshed in the background.
 //!
-//! Workers read the latest key set without a lock. A token with an unknown `kid` triggers a refresh, but at most once
-//! every few seconds, so that made-up key IDs cannot cause one fetch each.
+//! Worker threads read the latest key set without a lock. A token with an unknown `kid` triggers a refresh, but at most
+//! once every few seconds, so that made-up key IDs cannot cause one fetch each.
 
 use std::{
     fmt,
@@ -74,8 +74,8 @@ impl RootCerts {
         Ok(RootCerts { file, tls, stamps })
     }
 
-    /// Reloads the CA file if it has changed, and returns whether new certificates were loaded. If the file is invalid,
-    /// the previous certificates stay in use.
+    /// Reloads the CA file that verifies the JWKS server if it has changed, and returns whether new certificates were
+    /// loaded. If the file is invalid, the previous certificates stay in use.
     fn reload_if_changed(&self, app: &str) -> bool {
         if !self.stamps.detect_change(vec![FileStamp::from_path(watched_ca_path(&self.file))]) {
             return false;
@@ -226,7 +226,8 @@ impl JwksCache {
         self.fetch_count.subscribe()
     }
 
-    /// Requests a JWKS refresh, and waits until a fetch has finished since `watch` was subscribed.
+    /// Requests a JWKS refresh, and waits until the receiver `watch` reports a finished fetch. A fetch that finished at
+    /// any time after `watch` was created counts.
     pub(super) async fn refetch(&self, mut watch: watch::Receiver<u64>) {
         self.refresh_requested.notify_one();
         // The sender lives as long as `self`, so this cannot fail.

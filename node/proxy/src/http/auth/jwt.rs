@@ -20,7 +20,8 @@ const CANDIDATE_KEYS_MAX: usize = 16;
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// Minimum length of an RSA modulus in base64 characters: 2048 bits, less a leading zero or two. Shorter keys are not used.
 const MODULUS_CHARS_MIN: usize = 340;
-/// Token types that are not access tokens. An issuer may sign them with the same keys (RFC 8725 §3.11).
+/// JWT `typ` values of tokens that are not access tokens. An issuer may sign such tokens with the same keys as its
+/// access tokens (RFC 8725 §3.11).
 const NON_ACCESS_TYPES: [&str; 8] = [
     "dpop+jwt",
     "entity-statement+jwt",
@@ -81,7 +82,7 @@ struct Header {
     b64: Option<bool>,
 }
 
-/// Whether a JSON member is present, even with the value `null`.
+/// Whether a JSON member of a JWT is present, even with the value `null`.
 #[derive(Default)]
 struct Presence(bool);
 
@@ -100,7 +101,7 @@ struct Claims {
     nbf: Option<f64>,
 }
 
-/// The intended recipients of a token: one name, or a list (RFC 7519 §4.1.3).
+/// The `aud` claim of a JWT, which names its intended recipients: one name, or a list (RFC 7519 §4.1.3).
 #[derive(Debug, Default, Deserialize)]
 #[serde(untagged)]
 enum Audience {
@@ -247,7 +248,8 @@ pub(super) fn verify_token(token: &str, keys: &KeySet, config: &JwtConfig, now: 
     Err(reason)
 }
 
-/// Returns the values of all cookies with this name that are not empty (RFC 6265 §4.2.1).
+/// Returns the JWTs that a request may carry in cookies: the non-empty values of all cookies with this name (RFC 6265
+/// §4.2.1).
 pub(super) fn cookie_tokens<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = String> + 'a {
     request.cookies(name).filter_map(|value| {
         let value = String::from_utf8_lossy(value);
@@ -260,14 +262,14 @@ fn parse_header(token: &str) -> Option<Header> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()
 }
 
-/// Whether `typ` denotes something other than an access token. Case is ignored, and `application/` may be omitted (RFC
-/// 7515 §4.1.9).
+/// Whether a JWT's `typ` header denotes something other than an access token. Case is ignored, and `application/` may
+/// be omitted (RFC 7515 §4.1.9).
 fn is_non_access_type(typ: &str) -> bool {
     let typ = typ.to_ascii_lowercase();
     NON_ACCESS_TYPES.contains(&typ.strip_prefix("application/").unwrap_or(&typ))
 }
 
-/// Validates the claims (RFC 7519 §4.1). A token without `exp` is rejected, because it could never be revoked.
+/// Validates the claims of a JWT (RFC 7519 §4.1). A token without `exp` is rejected, because it could never be revoked.
 fn check_claims(claims: &Claims, config: &JwtConfig, now: f64) -> Result<(), JwtError> {
     let leeway = config.leeway.as_secs_f64();
     if claims.exp.is_none_or(|exp| now >= exp + leeway) {

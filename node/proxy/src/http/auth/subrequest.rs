@@ -24,11 +24,12 @@ pub(super) struct AuthRequest<'a> {
     pub(super) pool: usize,
     pub(super) head: &'a [u8],
     pub(super) body: &'a [u8],
-    /// Whether sending the request twice has the same effect as sending it once.
+    /// Whether the subrequest to the authorization service is idempotent, so that it is safe to send twice.
     pub(super) is_idempotent: bool,
 }
 
-/// The response of an authorization service, without its head, which is in [`RequestBuffers::response`].
+/// The body and trailers of an authorization service's response. The status and headers are in
+/// [`RequestBuffers::response`].
 pub(super) struct AuthResponse {
     pub(super) body: Vec<u8>,
     /// The trailers of the authorization service's response, serialized as header lines.

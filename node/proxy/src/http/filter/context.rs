@@ -1,4 +1,4 @@
-//! What filters can read and change of a request and its response.
+//! The parts of a request and its response that WebAssembly filters can read and change.
 
 use std::{
     borrow::Cow,
@@ -163,7 +163,8 @@ fn escape_path(path: &[u8]) -> Option<String> {
     Some(escaped)
 }
 
-/// Sets a pseudo-header, which changes the request line, `Host` or the status. Returns `false` if the value is not allowed.
+/// Applies a pseudo-header set by a WebAssembly filter to the request line, `Host` header or response status. Returns
+/// `false` if the value is not allowed.
 fn set_pseudo_header(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
     if self::value(head, false, name).is_some_and(|current| current == value) {
         return true;
@@ -198,7 +199,8 @@ fn set_pseudo_header(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
     true
 }
 
-/// Adds a header, replacing those with the same name if `replaces`. Returns `false` if the name or value is invalid.
+/// Adds a header for a WebAssembly filter, replacing those with the same name if `replaces` is set. Returns `false` if
+/// the name or value is invalid.
 fn set_header(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> bool {
     if name.starts_with(b":") {
         return set_pseudo_header(head, name, value);

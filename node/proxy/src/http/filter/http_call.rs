@@ -1,4 +1,4 @@
-//! HTTP calls that filters make to the pools of their app.
+//! Outbound HTTP calls that WebAssembly filters make to the upstream pools of their app.
 
 use std::rc::Rc;
 

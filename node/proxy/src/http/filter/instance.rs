@@ -37,7 +37,7 @@ pub(super) type InstanceHandle = Rc<RefCell<Instance>>;
 pub(crate) struct LocalFilter {
     pub(super) filter: Arc<Filter>,
     instance: RefCell<Option<InstanceHandle>>,
-    /// The total number of WebAssembly instances of the filter that this worker has used.
+    /// The number of instances of this WebAssembly filter that the worker thread has used so far.
     starts: Cell<u64>,
     /// This worker's app configurations that use the WebAssembly filter, one per port and config generation, newest
     /// last. HTTP calls that the filter makes outside of a request use one of them.
@@ -182,8 +182,8 @@ impl Drop for LocalFilter {
     }
 }
 
-/// Makes sure that this worker has an instance of each filter in `worker_config`, so that timers, queues and HTTP calls
-/// run without requests.
+/// Starts this worker's instance of each WebAssembly filter in `worker_config` if it has none, so that the filter's
+/// timers, queues and HTTP calls run even when no requests arrive.
 pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
     for filter in &worker_config.local.filters {
         filter.current_instance(worker, worker_config);

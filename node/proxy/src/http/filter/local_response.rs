@@ -1,4 +1,5 @@
-//! Passes local responses through the response filters: direct responses of routes and filters, and proxy errors.
+//! Passes locally generated responses (direct responses of routes and filters, and proxy errors) through the
+//! WebAssembly response filters.
 //!
 //! As in Envoy, a filter sees a response only if it has seen the request headers, and sees at most one response.
 

@@ -1,7 +1,8 @@
-//! The phases of a request before it is sent upstream. [`super::serve_request`] calls them in the order of this file.
+//! The phases of a request before it is sent upstream. [`super::serve_request`] calls them in the order in which this
+//! file defines them.
 //!
 //! The decisions that depend only on the configuration and the request are in [`super::phases`]. This file adds their
-//! effects, and the phases that need shared state.
+//! side effects, and the phases that need shared state.
 
 use std::rc::Rc;
 
@@ -34,8 +35,8 @@ use crate::{
     port::tls_client::Identity,
 };
 
-/// The destination of a request that access checks and filters allow: an upstream pool, or a response from the proxy
-/// itself.
+/// Where a request goes after it has passed the access checks and filters: to an upstream pool, or to a response that
+/// the proxy generates itself.
 pub(super) enum Destination {
     Upstream(RoutedRequest),
     /// The proxy responds itself instead of forwarding the request, because it matched a `respond` or `redirect` route,
@@ -47,11 +48,11 @@ pub(super) enum Destination {
 pub(super) struct RoutedRequest {
     /// The index of the upstream pool to which the request was routed.
     pub(super) pool: usize,
-    /// The hash key by which the load balancer picks the endpoint: the request's sticky session key, or the request's
-    /// hash if the pool balances by hash.
+    /// The key by which the load balancer picks the endpoint: the request's sticky session key if it has one, or else
+    /// the hash of the request attribute that the pool balances on.
     pub(super) hash_key: Option<u64>,
     pub(super) body: Framing,
-    /// Whether the request has no body and may be sent twice, see [`is_idempotent`].
+    /// Whether the request can be replayed: it has no body and is idempotent; see [`is_idempotent`].
     pub(super) is_replayable: bool,
     pub(super) is_idempotent: bool,
     /// Whether the client waits for `100 Continue` before it sends the body.
@@ -106,7 +107,7 @@ pub(super) fn parse<C: Downstream>(
     Ok(parsed)
 }
 
-/// Counts a request that is rejected before or during routing.
+/// Updates the metrics for a request that is rejected before or during routing.
 #[cold]
 fn count_rejection<C>(connection: &Connection<C>, exchange: &Exchange, error: &ProxyError) {
     let limit_metrics = &connection.worker.limit_metrics;
@@ -313,8 +314,9 @@ pub(super) fn rewrite<C: Downstream>(
     phases::rewrite(rules, route_filters, input, request, &mut exchange.original_path)
 }
 
-/// Picks the pool of a traffic split: the one with a connection that the client has authenticated (NTLM or Negotiate),
-/// else that of its affinity cookie, else one in which it has a sticky session, else by weight.
+/// Picks the upstream pool for a request in a traffic split. In order of preference: the pool to which the client has
+/// an authenticated connection (NTLM or Negotiate), the pool in its affinity cookie, a pool in which it has a sticky
+/// session, or a pool chosen by weight.
 fn choose_pool<C: Downstream>(
     connection: &Connection<C>,
     worker_config: &WorkerConfig,

@@ -1,5 +1,5 @@
-//! The cache phase of a request. It runs after the access checks and all changes to the request, and serves a stored
-//! response, waits for a concurrent request, or lets the request go upstream.
+//! The cache phase of a request. It runs after the access checks and after all changes to the request. It serves a
+//! cached response, waits for a concurrent fetch of the same URL, or lets the request go upstream.
 
 use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, task::Poll};
 
@@ -46,11 +46,13 @@ mod store;
 
 pub(super) use send::send_cached_body;
 
-/// How often a request waits for a concurrent one before it goes upstream itself. It waits again if that request was
-/// abandoned, or if the response was for other values of the headers in `Vary`.
+/// Maximum number of times that a request waits for a concurrent request for the same URL (request collapsing) before
+/// it goes upstream itself. A request waits again if the other one was abandoned, or if the response was for different
+/// values of the headers listed in `Vary`.
 const WAITS_MAX: usize = 3;
-/// The request headers that bypass the cache: the preconditions that only a target can evaluate, and the headers with which
-/// some frameworks let a client replace the method or the path, and thereby store another response for everybody.
+/// The request headers that make a request bypass the cache: preconditions that only the upstream target can evaluate,
+/// and headers with which some frameworks let a client override the method or the path, which would allow cache
+/// poisoning.
 const BYPASS_HEADERS: [&[u8]; 7] = [
     b"if-match",
     b"if-unmodified-since",
@@ -64,35 +66,40 @@ const BYPASS_HEADERS: [&[u8]; 7] = [
 /// The state of a request to an app that has a cache.
 #[derive(Default)]
 pub(super) struct CacheExchange {
-    /// The key of the request's URL, followed by its selector once that is known.
+    /// The cache key of the request's URL. Once the secondary key (selector) is known, it is appended; it covers the
+    /// route, the pool and the form in which the request is sent upstream.
     identity: Vec<u8>,
     key_len: usize,
     /// Whether the request's method is not known to be safe (RFC 9110 §9.2.1).
     is_unsafe: bool,
     credentials: Credentials,
     conditions: Conditions,
-    /// The stale response that is stored for the request.
+    /// The stale cached response that matches the request, if there is one.
     stale: Option<Arc<CachedResponse>>,
-    /// Why the request goes upstream; `None` if it does not, or if its route has no cache.
+    /// Why the request is forwarded upstream instead of being served from the cache; `None` if it is not forwarded, or
+    /// if its route has no cache.
     reason: Option<ForwardReason>,
     fetch: Option<OwnFetch>,
-    /// The body to send, if the response comes from the cache.
+    /// The read position in the cached body that is sent to the client, if the response is served from the cache.
     body: BodyCursor,
-    /// The endpoint that has responded to the request, if one has.
+    /// The upstream endpoint that responded to the request; `None` if no endpoint has responded.
     pub(super) endpoint: Option<Address>,
     /// How the cache has handled the request; `None` if it has not.
     pub(super) result: Option<CacheResult>,
 }
 
-/// What a request does after a lookup.
+/// The next step for a request after its cache lookup: respond from the cache, forward it upstream, or wait for another
+/// request's response.
 pub(super) enum Next {
-    /// The response head is ready, and its body comes from the cache.
+    /// The request is served from the cache: the response head is ready to be sent, and the body is read from the
+    /// cache.
     Respond,
     Forward,
     Wait(watch::Receiver<Outcome>),
 }
 
-/// Records the request's URL as the client sees it, before filters and rewrites change it.
+/// Records the request's URL for its cache key as the client sent it, before WebAssembly filters and rewrites change
+/// it.
 pub(super) fn record_url(exchange: &mut Exchange, request: &Head) {
     let generation = &exchange.worker_config.local.generation;
     let Some(app) = &generation.policies.app_cache else { return };
@@ -113,7 +120,8 @@ pub(super) fn record_url(exchange: &mut Exchange, request: &Head) {
     }));
 }
 
-/// Looks the request up in the cache. It must be as the target would receive it, except for its signature.
+/// Looks the request up in the HTTP cache. The request must already be in the form in which the target would receive
+/// it, except that it is not signed yet.
 pub(super) fn look_up<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
@@ -178,7 +186,8 @@ pub(super) fn look_up<C: Downstream>(
     }
 }
 
-/// Waits up to the lock timeout for the response to a concurrent request. Returns whether the request is served from it or from the cache.
+/// Waits, for at most the cache lock timeout, for the upstream response to a concurrent request for the same URL.
+/// Returns whether this request can be served from that response or from the cache.
 pub(super) async fn wait<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
@@ -230,7 +239,8 @@ pub(super) async fn wait<C: Downstream>(
     Ok(false)
 }
 
-/// Passes the result of an upstream request through the cache. Returns `None` if the response now comes from the cache.
+/// Passes the result of an upstream request to the cache. Returns the upstream response to forward, or `None` if the
+/// client's response is now to be served from the cache.
 pub(super) fn handle_response<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
@@ -288,7 +298,8 @@ pub(super) fn handle_response<C: Downstream>(
 }
 
 impl CacheExchange {
-    /// Records the request's credentials, preconditions and range. Returns false if only a target can evaluate it.
+    /// Records the request's credentials, preconditions and byte range for the cache lookup. Returns false if the
+    /// request must bypass the cache, because only an upstream target can evaluate it.
     fn read_headers(&mut self, request: &Head) -> bool {
         let mut has_conditions = false;
         for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
@@ -320,7 +331,8 @@ impl CacheExchange {
         self.reason = Some(reason);
     }
 
-    /// Decides whether a request that has missed waits for others. `variant` is a stored response for the same URL.
+    /// Decides whether a request that missed the cache waits for a concurrent fetch of the same URL (request
+    /// collapsing). `variant` is a cached response for that URL, if there is one.
     fn collapse(
         &self,
         resource: Option<&Resource>,
@@ -341,7 +353,8 @@ impl CacheExchange {
         if self.conditions.has_range() { Collapse::OnlyJoin } else { Collapse::By(vary) }
     }
 
-    /// Joins a concurrent request, or prepares the request to go upstream.
+    /// Handles a request that the cache cannot serve directly: either waits for a concurrent request's fetch of the
+    /// same response, or prepares the request to be sent upstream.
     fn start(
         &mut self,
         policy: &Arc<CachePolicy>,
@@ -368,8 +381,9 @@ impl CacheExchange {
         }
     }
 
-    /// Serves the request from the outcome of a concurrent one. If that is not possible, returns whether it may wait for
-    /// another.
+    /// Tries to serve the request from the `outcome` of a concurrent upstream fetch of the same URL (request
+    /// collapsing). Returns `None` if the request was served; otherwise the result says whether it may wait for another
+    /// such fetch.
     fn use_outcome(
         &mut self,
         policy: &Arc<CachePolicy>,
@@ -393,7 +407,8 @@ impl CacheExchange {
         (!is_served).then_some(Collapse::Never)
     }
 
-    /// Serves a stale response in place of an error, if it allows that.
+    /// Serves a stale cached response in place of `error`, if no upstream target was reachable and that response may
+    /// still be served stale. Otherwise returns the error.
     fn recover(
         &mut self,
         policy: &Arc<CachePolicy>,
@@ -406,7 +421,8 @@ impl CacheExchange {
         if is_served { Ok(()) } else { Err(error) }
     }
 
-    /// Serves the stored response if it has been stale for less than its `window`. Returns whether it has.
+    /// Serves a stale cached response if it is still within the period that `window` selects, such as `stale-if-error`.
+    /// Returns whether the response was served.
     fn serve_stale(
         &mut self,
         policy: &Arc<CachePolicy>,
@@ -424,8 +440,8 @@ impl CacheExchange {
             && matches!(self.respond(&stale, CacheResult::Stale, now, bufs), Next::Respond)
     }
 
-    /// Makes a cached response the response to this request. Returns [`Next::Forward`] if its body cannot be read any
-    /// more, which happens only to one that is still arriving.
+    /// Serves a cached response to this request. Returns [`Next::Forward`] if the cached body can no longer be read,
+    /// which happens only while that body is still being received from the upstream.
     fn respond(
         &mut self,
         cached: &CachedResponse,

@@ -1,4 +1,5 @@
-//! The client side of an upstream request.
+//! The downstream side of a forwarded request: reads the request body from the client, and sends interim (1xx)
+//! responses to it.
 
 use std::task::Poll;
 

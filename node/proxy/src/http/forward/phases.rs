@@ -1,9 +1,9 @@
-//! The phases of the request pipeline that depend only on the configuration and the request head. Pure.
+//! The phases of the request pipeline that depend only on the configuration and the request head. Performs no I/O.
 //!
-//! The proxy runs them in the order of this file, and adds the effects: metrics, timers, rate limits, authentication
-//! and filters. `explain` runs the same functions without those effects.
+//! The proxy runs them in the order in which this file defines them, and adds the side effects: metrics, timers, rate
+//! limits, authentication and filters. `flotilla app explain` runs the same functions without the side effects.
 //!
-//! The functions that every request passes are always inlined, so that [`Rules`] is never built in memory.
+//! The functions that run for every request are always inlined, so that [`Rules`] is never built in memory.
 
 use std::sync::Arc;
 
@@ -223,8 +223,9 @@ pub(crate) fn set_client_certificate(
     }
 }
 
-/// Counts this hop in `Max-Forwards` and `CDN-Loop`, and replaces the hop-by-hop and forwarding headers with those for
-/// the upstream hop. Fails, without replacing them, if the request must not be forwarded any further.
+/// Prepares a request's headers for the upstream hop: decrements `Max-Forwards`, adds this proxy to `CDN-Loop`, and
+/// replaces the hop-by-hop and forwarding headers. Fails, without replacing them, if the request must not be forwarded
+/// any further.
 #[inline(always)]
 pub(crate) fn add_hop(
     client_info: &ClientInfo,
@@ -289,8 +290,8 @@ fn check_address(rules: Rules<'_>, client_info: &ClientInfo, route: Option<usize
     if is_allowed || rules.skips_route_address_rules { Ok(()) } else { Err(ProxyError::AddressDenied) }
 }
 
-/// Converts a route's direct response or redirect into the error value that ends request processing. `None` means that
-/// the response needs a host and the request has none, and results in a 400.
+/// Converts a route's direct response or redirect into the error value that ends request processing. `response` is
+/// `None` if it could not be built because the request has no host, which results in a 400.
 fn direct_response(response: Option<Arc<LocalResponse>>) -> ProxyError {
     response.map_or(ProxyError::BadRequest(BadRequest::MissingHost), ProxyError::LocalResponse)
 }

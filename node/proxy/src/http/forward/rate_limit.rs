@@ -17,7 +17,8 @@ use crate::{
     },
 };
 
-/// A request that waits for the decision on a fleet-wide rate limit, with that limit's index in the request's policy.
+/// A request's pending check against a fleet-wide rate limit, with the index of that limit among those that apply to
+/// the request.
 pub(super) struct PendingRateLimit(usize, PendingCheck);
 
 /// The values of a response's `RateLimit-Policy` and `RateLimit` headers (draft-ietf-httpapi-ratelimit-headers-10), one

@@ -1,4 +1,4 @@
-//! Bans, pauses and maintenance in the request pipeline.
+//! Applies client bans, app pauses and maintenance mode to HTTP requests.
 
 use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll, time::Duration};
 
@@ -39,8 +39,8 @@ pub(super) fn must_hold<C>(connection: &Connection<C>, worker_config: &WorkerCon
     matches!(worker_config.suspension(ip), Decision::Hold) && !worker_config.is_banned(ip)
 }
 
-/// Holds a request until its app resumes, and then begins it on the config generation that serves by then. Returns immediately if the
-/// app's queue is full; [`check_suspension`] then rejects the request.
+/// Queues a request until its paused app resumes, and then starts processing it with the config generation that is
+/// serving at that time. Returns immediately if the app's queue is full; [`check_suspension`] then rejects the request.
 pub(super) async fn hold<C: Downstream>(
     connection: &mut Connection<C>,
     bufs: &mut RequestBuffers,

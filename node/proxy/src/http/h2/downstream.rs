@@ -1,4 +1,4 @@
-//! Lets the request pipeline use an HTTP/2 stream like a client connection.
+//! Adapts an HTTP/2 stream to the client connection interface that the request pipeline uses.
 
 use std::{
     future::poll_fn,

@@ -67,7 +67,7 @@ pub(crate) struct StreamIo {
 /// An error while reading a request from an HTTP/3 stream.
 #[derive(Debug)]
 pub(super) enum RequestError {
-    /// The client has reset the stream or closed the connection.
+    /// The client has reset the HTTP/3 request stream or closed the connection.
     Aborted,
     /// An HTTP/3 connection error occurred, and the whole QUIC connection was closed.
     Connection,
@@ -126,7 +126,8 @@ struct RecvHalf {
     header_list_max: usize,
     /// The trailers of the HTTP/3 request, serialized as header lines.
     trailers: Vec<u8>,
-    /// Bytes of the `content-length` that no DATA frame has covered yet; `None` if the client sent no length.
+    /// Number of body bytes that the HTTP/3 request's `content-length` declares but that no DATA frame has accounted
+    /// for yet; `None` if the client sent no length.
     content_length_left: Option<u64>,
 }
 
@@ -363,7 +364,8 @@ impl RecvHalf {
         }
     }
 
-    /// Whether DATA frames have covered the whole `content-length`, but the stream has not ended yet.
+    /// Whether the received DATA frames add up to the request's `content-length`, but the HTTP/3 stream has not ended
+    /// yet.
     fn is_awaiting_fin(&self) -> bool {
         self.state == RecvState::Body && self.content_length_left == Some(0)
     }

@@ -1,9 +1,9 @@
 //! The flow-control windows of an HTTP/3 connection (RFC 9000 §4), within the memory budget of the process.
 //!
-//! quinn fixes the receive window of all streams at the handshake, so that one is large from the start, and the window
-//! of the connection bounds the memory. It grows by what each upload can buffer, so uploads that wait for their target
-//! never block the others. The send window follows the congestion window, which is quinn's estimate of the
-//! bandwidth-delay product.
+//! quinn fixes the per-stream receive window at the handshake, so it is large from the start, and the connection's
+//! receive window bounds memory use instead. The connection window grows by the amount that each upload can buffer, so
+//! uploads that are waiting for their target never block other streams. The send window follows the congestion window,
+//! which is quinn's estimate of the bandwidth-delay product.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,12 +16,13 @@ use quinn::{Connection, VarInt};
 
 use crate::config::Http2Limits;
 
-/// The receive window of an HTTP/3 stream in bytes, in the middle one of three sizes, used while the flow-control
-/// memory budget has headroom. It allows 150 Mbit/s at a round-trip time of 100 ms.
+/// The medium receive window of an HTTP/3 stream, in bytes. It is used while the flow-control memory budget has
+/// headroom, and allows 150 Mbit/s at a round-trip time of 100 ms.
 const MEDIUM_BYTES: u32 = 2 << 20;
-/// The large receive window of an HTTP/3 stream, in bytes, used while the flow-control memory budget covers it for all
-/// streams of a connection. Linux limits a TCP sender to this size too. More is not safe: quinn closes a connection at
-/// 1,024 gaps in a stream's received data, which packet loss at the end of slow start can cause with a larger window.
+/// The largest receive window of an HTTP/3 stream, in bytes. It is used while the flow-control memory budget has room
+/// for a window of this size on every stream of a connection. Linux limits a TCP sender to the same size. A larger
+/// window is not safe: packet loss at the end of slow start could then leave 1,024 gaps in a stream's received data, at
+/// which quinn closes the connection.
 const LARGE_BYTES: u32 = 4 << 20;
 /// The initial and the maximum send window of an HTTP/3 connection: how many response bytes may be unsent or
 /// unacknowledged.
@@ -70,8 +71,9 @@ pub(crate) fn initial_receive_window(limits: &Http2Limits) -> VarInt {
     VarInt::from_u64(bytes).unwrap_or(VarInt::MAX)
 }
 
-/// Returns the connection receive window needed to keep the client from being blocked while this many bytes are unread.
-/// quinn sends new flow-control credit only when it amounts to an eighth of the window.
+/// Returns the QUIC connection receive window that keeps the client from being blocked while `buffered` bytes are
+/// unread. It includes a margin, because quinn sends new flow-control credit only once that amounts to an eighth of the
+/// window.
 fn window_for(buffered: u64) -> u64 {
     buffered.saturating_add(buffered.div_ceil(7))
 }
@@ -184,7 +186,8 @@ impl WindowShare {
         windows.adjust_receive_window(read);
     }
 
-    /// Updates the HTTP/3 flow-control accounting after `total` bytes of the response have been written.
+    /// Updates the HTTP/3 flow-control accounting after a write. `total` is the number of response bytes written so
+    /// far.
     pub(super) fn on_written(&mut self, total: u64) {
         if total - self.written < STEP_BYTES {
             return;

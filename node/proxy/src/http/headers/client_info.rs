@@ -106,7 +106,7 @@ impl ClientInfo {
         (self.address_kind != AddressKind::Balancer).then_some(self.ip)
     }
 
-    /// The address of the client as text.
+    /// Returns the client's IP address as text.
     pub(crate) fn client(&self) -> &str {
         std::str::from_utf8(self.client_ascii()).expect("an address is ASCII")
     }

@@ -47,9 +47,10 @@ pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> Forward
     info
 }
 
-/// Searches the addresses in a forwarding header backwards from the last proxy. Returns the first one that is not a
-/// trusted proxy, and whether it belongs to a client. An entry that is not an address ends the search, because the hops
-/// before it cannot be trusted.
+/// Finds the client address in a forwarding header by searching backwards from the last proxy. Returns the first
+/// address that is not a trusted proxy, or the earliest address if all are trusted, and whether it is the client's. An
+/// entry that is not an address ends the search, because the hops before it cannot be trusted; the last trusted proxy
+/// is then returned with `false`.
 fn find_client(
     addresses: impl Iterator<Item = Option<IpAddr>>,
     trusted: &Networks,
@@ -66,7 +67,7 @@ fn find_client(
     (last, is_client)
 }
 
-/// The members of a comma-separated `X-Forwarded-*` header across all its lines, last one first.
+/// Returns the elements of a comma-separated `X-Forwarded-*` request header across all its lines, last one first.
 fn list_members<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
     let has_name = move |header: &HeaderField<'_>| {
         header.kind == KnownHeader::XForwarded && header.name.eq_ignore_ascii_case(name.as_bytes())
@@ -168,14 +169,15 @@ pub(super) fn host<'a>(request: &'a Head, client_info: &ClientInfo) -> Option<&'
     list_members(request, "x-forwarded-host").last().filter(|host| is_host(host))
 }
 
-/// Whether an `X-Forwarded-*` header from a trusted proxy is forwarded unchanged, which only `X-Forwarded-Prefix` is.
-/// All other such headers are regenerated or removed: no downstream peer may set a header such as `X-Forwarded-User`.
+/// Whether an `X-Forwarded-*` header from a trusted proxy is forwarded unchanged. This is true only for
+/// `X-Forwarded-Prefix`. All others are regenerated or removed, because no downstream peer may set a header such as
+/// `X-Forwarded-User`.
 pub(super) fn is_preserved(header: &HeaderField<'_>) -> bool {
     header.name.eq_ignore_ascii_case(b"x-forwarded-prefix")
 }
 
-/// The `X-Forwarded-*` and `Forwarded` headers to send upstream for a request from a trusted proxy: the information
-/// that it supplied, with its own address appended as a further hop.
+/// The `X-Forwarded-*` and `Forwarded` headers to send upstream for a request from a trusted proxy: the values that the
+/// trusted proxy supplied, with that proxy's address appended as a further hop.
 pub(super) struct ForwardedHeaders {
     headers: Vec<(&'static str, Vec<u8>)>,
 }
@@ -231,9 +233,9 @@ impl ForwardedHeaders {
     }
 }
 
-/// Returns the port that the original client connected to. If a trusted proxy forwarded a scheme but no port, this is
-/// the port in the request's host, or else the scheme's default; the port on which that proxy reached this node is
-/// ignored then.
+/// Returns the port that the original client connected to. If a trusted proxy forwarded a scheme but no port, returns
+/// the port in the request's host, or else the scheme's default port, rather than the port on which that proxy reached
+/// this node.
 fn port(request: &Head, client_info: &ClientInfo, host: Option<&[u8]>) -> Vec<u8> {
     let forwarded_port = list_members(request, "x-forwarded-port").last();
     let is_port = |port: &&[u8]| {

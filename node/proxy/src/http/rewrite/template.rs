@@ -49,7 +49,8 @@ enum Part {
     Group(usize),
 }
 
-/// A property of the request or its connection that a template placeholder expands to.
+/// A property of the request or its connection, such as the client's IP address, that a placeholder in a header value
+/// or redirect path expands to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variable {
     ClientIp,

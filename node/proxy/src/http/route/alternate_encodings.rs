@@ -1,5 +1,5 @@
-//! Supports path conditions that contain something that normalisation changes, such as `%2f`, and so would never match
-//! the normalised path alone. Pure.
+//! Matches routes whose path condition contains a percent-encoding that path normalisation changes, such as `%2f`. Such
+//! a condition would never match the normalised request path. Performs no I/O.
 
 use super::{PathForm, RouteRequest};
 use crate::http::path;
@@ -12,9 +12,9 @@ pub(crate) enum Spellings {
     /// The route's path condition is matched not only against the normalised request path, but also against the path as
     /// the client sent it and its other percent-encodings from [`path::alternate_spellings`].
     Encoded,
-    /// Matching mode for a route's path condition that contains `%7E` (an encoded `~`). Besides the normalised request
-    /// path, the raw path and its alternative percent-encodings are tried, each also with `~` encoded as `%7E`, even if
-    /// the path has no escapes.
+    /// Matching mode for a route's path condition that contains `%7E` (an encoded `~`). The condition is tried against
+    /// the normalised request path, the raw path and its alternative percent-encodings. Each of these is also tried
+    /// with `~` encoded as `%7E`, even if the request path has no escapes.
     EncodedTilde,
 }
 

@@ -10,9 +10,9 @@ pub(crate) enum PathConsumers {
     /// Only route matching depends on the request path. An ambiguous path can therefore be checked for safety by
     /// repeating the match for each way in which an upstream server may interpret it.
     Routes,
-    /// Besides routing, an authorization service, a WebAssembly filter or a middleware layer also depends on the
-    /// request path. These see only the normalised path, so every way in which an upstream server may interpret the
-    /// path must give the same segments.
+    /// Besides routing, an authorization service, a WebAssembly filter or a middleware layer makes decisions based on
+    /// the request path. These see only the normalised path, so a path is safe to forward only if every way in which an
+    /// upstream server may interpret it yields the same segments.
     External,
 }
 
@@ -50,11 +50,12 @@ impl Router {
         Ok((route, if is_sent_safe { SafePath::AsSent } else { SafePath::Normalized }))
     }
 
-    /// For a path with trailing parameters, such as `/a.css;jsessionid=1`, returns the route that matches it without
-    /// them (`/a.css`), if that route differs from `route`, which matched the full path, only by extra response header
-    /// edits. The response then gets the headers of both routes. A path that matches such a route only because of its
-    /// parameters is still treated as ambiguous: `/account;x.css` must not get the `Cache-Control` of a route for style
-    /// sheets.
+    /// Finds the route that a path matches without its trailing parameters, such as `/a.css` for `/a.css;jsessionid=1`.
+    /// Returns that route only if it differs from `route`, which matched the full path, by nothing but additional
+    /// response header edits; the response then gets the headers of both routes.
+    ///
+    /// The reverse case, in which only the parameters make a path match such a route, is still treated as ambiguous:
+    /// `/account;x.css` must not get the `Cache-Control` of a route for style sheets.
     fn route_without_parameters(&self, request: &RouteRequest<'_>, route: Route<'_>) -> Option<Route<'_>> {
         let path = path::without_final_parameters(request.path).filter(|_| !self.has_per_route_rate_limit)?;
         let other = self.route(&RouteRequest { path, eval_failures: None, ..*request })?;

@@ -219,7 +219,8 @@ fn headers(head: Option<&Head>) -> CelMap<'_> {
     to_cel_map(merged)
 }
 
-/// The query parameters by name, not decoded. If a name is repeated, the first value is used.
+/// Returns the request's query parameters as a map for CEL expressions, without percent-decoding. If a name is
+/// repeated, the first value is used.
 fn query(head: Option<&Head>) -> CelMap<'_> {
     let mut values: HashMap<String, Cow<'_, str>> = HashMap::new();
     let query = head.map_or("", Head::query);

@@ -30,7 +30,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) host: &'a [u8],
     /// The request path, without the query.
     pub(crate) path: &'a str,
-    /// Whether the path may have percent-escapes, which compare equal to the characters that they encode.
+    /// Whether the request path may contain percent-escapes. In route matching, these equal the characters that they
+    /// encode.
     pub(crate) is_encoded: bool,
     /// The request path as the client sent it, for route conditions that match a specific percent-encoding. `None` if
     /// it needed no normalisation, or has dot segments and so may resolve to an entirely different path.
@@ -63,7 +64,7 @@ impl<'a> RouteRequest<'a> {
         }
     }
 
-    /// Records that this request's path is the normalised form of `sent`, the path that the client sent, which had
+    /// Attaches `sent`, the path as the client sent it, to a request whose path has been normalised. Used if `sent` had
     /// percent-escapes or otherwise needed normalisation.
     pub(crate) fn with_sent_path(self, sent: &'a str) -> RouteRequest<'a> {
         RouteRequest {

@@ -1,11 +1,12 @@
-//! The cookie that keeps a session in its pool of a traffic split. Every node can read it without shared state. Pure.
+//! The affinity cookie that keeps a client's session in the same upstream pool of a traffic split. Every node can read
+//! it without shared state. Performs no I/O.
 //!
-//! If the split is sticky by a cookie of the target, the hash of the value that the target generates may select a
-//! different pool. Whenever a response sets the session cookie, the proxy therefore adds a second cookie that identifies
-//! the pool. It has the same attributes, so both are sent and expire together.
+//! If the split hashes a session cookie that the target sets, the hash of a newly generated value may select a
+//! different pool than the one that set it. Whenever a response sets the session cookie, the proxy therefore adds a
+//! second cookie that identifies the pool. It has the same attributes, so both are sent and expire together.
 //!
-//! If the pools have sticky cookies that the proxy issues, those do not identify the pool either: through other routes,
-//! a client may have a session in each pool. The proxy then issues a cookie for the split itself.
+//! The sticky cookies that the proxy issues for individual pools do not identify the split's pool either: through other
+//! routes, a client may have a session in each pool. In that case the proxy issues a cookie for the split itself.
 
 use flotilla_http::head::Head;
 use flotilla_spec::StickyCookie;
@@ -30,13 +31,15 @@ pub(crate) struct PoolCookie {
     value: String,
 }
 
-/// When a pool affinity cookie is set, and with which attributes.
+/// Determines when the cookie that keeps a client on one upstream pool of a traffic split is set, and with which
+/// attributes.
 #[derive(Debug)]
 enum Kind {
-    /// The cookie that keeps a client in one upstream pool is set together with the sticky session cookie that keeps it
-    /// on one target. Holds the name of that session cookie.
+    /// The pool affinity cookie, which pins a client to one upstream pool, is set only together with the sticky session
+    /// cookie that pins it to one target. The string is the name of that session cookie.
     WithSession(String),
-    /// The pool affinity cookie is set, with these attributes, whenever the request lacks it.
+    /// The cookie that pins a client to one upstream pool of a traffic split is set, with these attributes, whenever
+    /// the request lacks it.
     Standalone(StickyCookie),
 }
 

@@ -100,9 +100,9 @@ impl Split {
         self.cookies.iter().find(|(_, cookie)| cookie.is_in(request)).map(|(pool, _)| *pool)
     }
 
-    /// For a request without this traffic split's pool affinity cookie, returns an upstream pool in which the client
-    /// has a sticky session. The cookie's name changes when a pool is added or removed, so a pool named in an affinity
-    /// cookie with another name is preferred.
+    /// Returns an upstream pool in which the client already has a sticky session, for a request without the traffic
+    /// split's current affinity cookie. That cookie's name changes when a pool is added or removed, so a pool selected
+    /// by an affinity cookie with another name is preferred.
     pub(crate) fn pool_with_session(
         &self,
         request: &Head,

@@ -26,8 +26,9 @@ use crate::{
 
 /// How long to wait for an endpoint's `100 Continue`. Then the body is sent anyway (RFC 9110 §10.1.1).
 const EXPECT_WAIT: Duration = Duration::from_secs(1);
-/// How many bytes of interim responses may precede the final one (RFC 9110 §15.2). They are buffered for a client that
-/// does not read. The limit is not a count, because a long operation may send `102 Processing` every few seconds.
+/// Maximum total size of the interim (1xx) responses that may precede the final response, in bytes (RFC 9110 §15.2).
+/// They have to be buffered if the client does not read them. The limit is a size rather than a count, because a long
+/// operation may send `102 Processing` every few seconds.
 const INTERIM_BYTES_MAX: usize = 256 * 1024;
 /// The fixed overhead, in bytes, that each interim (1xx) response adds to the size of its headers when counted against
 /// the limit on interim responses.
@@ -209,7 +210,8 @@ impl<F: RequestSource> Attempt<'_, F> {
         Ok(())
     }
 
-    /// Reads a response head. Returns `true` for the final response, `false` for an interim one.
+    /// Reads a response head from the upstream connection. Returns `true` for the final response, `false` for an
+    /// interim (1xx) one.
     fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, AttemptError>> {
         match ready!(self.conn.poll_head(cx, &self.worker.buffers, self.metrics, self.response)) {
             Ok(()) => {}

@@ -36,11 +36,11 @@ pub(super) enum AttemptError {
     Truncated,
     /// The endpoint sent something that is not a valid HTTP response.
     Malformed,
-    /// The response has too many headers, or too large ones.
+    /// The upstream response has too many headers, or its headers are too large.
     HeadTooLarge,
-    /// The request body could not be read completely.
+    /// The upstream attempt failed because the request body could not be read completely from the client.
     Body(BodyError),
-    /// The client has stopped waiting for the response.
+    /// The upstream attempt was abandoned because the client disconnected before the response arrived.
     ClientDisconnected,
     ResponseTimeout,
     UploadTimeout,
@@ -50,9 +50,9 @@ pub(super) enum AttemptError {
 }
 
 impl AttemptError {
-    /// Whether to resend the request over another connection, even if no retries are configured. `may_be_stale`: this
-    /// was the request's first connection, and it was a reused one. `retries`: the number of transparent retries so
-    /// far.
+    /// Whether to resend the request over another connection, even if no retries are configured. `may_be_stale` is true
+    /// if the failed connection was the request's first and was reused from the pool. `retries` is the number of such
+    /// transparent retries so far.
     pub(super) fn allows_transparent_retry(
         &self,
         is_idempotent: bool,

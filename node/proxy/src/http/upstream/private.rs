@@ -1,9 +1,10 @@
-//! Upstream connections that belong to one client connection, because they have carried an NTLM or Negotiate login
-//! (RFC 4559 §6).
+//! Upstream connections that are dedicated to one client connection, because they have carried NTLM or Negotiate
+//! authentication (RFC 4559 §6).
 //!
 //! Such a connection never returns to the pool of its endpoint. The client connection owns it, so it closes with the
-//! client, stays on the client's worker, and outlives a generation if the next one still has its endpoint. A login in
-//! a request that has no client connection, such as a mirrored one, closes its connection after the response.
+//! client, stays on the client's worker thread, and survives a switch of config generations if the new one still has
+//! its endpoint. If a request without a client connection, such as a mirrored one, authenticates an upstream
+//! connection, that connection is closed after the response.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -141,8 +142,8 @@ impl ConnectionOwner<'_> {
 }
 
 impl UpstreamRequest<'_> {
-    /// Whether the request carries NTLM or Negotiate credentials, or its client already has a dedicated upstream
-    /// connection to the request's pool.
+    /// Whether the request needs an upstream connection that is dedicated to its client: it carries NTLM or Negotiate
+    /// credentials, or the client already has such a connection to the request's pool.
     pub(in crate::http) fn is_private(&self, worker_config: &WorkerConfig) -> bool {
         let has_connection = |owner: ConnectionOwner<'_>| {
             !owner.connections.is_empty() && owner.has_connection(&worker_config.local.generation, self.pool)

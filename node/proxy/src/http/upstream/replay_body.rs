@@ -10,7 +10,7 @@ use flotilla_http::{h1::BodyError, head::Head};
 use super::RequestSource;
 use crate::http::{body::BodySource, splice::RemainingBody};
 
-/// Largest body that is buffered for replay, in bytes. A larger one can be sent only once.
+/// Maximum size of a request body that is buffered for replay, in bytes. A larger body can be sent only once.
 const REPLAY_BYTES_MAX: usize = 64 * 1024;
 
 /// A wrapper around the source of a request body that buffers the bytes read so far, so that they can be sent again on
@@ -27,7 +27,7 @@ pub(super) struct ReplayBody<'a, F> {
 #[derive(Default)]
 struct ReplayBuffer {
     bytes: Vec<u8>,
-    /// How many of the buffered body bytes have been sent on the current upstream connection.
+    /// Number of request body bytes in the retry buffer that have been sent on the current upstream connection.
     position: usize,
     /// Whether further request body bytes are buffered for a retry as they are sent upstream.
     is_recording: bool,

@@ -1,4 +1,5 @@
-//! Uses shared limits as requests and connections do, but without sockets, for simulations.
+//! Lets simulations exercise fleet-wide rate and concurrency limits in the same way as real requests and connections,
+//! but without sockets.
 
 use std::{net::IpAddr, sync::Arc, task::Poll, time::Duration};
 
@@ -56,8 +57,8 @@ impl InFlightLimit {
     }
 }
 
-/// Waits for a permit under an app's fleet-wide limit on the connections from one client address; `None` if that limit
-/// is reached.
+/// Waits for a permit under an app's fleet-wide limit on connections per client address. Returns `None` if the client
+/// has reached the limit.
 pub async fn connect(shared: &Arc<SharedLimits>, app: &str, client: IpAddr, limit: usize) -> Option<Permit> {
     shared.acquire_for_client(&app.into(), client, limit).await.map(Permit)
 }

@@ -1,7 +1,9 @@
-//! A proxy's side of a shared concurrency limit: a lease of some of its permits, which follows the proxy's demand.
+//! One proxy's part of a fleet-wide concurrency limit: a lease on some of the limit's permits, which grows and shrinks
+//! with the proxy's demand.
 //!
-//! A request takes a permit from the lease without any communication. The proxy reports that it holds a permit until
-//! the lease no longer covers it and no request uses it, and only then can the aggregator grant it to another proxy.
+//! A request takes a permit from the lease without contacting another node. The proxy reports a permit as held until
+//! the lease no longer covers it and no request uses it. Only then can the aggregator, the node that allocates the
+//! permits, grant it to another proxy.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +36,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// connections per client address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Resource {
-    /// The app's HTTP requests in flight, limited by `max_in_flight`.
+    /// The concurrency limit on an app's in-flight HTTP requests, set by `max_in_flight`.
     InFlight,
     /// The concurrent requests and sessions at one endpoint address of an upstream pool, which the `target_hard`
     /// setting limits.
@@ -50,23 +52,24 @@ pub(crate) struct Lease {
     id: u64,
     app: Arc<str>,
     resource: Resource,
-    /// The value of the cluster-wide concurrency limit, according to the config generation that last used it on this
-    /// proxy.
+    /// The configured maximum of the cluster-wide concurrency limit, taken from the config generation that last used
+    /// the limit on this proxy.
     limit: AtomicUsize,
     granted: AtomicUsize,
     /// The peak number of permits of a fleet-wide concurrency limit in use on this proxy since it last reported its
     /// usage.
     peak: AtomicUsize,
-    /// Whether a request has found all of this proxy's permits of a fleet-wide concurrency limit in use, since the
-    /// proxy last reported its usage to the node that allocates the permits.
+    /// Whether a request has found no free permit in this proxy's share of a fleet-wide concurrency limit since the
+    /// proxy's last usage report.
     is_exhausted: AtomicBool,
-    /// Whether this proxy was last granted fewer permits of a fleet-wide concurrency limit than it had requested.
+    /// Whether this proxy's latest grant of permits for a fleet-wide concurrency limit was smaller than it had
+    /// requested.
     is_denied: AtomicBool,
     /// Whether all proxies together needed more permits than the fleet-wide concurrency limit allows, when permits were
     /// last allocated to this proxy.
     is_saturated: AtomicBool,
-    /// Whether this proxy's use of a cluster-wide concurrency limit is already queued to be checked for changes before
-    /// the next usage report to the node that distributes the permits.
+    /// Whether this cluster-wide concurrency limit is already queued to be checked for usage changes. The check
+    /// precedes this proxy's next report to the node that distributes the permits.
     is_changed: AtomicBool,
     /// The values that this proxy last reported to the node that distributes the permits of a cluster-wide concurrency
     /// limit: the limit, the number of permits held, and the number needed.

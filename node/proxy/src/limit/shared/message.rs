@@ -1,5 +1,6 @@
-//! The messages between a proxy and the aggregator of shared limits. They carry their limits' parameters, so the
-//! aggregator needs no configuration, and durations instead of times, so clocks need not agree.
+//! The messages between a proxy and the aggregator, the node that coordinates fleet-wide limits. Messages include each
+//! limit's parameters, so the aggregator needs no configuration. They use durations instead of timestamps, so clocks
+//! need not agree.
 
 use std::sync::Arc;
 
@@ -30,9 +31,9 @@ pub struct RateReport {
 pub struct KeyReport {
     /// The hash of the rate limit key.
     pub key: u64,
-    /// Number of requests that the proxy has already allowed for one key of a fleet-wide rate limit, as reported to the
-    /// node that sums all proxies' usage. A negative number returns unused permits. Zero means that one request is
-    /// waiting for that node's decision.
+    /// Number of requests that the reporting proxy has already allowed for this key of a fleet-wide rate limit. A
+    /// negative number returns unused tokens. Zero means that one request is waiting for the aggregator (the node that
+    /// sums all proxies' usage) to allow or reject it.
     pub allowed: i32,
     /// A lower bound, in milliseconds, of the time until a rate limit key's token bucket is full again, as known to one
     /// proxy. The node that keeps the buckets of fleet-wide limits recreates the bucket from this value if it has no
@@ -46,8 +47,8 @@ pub struct LeaseReport {
     /// The id of the concurrency limit, which is the same on all proxies.
     pub id: u64,
     pub app: Arc<str>,
-    /// The cluster-wide concurrency limit: the maximum number of permits in use on all proxies together. A proxy sends
-    /// 0 to give back all permits allocated to it.
+    /// Maximum number of permits of this cluster-wide concurrency limit that all proxies together may use. A proxy
+    /// reports 0 to release all permits allocated to it.
     pub limit: u32,
     /// Whether the node that allocates the permits of this fleet-wide concurrency limit should hand out unused ones to
     /// the proxies in advance, so that requests rarely have to wait for one.
@@ -60,8 +61,8 @@ pub struct LeaseReport {
     pub demand: u32,
 }
 
-/// The reply to a proxy's usage report on fleet-wide rate and concurrency limits, sent by the node that adds up the
-/// usage of all proxies.
+/// The reply to a proxy's usage report for fleet-wide rate and concurrency limits. It is sent by the node that
+/// aggregates the usage of all proxies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
     /// The cluster-wide state of each rate limit, in reply to a proxy that has sent its request counts. The limits are

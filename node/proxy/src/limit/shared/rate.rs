@@ -1,8 +1,10 @@
-//! A proxy's side of a shared rate limit: a cache of the aggregator's buckets, plus the requests not yet reported.
+//! One proxy's part of a fleet-wide rate limit: a cache of the token buckets kept by the aggregator (the node that sums
+//! all nodes' usage), plus the requests not yet reported to it.
 //!
-//! Other proxies can only add to a bucket's debt, so a request that the cached bucket rejects is rejected at once. A
-//! request that it allows is allowed at once while few are unreported, which the aggregator then charges even if that
-//! overdraws the bucket. Only the remaining requests wait for the aggregator, which makes small limits exact.
+//! Other proxies can only take tokens from a bucket, so a request that the cached bucket rejects is rejected
+//! immediately. A request that the cached bucket allows is allowed immediately as long as few requests are unreported;
+//! the aggregator counts it later, even if that overdraws the bucket. All other requests wait for the aggregator's
+//! decision, which makes small limits exact.
 
 use std::sync::{
     Arc, Mutex,
@@ -23,16 +25,16 @@ use crate::limit::{
 };
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
-/// The minimum burst of a cluster-wide rate limit, expressed as the time in which its rate allows that many requests.
-/// Nodes report their requests in batches, which would overdraw a smaller bucket and keep the actual rate below the
+/// Minimum burst size of a cluster-wide rate limit, as nanoseconds' worth of requests at the configured rate. Nodes
+/// report their requests in batches, which would overdraw a smaller token bucket and keep the actual rate below the
 /// limit.
 const BURST_MIN: u64 = 100 * NANOS_PER_MILLI;
-/// Under a cluster-wide rate limit, the proxies may allow some requests without first consulting the node that keeps
-/// the token buckets. Together they may allow a bucket's remaining tokens divided by this number.
+/// Bounds how many requests proxies may allow under a cluster-wide rate limit before they consult the node that keeps
+/// the token buckets: together, at most a bucket's remaining tokens divided by this number.
 const UNREPORTED_DIVISOR: u64 = 10;
-/// Allowance for network delay in a fleet-wide rate limit. A proxy subtracts it from a bucket's cached refill time
-/// before sending that time, as a lower bound, back to the node that aggregates usage. Otherwise the delay included in
-/// the cached time would accumulate with every round trip.
+/// Allowance for network delay in a fleet-wide rate limit, in nanoseconds. A proxy caches each token bucket's refill
+/// time, and reports it back as a lower bound to the node that aggregates usage. It subtracts this allowance first;
+/// otherwise the network delay contained in the cached time would accumulate with every round trip.
 const DELAY_ALLOWANCE: u64 = 250 * NANOS_PER_MILLI;
 
 /// This proxy's cache of the buckets of one fleet-wide rate limit. Each key takes 24 bytes.
@@ -42,9 +44,9 @@ pub(crate) struct SharedBuckets {
     app: Arc<str>,
     quota: Quota,
     max_keys: u32,
-    /// The refill time that each request adds to its rate limit bucket, in nanoseconds. Normally this is the configured
-    /// interval. It is longer, which lowers the rate, while the node that sums the usage of this fleet-wide limit is in
-    /// contact with only some of the app's nodes.
+    /// The time to replenish one token of this fleet-wide rate limit, in nanoseconds. Normally this is the configured
+    /// interval. It is longer, which lowers the rate, while the aggregator (the node that sums the usage) can reach
+    /// only some of the app's nodes.
     interval: AtomicU64,
     /// The number of nodes that share the fleet-wide rate limit, as last reported by the node that aggregates its
     /// usage; 0 before that node's first reply.
@@ -55,8 +57,8 @@ pub(crate) struct SharedBuckets {
     /// Whether this fleet-wide rate limit is queued for the next report to the aggregator, the node that sums the
     /// request counts of all nodes.
     is_changed: AtomicBool,
-    /// Whether the next report of this fleet-wide rate limit's usage has been requested at the normal interval, instead
-    /// of the longer one for clients that are far below the limit.
+    /// Whether the next usage report for this fleet-wide rate limit is scheduled at the normal interval, rather than at
+    /// the longer interval that is used while clients are far below the limit.
     is_due: AtomicBool,
     shards: Box<[Mutex<Shard>]>,
 }
@@ -66,8 +68,8 @@ struct Shard {
     /// The keys of a fleet-wide rate limit whose request counts have not yet been sent to the node that sums the usage
     /// of all nodes.
     changed: Vec<u64>,
-    /// The requests that still have to be sent to the node that aggregates fleet-wide rate limits, to be allowed or
-    /// rejected there, each with its hashed rate limit key.
+    /// Requests that await a rate limit decision and have yet to be sent to the node that aggregates fleet-wide limits.
+    /// Each entry holds the hashed rate limit key and the channel for the decision.
     waiting: Vec<(u64, oneshot::Sender<Decision>)>,
     checked: u64,
 }
@@ -92,9 +94,9 @@ pub(crate) struct PendingCheck {
     decision: oneshot::Receiver<Decision>,
 }
 
-/// The client keys of one fleet-wide rate limit whose usage was sent to the node that sums all nodes' usage, which has
-/// not replied yet. A key may come with a request that waits to be allowed or rejected. If this value is dropped, the
-/// counts of already allowed requests are sent again.
+/// An in-flight usage report for one fleet-wide rate limit: the client keys that were sent to the aggregator (the node
+/// that sums all nodes' usage), which has not replied yet. Each key may have a request waiting for the aggregator's
+/// decision. If the report is dropped, the counts of already allowed requests are sent again.
 pub(super) struct ReportedRate {
     buckets: Arc<SharedBuckets>,
     keys: Vec<(u64, Option<oneshot::Sender<Decision>>)>,

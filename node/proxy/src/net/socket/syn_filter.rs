@@ -6,7 +6,8 @@ use socket2::{SockFilter, Socket};
 
 use super::option::set;
 
-/// The maximum TTL (hop limit) of a packet. Client systems start with 64 or 128, even on loopback.
+/// The maximum IP TTL (hop limit). Setting it as a listening socket's minimum TTL makes the kernel drop new SYNs,
+/// because clients send packets with a TTL of 64 or 128, even on loopback.
 const HOPS_MAX: libc::c_int = 255;
 
 /// Drops new SYNs with a BPF filter. Newer kernels allow filters on TCP sockets only with CAP_NET_ADMIN, so the

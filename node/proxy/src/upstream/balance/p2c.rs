@@ -26,9 +26,9 @@ pub(super) struct LeastConn;
 /// Picks a weighted random endpoint, regardless of load.
 pub(super) struct Random;
 
-/// Largest number of endpoints that [`LeastConn`] compares. Beyond a few dozen, the best of a sample is as good as the
-/// best of all (Mitzenmacher 2001, §1: each further choice lowers the maximum by a constant at most), and a pick stays
-/// O(1).
+/// Maximum number of endpoints that [`LeastConn`] compares per pick, which keeps a pick O(1). Beyond a few dozen, the
+/// least loaded endpoint of a sample is as good as the least loaded of all (Mitzenmacher 2001, §1: each further choice
+/// lowers the maximum load by at most a constant).
 const SAMPLE_SIZE_MAX: usize = 128;
 
 /// Assumed response time, in microseconds, of an endpoint that has a request in flight but has never responded. That

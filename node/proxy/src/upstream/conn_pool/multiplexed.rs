@@ -79,7 +79,8 @@ impl MultiplexedPool {
         self.conns.borrow().is_empty()
     }
 
-    /// Closes connections that have been idle for `timeout` milliseconds (0 = no limit), but keeps at least `min_kept`.
+    /// Closes pooled upstream HTTP/2 connections that have been idle for `timeout` milliseconds (0 = no limit), but
+    /// keeps at least `min_kept`.
     pub(super) fn sweep(&self, now: u64, timeout: u64, min_kept: usize) {
         let mut kept = 0;
         self.conns.borrow_mut().retain_mut(|conn| {

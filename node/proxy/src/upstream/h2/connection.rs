@@ -30,7 +30,7 @@ use crate::{
     worker_services::Services,
 };
 
-/// How long to wait for an endpoint's first bytes when it is not known to support HTTP/2.
+/// How long to wait for an upstream endpoint's reply to the HTTP/2 preface when it is not known to support HTTP/2.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long request bodies may be blocked without any progress before an upstream HTTP/2 connection gets no more
 /// requests. A shorter pause may only mean that the endpoint is busy.
@@ -64,10 +64,10 @@ pub(super) struct SharedState {
     active_requests: u32,
     /// Number of request bodies that are blocked by backpressure from the endpoint.
     blocked_bodies: usize,
-    /// When request bodies that are blocked by flow control stopped making progress; `None` if none is blocked, or if
-    /// one has just made progress.
+    /// When the request bodies on this upstream HTTP/2 connection stalled on flow control; `None` if no body is
+    /// blocked, or if one has just made progress.
     stalled_since: Option<Instant>,
-    /// When the endpoint last refused a stream below its advertised stream limit.
+    /// When the upstream endpoint last refused an HTTP/2 stream although its advertised stream limit was not reached.
     refused_at: Option<Instant>,
     /// Whether the endpoint supports HTTP/2; `None` until that is known.
     speaks_h2: Option<bool>,
@@ -81,8 +81,8 @@ struct ConnTask {
     io: Stream,
     read_buf: ReadBuffer,
     buffers: Rc<ReadBufferPool>,
-    /// Marks this upstream HTTP/2 connection as still opening, so that other requests wait to share it. It is dropped
-    /// once the endpoint has sent its SETTINGS, which ends their wait.
+    /// A guard that marks this upstream HTTP/2 connection as still opening, so that other requests wait to share it.
+    /// The guard is dropped once the endpoint has sent its SETTINGS, which ends their wait.
     opening: Option<PendingConnect>,
     /// Whether a write to the upstream HTTP/2 connection has failed. Reading continues, because the endpoint may have
     /// sent a response before the failure.

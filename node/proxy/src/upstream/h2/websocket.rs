@@ -1,4 +1,5 @@
-//! WebSockets to HTTP/2-only endpoints (RFC 8441), where one stream replaces the connection. Pure.
+//! Proxies WebSockets to HTTP/2-only endpoints (RFC 8441), where each WebSocket uses one stream instead of a whole
+//! connection. Performs no I/O.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_http::head::{Head, KnownHeader};
@@ -8,8 +9,9 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const ACCEPT: &str = "sec-websocket-accept";
 
-/// Computes `Sec-WebSocket-Accept` for a handshake request, because the key exists only in HTTP/1.1 (RFC 8441 §5).
-/// Returns `None` if the request is not a WebSocket handshake.
+/// Computes `Sec-WebSocket-Accept` for a client's WebSocket handshake. The proxy must do this for an HTTP/2 upstream,
+/// because `Sec-WebSocket-Key` exists only in HTTP/1.1 (RFC 8441 §5). Returns `None` if the request is not a WebSocket
+/// handshake.
 pub(super) fn accept_key(request: &Head) -> Option<String> {
     let is_websocket =
         request.tokens(KnownHeader::Upgrade).any(|protocol| protocol.eq_ignore_ascii_case(b"websocket"));

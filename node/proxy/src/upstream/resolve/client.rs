@@ -35,8 +35,8 @@ const NXDOMAIN_DELAY: Duration = Duration::from_secs(1);
 const CNAME_CHAIN_MAX: usize = 8;
 /// EDNS UDP payload size that avoids fragmentation, in bytes (RFC 9715 §3.2).
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
-/// Limits the concurrent DNS queries of the process, each of which uses a socket. Further queries wait here, before
-/// their timeout starts.
+/// Limits the number of concurrent DNS queries in the process, because each uses a socket. Further queries wait for a
+/// permit, and that wait does not count towards their timeout.
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(1_024);
 
 /// The result of one query to one DNS server.

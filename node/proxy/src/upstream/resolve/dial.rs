@@ -1,5 +1,5 @@
-//! Connects by host name for the control plane, for example to fetch a JWKS. The name is resolved like that of a
-//! target, and the first address that accepts the connection is used.
+//! Opens outgoing connections by host name for the control plane, for example to fetch a JWKS. The name is resolved in
+//! the same way as an upstream target's, and the first address that accepts the connection is used.
 
 use std::{
     io,

@@ -1,4 +1,5 @@
-//! Performs one lookup: first in the hosts file, then at the DNS servers, for each candidate from the search list.
+//! Performs one host name lookup: first in the hosts file, then at the DNS servers, for each candidate name from the
+//! DNS search list.
 
 use std::{
     collections::HashMap,

@@ -50,14 +50,14 @@ pub(super) struct Plan {
     pub(super) kept: Vec<AppName>,
 }
 
-/// An item that is not restored as it was in the backup, and the reason.
+/// An item of a backup that cannot be restored exactly as it was saved, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RestoreIssue {
     pub(super) item: String,
     pub(super) reason: String,
 }
 
-/// The version of an app that is restored from a backup.
+/// The version of an app that is selected for restoring from a backup, with its spec and version history.
 pub(super) struct RestoredVersion<'a> {
     pub(super) spec: &'a Arc<AppSpec>,
     pub(super) number: u64,
@@ -163,15 +163,16 @@ impl RestorePlanner<'_> {
         wanted
     }
 
-    /// Returns the active members that have the same names as the nodes that ran the app in the backup.
+    /// Returns the active cluster members whose names match those of the nodes that ran the app when the backup was
+    /// taken.
     fn former_nodes(&self, app: &App) -> BTreeSet<NodeId> {
         let saved = self.backup.nodes_of(&app.spec.name, app.serving.unwrap_or(app.wanted));
         let members = saved.filter_map(|node| self.fleet.member_named(&self.backup.node_name(node)));
         members.filter(|node| self.fleet.members[node].availability == Availability::Active).collect()
     }
 
-    /// Restores apps in batches, and one by one if a batch is rejected. Rejected apps are retried, because restoring
-    /// another app may free the port or host name that they need.
+    /// Restores apps from a backup in batches, and one by one if a batch is rejected. Rejected apps are retried,
+    /// because restoring another app may free the port or host name that they need.
     fn restore(&mut self, mut pending: Vec<RestoreApp>) {
         loop {
             let (count, mut rejected) = (pending.len(), Vec::new());
@@ -350,7 +351,8 @@ fn split_into_batches(apps: Vec<RestoreApp>) -> Vec<Vec<RestoreApp>> {
     changes
 }
 
-/// Returns an `Unchanged` result if the app already serves this spec and has no rollout in progress; otherwise `None`.
+/// Returns an `Unchanged` result if an app that is being restored from a backup already serves this spec and has no
+/// rollout in progress; otherwise `None`.
 fn already_serving(fleet: &Fleet, spec: &AppSpec) -> Option<AppChanged> {
     let app = fleet.apps.get(&spec.name).filter(|app| !app.deleted)?;
     let serving = app.serving.filter(|serving| {

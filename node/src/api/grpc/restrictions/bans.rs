@@ -1,4 +1,4 @@
-//! Handles the requests that add, remove and list bans.
+//! The gRPC handlers that add, remove and list client bans.
 
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
@@ -33,8 +33,8 @@ use crate::{
 /// Maximum number of client bans that users with the deployer role may add manually for the apps of one team, or for
 /// one app without a team.
 const DEPLOYER_BANS_MAX: usize = 10_000;
-/// Total number of manually added per-app client bans beyond which adding more requires the operator role, so that
-/// capacity remains for operators' bans.
+/// Maximum total number of manually added per-app client bans, unless the caller has the operator role. This reserves
+/// capacity for operators' bans.
 const ALL_DEPLOYERS_BANS_MAX: usize = 50_000;
 const REASON_BYTES_MAX: usize = 200;
 
@@ -173,9 +173,10 @@ fn apps_sharing_limit(fleet: &Fleet, app: &str) -> BTreeSet<String> {
     of_team.map(ToString::to_string).chain([app.to_owned()]).collect()
 }
 
-/// Checks that adding the client bans in `keys` leaves at most [`BANS_MAX`] bans in the fleet. Callers below the
-/// operator role also have lower limits: for them, `limited` lists the apps whose bans count together (see
-/// [`apps_sharing_limit`]). It is `None` for an operator.
+/// Checks that the fleet has at most [`BANS_MAX`] client bans after adding those in `keys`.
+///
+/// Callers below the operator role have lower limits. For them, `limited` lists the apps whose bans count against the
+/// same limit (see [`apps_sharing_limit`]); for an operator it is `None`.
 fn check_capacity(
     transaction: &Transaction<'_>,
     keys: &[Key],

@@ -58,8 +58,8 @@ fn peer(words: &str) -> PeerState {
     }
 }
 
-/// Builds a test node of another cluster, which disaster recovery split from this one. `words` holds that cluster's id,
-/// followed by space-separated flags such as `predecessor` or `sibling`.
+/// Builds a test node that belongs to another cluster, split from this one by disaster recovery. `words` holds that
+/// cluster's id, followed by space-separated flags such as `predecessor` or `sibling`.
 fn related_node(words: &str) -> RelatedNode {
     let has = |word| words.split(' ').any(|flag| flag == word);
     RelatedNode {

@@ -1,4 +1,5 @@
-//! Removes the cached responses that an unsafe request may have changed (RFC 9111 §4.4).
+//! Invalidates the cached responses that a request with an unsafe method, such as POST, may have changed (RFC 9111
+//! §4.4).
 
 use flotilla_http::head::Head;
 
@@ -7,8 +8,8 @@ use crate::{
     http::{headers, path},
 };
 
-/// Invalidates the URL of a successful unsafe request, whose key is `key`, and the URLs on the same host that its response
-/// names.
+/// After a successful request with an unsafe method such as POST, invalidates the cached responses for its URL, whose
+/// cache key is `key`, and for the URLs on the same host that its response refers to.
 pub(super) fn after_unsafe_request(app: &AppCache, key: &[u8], request: &Head, response: &Head) {
     if !matches!(response.status(), 200..400) {
         return;

@@ -25,7 +25,7 @@ use crate::{
     upstream::concurrency_limit::Permit,
 };
 
-/// The copy of a client's request with which a stale response is refreshed.
+/// A copy of a client's request, which is sent upstream to revalidate a stale cached response.
 struct Revalidation {
     request: Head,
     client_info: ClientInfo,
@@ -34,7 +34,8 @@ struct Revalidation {
     permit: Option<Permit>,
 }
 
-/// Starts refreshing `stale` with a copy of the request, unless another request already does.
+/// Starts revalidating the stale cached response `stale` in the background, using a copy of the client's request. Does
+/// nothing if another request is already revalidating it.
 pub(super) fn start(
     context: FetchContext,
     lookup: &Lookup<'_>,

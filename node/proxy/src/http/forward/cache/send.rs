@@ -25,7 +25,7 @@ use crate::{
     runtime::clock::Expiry,
 };
 
-/// A cached body that counts the bytes that were taken from it.
+/// A reader of a cached response body that counts the bytes read.
 struct CountedBody {
     cursor: BodyCursor,
     bytes: u64,
@@ -54,8 +54,8 @@ impl BodySource for CountedBody {
     }
 }
 
-/// Sends the body of the response that the cache phase has chosen, through the filters and the compressor. The request
-/// has no body.
+/// Sends a response body from the cache to the client, through the WebAssembly filters and the compressor. The request
+/// must have no body.
 pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,

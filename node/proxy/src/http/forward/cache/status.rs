@@ -7,10 +7,10 @@ use flotilla_http::head::Head;
 use crate::cache::{CacheResult, response::CachedResponse};
 
 const HEADER: &str = "Cache-Status";
-/// The name of this cache in the header.
+/// The name by which this cache identifies itself in the `Cache-Status` response header.
 const NAME: &str = "Flotilla";
 
-/// Why a request went upstream (RFC 9211 §2.2).
+/// Why the HTTP cache forwarded a request upstream, as reported in the `Cache-Status` header (RFC 9211 §2.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ForwardReason {
     Bypass,
@@ -32,15 +32,15 @@ impl ForwardReason {
     }
 }
 
-/// Adds the status of a response that comes from a target and is not stored.
+/// Adds the `Cache-Status` header to a response that comes from an upstream target and is not stored in the cache.
 pub(super) fn add_forwarded(reason: Option<ForwardReason>, status: u16, response: &mut Head) {
     if let Some(reason) = reason.filter(|_| status != 101) {
         response.add(HEADER, &[NAME.as_bytes(), b"; fwd=", reason.name().as_bytes()]);
     }
 }
 
-/// Adds the status and the age of a response that comes from the cache. `upstream_status` is that of the target's
-/// response to this request; 0 = there was none.
+/// Adds the `Cache-Status` and `Age` headers to a response that is served from the cache. `upstream_status` is the
+/// status code of the target's response to this request, or 0 if there was none.
 pub(super) fn add_served(
     cached: &CachedResponse,
     (result, reason): (CacheResult, Option<ForwardReason>),

@@ -1,7 +1,7 @@
-//! Stores the response to a request that has missed the cache, or refreshes a stale one.
+//! Stores the response to a request that missed the cache, or refreshes a stale cached response.
 //!
-//! A task of its own receives the body, so that a slow or disconnected client delays neither the target nor the other
-//! clients that read it.
+//! A separate task receives the body, so that a slow or disconnected client delays neither the target nor the other
+//! clients that read the same response.
 
 use std::{
     future::poll_fn,
@@ -35,7 +35,8 @@ use crate::{
     worker::Worker,
 };
 
-/// What a fetch needs of its request in order to continue without it.
+/// The context that the cache's upstream fetch copies from the request that started it, so that the fetch can continue
+/// after that request has ended.
 pub(super) struct FetchContext {
     pub(super) worker: Rc<Worker>,
     pub(super) worker_config: Rc<WorkerConfig>,
@@ -45,21 +46,23 @@ pub(super) struct FetchContext {
     hard_deadline: u64,
 }
 
-/// A request that goes upstream, and whose response may be stored.
+/// A request that the HTTP cache forwards upstream, and whose response may be cached.
 pub(super) struct OwnFetch {
     fetch: Fetch,
     traits: RequestTraits,
-    /// The stored response that the request is to replace.
+    /// The stale cached response that this upstream request is to revalidate or replace, if there is one.
     stale: Option<Arc<CachedResponse>>,
-    /// Whether the request carries the validators of the stale response.
+    /// Whether the upstream request is a conditional request that carries the validators (`ETag`, `Last-Modified`) of
+    /// the stale cached response.
     is_validating: bool,
 }
 
-/// What became of an upstream response.
+/// How the cache handled an upstream response: stored it, used it to revalidate a stale response, or did not store it.
 pub(super) enum Fetched {
-    /// The response is being stored. The cursor keeps its body readable from the start.
+    /// The upstream response is being stored in the cache. The `BodyCursor` keeps the response body readable from its
+    /// first byte.
     Stored(Arc<CachedResponse>, BodyCursor),
-    /// The response was a 304, which has confirmed the stale response.
+    /// The upstream responded with 304 (Not Modified), so the stale cached response is valid again.
     Revalidated(Arc<CachedResponse>),
     Unstored(UpstreamResponse),
 }
@@ -79,7 +82,8 @@ impl FetchContext {
         }
     }
 
-    /// Returns a deadline that ends with the request's, and when its config generation is aborted.
+    /// Returns a deadline for the cache's upstream request. It expires at the absolute deadline of the client's
+    /// request, or earlier if the request's config generation is aborted.
     pub(super) fn deadline(&self) -> Deadline {
         let mut deadline = Deadline::new(&self.worker.clock);
         deadline.timer.set_generation(self.worker_config.local.users.generation);
@@ -87,7 +91,8 @@ impl FetchContext {
         deadline
     }
 
-    /// Removes the hop-by-hop headers of a response, and maps its URLs to those of the client if the route does that.
+    /// Prepares an upstream response for the cache: removes its hop-by-hop headers and, if the route is configured for
+    /// it, reverses the path rewrite in its headers, like nginx's `proxy_redirect`.
     fn prepare(&self, request: &Head, response: &mut Head, upstream: &UpstreamResponse) {
         let date = self.worker.date.at(self.worker.clock.now());
         let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date: &date };
@@ -112,15 +117,17 @@ impl OwnFetch {
         self.is_validating = self.stale.as_ref().is_some_and(|stale| stale.add_validators(request));
     }
 
-    /// Ends the fetch without a response.
+    /// Ends the cache's upstream request, which failed with `error` before a response arrived. If no target was
+    /// reachable, reports that to the requests that wait for the same response.
     pub(super) fn fail(self, error: &ProxyError) {
         if is_unreachable(error) {
             self.fetch.publish(Outcome::Unreachable);
         }
     }
 
-    /// Decides what becomes of the response, which arrived at `now`. If it is stored, its task takes the request's
-    /// `permit` of the app's concurrency limit.
+    /// Handles the upstream response to a cache fetch, which arrived at `now`: decides whether it is stored,
+    /// revalidates the stale cached response, or is only forwarded. If it is stored, the task that receives its body
+    /// takes over the request's `permit` under the app's concurrency limit.
     pub(super) fn complete(
         self,
         context: FetchContext,
@@ -179,7 +186,8 @@ impl OwnFetch {
         Fetched::Stored(cached, cursor)
     }
 
-    /// Updates the stale response with the headers of a 304. The result is stored only if it still may be.
+    /// Updates a stale cached response with the headers of a 304 Not Modified. The result is stored only if it is still
+    /// cacheable.
     fn refresh(
         self,
         stale: &Arc<CachedResponse>,
@@ -210,7 +218,8 @@ impl OwnFetch {
         freshness::evaluate(&self.fetch.policy().config, self.traits, response, arrival)
     }
 
-    /// Lets the waiting requests have the response, unless each of them has to validate it.
+    /// Shares a fetched response with the concurrent requests that are waiting for it, unless the response is so stale
+    /// that each of them must revalidate it upstream.
     fn share(&self, response: &Arc<CachedResponse>, now: u64) {
         let is_usable = response
             .staleness(now)
@@ -218,7 +227,8 @@ impl OwnFetch {
         self.fetch.publish(if is_usable { Outcome::Shared(Arc::clone(response)) } else { Outcome::Private });
     }
 
-    /// Ends the fetch with a response that is not stored.
+    /// Ends the upstream fetch without caching its response, and publishes the outcome to the requests that are waiting
+    /// for it.
     fn discard(self, status: u16, now: u64) {
         match status {
             _ if is_server_error(status) && self.stale.is_some() => self.fetch.publish(Outcome::ServerError),
@@ -234,7 +244,8 @@ impl OwnFetch {
 
 /// A response body that is being received into the cache.
 struct Download {
-    /// The fetch that stores the response; `None` once the body has turned out to be too large.
+    /// The upstream request whose response is to be stored in the cache; `None` once the body has turned out to be too
+    /// large to store.
     fetch: Option<Fetch>,
     stale: Option<Arc<CachedResponse>>,
     response: Arc<CachedResponse>,
@@ -311,7 +322,8 @@ impl Download {
         }
     }
 
-    /// Stores the response, and then lets its readers have the `last` bytes of its body.
+    /// Stores the complete response in the cache, and only then passes `last`, the final bytes of its body, to the
+    /// clients that are reading it.
     fn finish(mut self, last: &[u8], trailers: &[u8]) {
         // A stored response has a length, after which HTTP/1.1 cannot send trailers.
         let whole = trailers.is_empty().then(|| self.writer.join(last)).flatten();
@@ -330,7 +342,7 @@ pub(super) fn is_server_error(status: u16) -> bool {
     matches!(status, 500 | 502 | 503 | 504)
 }
 
-/// Whether a request failed because no target has produced a response.
+/// Whether `error` means that no upstream target produced a response to the request.
 pub(super) fn is_unreachable(error: &ProxyError) -> bool {
     matches!(
         error,

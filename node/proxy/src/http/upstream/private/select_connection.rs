@@ -1,4 +1,5 @@
-//! Chooses among the private connections of a client. Pure.
+//! Chooses among the upstream connections that are dedicated to one client for NTLM or Negotiate authentication.
+//! Performs no I/O.
 
 use crate::http::connection_auth::Credentials;
 

@@ -23,8 +23,8 @@ impl RestorePlanner<'_> {
         self.restore_acme();
     }
 
-    /// Restores the public recovery key, to which backups encrypt the cluster's data key. Without it, the keys in the
-    /// new cluster's next backup could not be restored.
+    /// Restores the public recovery key, with which the cluster's data encryption key is encrypted in backups. Without
+    /// the recovery key, the private keys in the new cluster's next backup could not be restored.
     fn restore_recovery_key(&mut self) {
         let is_unset = self.fleet.trust.as_ref().is_some_and(|trust| trust.recovery_recipient.is_none());
         let recipient = self.backup.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone());

@@ -1,4 +1,5 @@
-//! Plans how apps keep the ports that were allocated for `port = 0`, and reports those that they cannot keep.
+//! Plans how apps restored from a backup keep their automatically allocated ports (`port = 0`), and reports the ports
+//! that they cannot keep.
 
 use std::collections::BTreeMap;
 

@@ -30,8 +30,8 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Marks a change that restores a secret or certificate as made for the team that owned it in the backup, so that
-    /// the team owns it again.
+    /// Attributes a change that restores a secret or certificate to the team that owned that object in the backup, so
+    /// that the team owns it again.
     pub(super) fn for_owner(&self, object: &Object, change: Change) -> Change {
         change.in_team(self.backup.teams.team_of(object), self.fleet.index)
     }
