@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 12] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 13] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
@@ -16,9 +16,13 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 12] = [
     ("flotilla-api", &[]),
     ("flotilla-filter", &[]),
     ("flotilla-http", &[]),
-    ("flotilla-proxy", &["flotilla-filter", "flotilla-http", "flotilla-spec"]),
+    ("flotilla-oidc", &[]),
+    ("flotilla-proxy", &["flotilla-filter", "flotilla-http", "flotilla-oidc", "flotilla-spec"]),
     ("flotilla-raft-store", &["flotilla-spec"]),
-    ("flotilla-node", &["flotilla-spec", "flotilla-api", "flotilla-proxy", "flotilla-raft-store"]),
+    (
+        "flotilla-node",
+        &["flotilla-spec", "flotilla-api", "flotilla-oidc", "flotilla-proxy", "flotilla-raft-store"],
+    ),
     ("flotilla-cli", &["flotilla-spec", "flotilla-api", "flotilla-node"]),
     (
         "flotilla-chaos-tests",

@@ -1,0 +1,162 @@
+//! Reads and writes the session cookie and the login cookie of one client. Performs no I/O.
+//!
+//! Browsers silently drop a cookie of more than 4,096 bytes (RFC 6265 §6.1), so a long session is split into chunks.
+//! The first chunk starts with their number.
+
+use crate::message::Request;
+
+const NAME_PREFIX: &str = "flotilla-oidc-";
+/// Maximum length of one cookie's value, in bytes. It leaves room for the name and the attributes.
+pub(crate) const CHUNK_BYTES: usize = 3_800;
+/// Maximum number of cookies in one session. Together they stay below half of the proxy's default header size limit.
+pub(crate) const CHUNKS_MAX: usize = 8;
+/// How long the browser keeps the login cookie, in seconds. A login that takes longer is restarted.
+pub(crate) const LOGIN_SECONDS: u64 = 15 * 60;
+
+/// The cookies of one OpenID Connect client in one request.
+pub(crate) struct Cookies<'a> {
+    request: &'a Request<'a>,
+    /// The name of the session cookie. The names of its further chunks and of the login cookie add a suffix.
+    name: String,
+}
+
+/// The content of the login cookie, which binds a login's `state` to the browser that started it (RFC 6749 §10.12).
+/// All logins of one browser share it, so such cookies never accumulate.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LoginCookie {
+    /// A random value that identifies the browser.
+    pub(crate) binding: String,
+    /// When this browser last completed a login, in Unix seconds; 0 if it has started another since.
+    pub(crate) completed_at: u64,
+}
+
+/// Whether a cookie belongs to an OpenID Connect login of this crate. Such cookies must not reach upstream servers.
+pub fn is_own_cookie(name: &[u8]) -> bool {
+    ["", "__Host-", "__Secure-"].iter().any(|prefix| {
+        name.strip_prefix(prefix.as_bytes()).is_some_and(|rest| rest.starts_with(NAME_PREFIX.as_bytes()))
+    })
+}
+
+impl<'a> Cookies<'a> {
+    /// `id` distinguishes this client's cookies from those of other clients on the same host.
+    pub(crate) fn new(id: &str, request: &'a Request<'a>) -> Self {
+        // `__Host-` keeps sibling domains from setting the cookie, but requires the path `/`.
+        let prefix = match (request.is_secure(), request.base) {
+            (true, "") => "__Host-",
+            (true, _) => "__Secure-",
+            (false, _) => "",
+        };
+        Self { request, name: format!("{prefix}{NAME_PREFIX}{id}") }
+    }
+
+    /// Returns the encrypted session, joined from its chunks; `None` if one is missing.
+    pub(crate) fn session(&self) -> Option<String> {
+        let (count, first) = self.get(&self.name)?.split_once('.')?;
+        let count = count.parse().ok().filter(|count| *count <= CHUNKS_MAX)?;
+        (1..count)
+            .try_fold(first.to_owned(), |joined, index| Some(joined + self.get(&self.chunk_name(index))?))
+    }
+
+    /// Returns the `Set-Cookie` values that store an encrypted session, and delete the chunks that it no longer needs.
+    pub(crate) fn set_session(&self, sealed: &str, max_age: u64) -> Vec<String> {
+        let count = sealed.len().div_ceil(CHUNK_BYTES);
+        let chunks = sealed.as_bytes().chunks(CHUNK_BYTES).map(String::from_utf8_lossy).enumerate();
+        let set = chunks.map(|(index, chunk)| match index {
+            0 => self.set(&self.name, &format!("{count}.{chunk}"), max_age),
+            _ => self.set(&self.chunk_name(index), &chunk, max_age),
+        });
+        set.chain(self.delete_chunks(count)).collect()
+    }
+
+    /// Returns the `Set-Cookie` values that delete the session and the login cookie.
+    pub(crate) fn delete_all(&self) -> Vec<String> {
+        let always = [self.set(&self.login_name(), "", 0), self.set(&self.name, "", 0)];
+        always.into_iter().chain(self.delete_chunks(1)).collect()
+    }
+
+    pub(crate) fn login(&self) -> Option<LoginCookie> {
+        let (binding, completed_at) = self.get(&self.login_name())?.split_once('.')?;
+        let is_valid = (16..=64).contains(&binding.len())
+            && binding.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        is_valid
+            .then_some(LoginCookie { binding: binding.to_owned(), completed_at: completed_at.parse().ok()? })
+    }
+
+    pub(crate) fn set_login(&self, LoginCookie { binding, completed_at }: &LoginCookie) -> String {
+        self.set(&self.login_name(), &format!("{binding}.{completed_at}"), LOGIN_SECONDS)
+    }
+
+    fn delete_chunks(&self, from: usize) -> impl Iterator<Item = String> {
+        let names = (from..CHUNKS_MAX).map(|index| self.chunk_name(index));
+        names.filter(|name| self.get(name).is_some()).map(|name| self.set(&name, "", 0))
+    }
+
+    fn chunk_name(&self, index: usize) -> String {
+        format!("{}-{index}", self.name)
+    }
+
+    fn login_name(&self) -> String {
+        format!("{}-login", self.name)
+    }
+
+    fn get(&self, name: &str) -> Option<&'a str> {
+        // In bytes, because the cookies of the site itself need not be UTF-8.
+        let headers = self.request.headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"cookie"));
+        let mut pairs = headers.flat_map(|(_, value)| value.split(|byte| *byte == b';'));
+        let value =
+            pairs.find_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
+        std::str::from_utf8(value).ok()
+    }
+
+    fn set(&self, name: &str, value: &str, max_age: u64) -> String {
+        let path = if self.request.base.is_empty() { "/" } else { self.request.base };
+        let secure = if self.request.is_secure() { "; Secure" } else { "" };
+        format!("{name}={value}; Path={path}; Max-Age={max_age}; HttpOnly; SameSite=Lax{secure}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::tests::request;
+
+    /// Returns the `Cookie` header that a browser sends after it has received these `Set-Cookie` values.
+    fn cookie_header(set: &[String]) -> Vec<u8> {
+        let pairs = set.iter().map(|cookie| cookie.split(';').next().unwrap().as_bytes());
+        [&b"site=\xff"[..]].into_iter().chain(pairs).collect::<Vec<_>>().join(&b"; "[..])
+    }
+
+    #[test]
+    fn a_session_of_any_size_fits_into_cookies_that_browsers_accept() {
+        for length in [1, CHUNK_BYTES, CHUNK_BYTES + 1, CHUNK_BYTES * CHUNKS_MAX] {
+            let sealed: String = ('a'..='z').cycle().take(length).collect();
+            let set = Cookies::new("1234abcd", &request(&[])).set_session(&sealed, 86_400);
+            assert!(set.iter().all(|cookie| cookie.len() <= 4_096 && is_own_cookie(cookie.as_bytes())));
+            let (all, partial) = (cookie_header(&set), cookie_header(&set[..set.len() - 1]));
+            assert_eq!(Cookies::new("1234abcd", &request(&[(b"Cookie", &all)])).session(), Some(sealed));
+            assert_eq!(Cookies::new("1234abcd", &request(&[(b"Cookie", &partial)])).session(), None);
+            assert_eq!(Cookies::new("other", &request(&[(b"Cookie", &all)])).session(), None);
+        }
+    }
+
+    #[test]
+    fn a_shorter_session_deletes_the_chunks_of_the_longer_one() {
+        let long =
+            cookie_header(&Cookies::new("a", &request(&[])).set_session(&"x".repeat(2 * CHUNK_BYTES), 9));
+        assert_eq!(
+            Cookies::new("a", &request(&[(b"cookie", &long)])).set_session("y", 9),
+            [
+                "__Host-flotilla-oidc-a=1.y; Path=/; Max-Age=9; HttpOnly; SameSite=Lax; Secure",
+                "__Host-flotilla-oidc-a-1=; Path=/; Max-Age=0; HttpOnly; SameSite=Lax; Secure"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_site_below_a_path_prefix_keeps_its_cookies_there() {
+        assert_eq!(
+            Cookies::new("a", &Request { base: "/wiki", ..request(&[]) }).set_session("y", 9),
+            ["__Secure-flotilla-oidc-a=1.y; Path=/wiki; Max-Age=9; HttpOnly; SameSite=Lax; Secure"]
+        );
+    }
+}

@@ -1,0 +1,108 @@
+//! An OpenID Connect relying party: the authorization code flow with PKCE, token refresh, and logout.
+//!
+//! Sessions and unfinished logins are encrypted and kept by the browser, so any process with the same [`Secrets`] can
+//! continue them. Processes share only a [`SessionStore`], which lists logouts and lets one of them use each refresh
+//! token. The crate opens no sockets: the proxy and the dashboard pass requests in, and provide the HTTP client.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tokio_util::task::TaskTracker;
+
+mod cookie;
+mod login;
+mod logout;
+mod message;
+mod provider;
+mod refresh;
+mod refresh_table;
+mod relying_party;
+mod seal;
+mod session;
+mod store;
+
+pub use cookie::is_own_cookie;
+pub use message::{Request, Response};
+pub use refresh_table::{Claim, RefreshOutcome, RefreshTable};
+pub use relying_party::{Endpoint, NoSession, RelyingParty, User};
+pub use store::{ClusterRequest, Digest, Revocation, SessionStore};
+
+/// The settings of one OpenID Connect client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The name of what the login protects, such as an app. A session is valid only in the realm that created it.
+    pub realm: String,
+    /// The provider's issuer URL, exactly as it appears in the provider's discovery document.
+    pub issuer: String,
+    pub client_id: String,
+    /// The OAuth scopes to request. `openid` is always requested.
+    pub scopes: Vec<String>,
+    /// Additional query parameters of the authorization request, such as `prompt`.
+    pub params: BTreeMap<String, String>,
+    /// The URL path below which the login, callback and logout endpoints are served, such as `/oauth2`.
+    pub path: String,
+    /// The longest time from a login to the end of its session, however often the tokens are refreshed.
+    pub session_lifetime: Duration,
+    /// The URL path to which the browser returns after a logout; `None` leaves it on the provider's page.
+    pub logout_redirect: Option<String>,
+    /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
+    pub uses_userinfo: bool,
+    /// Whether the access token is kept in the session cookie, so that it can be passed to upstream servers.
+    pub keeps_access_token: bool,
+}
+
+/// The secrets from which the keys of session cookies are derived. Changing either one ends all sessions.
+pub struct Secrets {
+    /// A random key that all processes which serve the same sessions share.
+    pub cluster_key: [u8; 32],
+    pub client_secret: String,
+}
+
+/// A function that sends one HTTP request to the OpenID provider, and returns the whole response or an error message.
+pub type HttpClient = Box<
+    dyn Fn(http::Request<Vec<u8>>) -> BoxFuture<'static, Result<http::Response<Vec<u8>>, String>>
+        + Send
+        + Sync,
+>;
+
+/// The services that the embedding program provides to a [`RelyingParty`].
+pub struct Environment {
+    /// Returns the current client secret and cluster key. It is called for each request.
+    pub secrets: Box<dyn Fn() -> Secrets + Send + Sync>,
+    pub http: HttpClient,
+    pub store: Arc<SessionStore>,
+    /// Owns the tasks that refresh tokens, which continue when the request that started them is cancelled.
+    pub tasks: TaskTracker,
+    pub runtime: tokio::runtime::Handle,
+    /// Is called for each login, token refresh and logout, so that the embedding program can count them.
+    pub on_event: Box<dyn Fn(Event) + Send + Sync>,
+}
+
+/// The result of a login, a token refresh or a logout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    Login,
+    LoginFailed,
+    Refresh,
+    /// The provider rejected a refresh token, which ends its session.
+    RefreshRejected,
+    /// A token refresh failed because the provider was unavailable or misconfigured. The session continues.
+    RefreshFailed,
+    Logout,
+    LogoutFailed,
+}
+
+impl Event {
+    /// Returns the event's name in snake case, as used in metric labels.
+    pub fn label(self) -> &'static str {
+        match self {
+            Event::Login => "login",
+            Event::LoginFailed => "login_failed",
+            Event::Refresh => "refresh",
+            Event::RefreshRejected => "refresh_rejected",
+            Event::RefreshFailed => "refresh_failed",
+            Event::Logout => "logout",
+            Event::LogoutFailed => "logout_failed",
+        }
+    }
+}

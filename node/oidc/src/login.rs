@@ -1,0 +1,185 @@
+//! The authorization code flow (OpenID Connect Core §3.1). Its state travels encrypted in the `state` parameter, so one
+//! node can finish a login that another has started.
+
+use openidconnect::{RedirectUrl, url::form_urlencoded};
+use tracing::{debug, info, warn};
+
+use crate::{
+    Endpoint, Event, NoSession, RelyingParty, Request, Response,
+    cookie::{LOGIN_SECONDS, LoginCookie},
+    provider::{Authorization, ProviderError},
+    seal::random_token,
+    session::Session,
+};
+
+/// A browser that has no session this many seconds after a login did not store the cookie, and would loop.
+const LOOP_SECONDS: u64 = 10;
+const PROVIDER_FAILED: &str =
+    "The identity provider is unavailable, or its response is invalid. The proxy's log has the details.";
+
+/// An unfinished login, which is encrypted into the `state` parameter of the authorization request.
+#[derive(prost::Message)]
+#[prost(skip_debug)]
+struct LoginState {
+    #[prost(string, tag = "1")]
+    nonce: String,
+    #[prost(string, tag = "2")]
+    pkce_verifier: String,
+    /// The random value in the login cookie of the browser that started the login.
+    #[prost(string, tag = "3")]
+    binding: String,
+    /// The local path and query to which the browser returns after the login.
+    #[prost(string, tag = "4")]
+    return_path: String,
+    /// When the login started, in Unix seconds.
+    #[prost(uint64, tag = "5")]
+    started_at: u64,
+    /// Whether this login replaces one that failed. It is then not restarted again.
+    #[prost(bool, tag = "6")]
+    is_retry: bool,
+}
+
+impl RelyingParty {
+    /// Responds to a page load without a session: redirects the browser to the provider, unless that would loop.
+    pub async fn challenge(&self, request: &Request<'_>, reason: NoSession) -> Response {
+        let cookies = self.cookies(request);
+        let just_completed =
+            cookies.login().filter(|login| request.now.abs_diff(login.completed_at) <= LOOP_SECONDS);
+        match (reason, just_completed) {
+            (NoSession::Missing, Some(login)) => {
+                let text =
+                    "The browser did not send the session cookie back. It may limit the size of cookies.";
+                self.failure_page(request, 400, text, &request.return_path())
+                    .with_cookies([cookies.set_login(&LoginCookie { completed_at: 0, ..login })])
+            }
+            (NoSession::Missing, None) | (NoSession::Ended, _) => {
+                self.start_login(request, request.return_path()).await
+            }
+        }
+    }
+
+    pub(crate) async fn start_login(&self, request: &Request<'_>, return_path: String) -> Response {
+        self.redirect_to_provider(request, LoginState { return_path, ..LoginState::default() }).await
+    }
+
+    /// Handles the provider's redirect back to the site, and creates the session.
+    pub(crate) async fn finish_login(&self, request: &Request<'_>) -> Response {
+        let sealed = request.parameter("state").unwrap_or_default();
+        let Some(state) = self.sealer(&state_purpose(request)).open::<LoginState>(&sealed) else {
+            let text = "The sign-in link is invalid or outdated.";
+            return self.failure_page(request, 400, text, &request.local_path(""));
+        };
+        let back = Response::redirect(format!("{}{}", request.origin, state.return_path));
+        // A reload or the back button. The provider would revoke the tokens if it saw the code again (RFC 6749 §4.1.2).
+        if self.session_of(request).is_some_and(|session| session.id == state.nonce) {
+            return back;
+        }
+        if let Err((status, text)) = self.check_authorization_response(request) {
+            return self.failure_page(request, status, &text, &state.return_path);
+        }
+        let cookies = self.cookies(request);
+        let is_bound = cookies.login().is_some_and(|login| login.binding == state.binding);
+        if !is_bound || request.now > state.started_at + LOGIN_SECONDS {
+            let text = "The browser did not send the sign-in cookie back. Allow cookies for this site.";
+            return self.restart_login(request, state, text).await;
+        }
+        match self.create_session(request, &state).await {
+            Ok(session_cookies) => {
+                (self.on_event)(Event::Login);
+                let login = LoginCookie { binding: state.binding, completed_at: request.now };
+                back.with_cookies(session_cookies).with_cookies([cookies.set_login(&login)])
+            }
+            // The code is also spent if a node has crashed after it redeemed it.
+            Err(ProviderError::InvalidGrant(error)) => {
+                debug!(app = self.settings.realm, error, "the OIDC provider rejected an authorization code");
+                let text = "The identity provider rejected the authorization code.";
+                self.restart_login(request, state, text).await
+            }
+            Err(error @ (ProviderError::InvalidToken(_) | ProviderError::Unavailable(_))) => {
+                warn!(app = self.settings.realm, %error, "OIDC login failed");
+                self.failure_page(request, 502, PROVIDER_FAILED, &state.return_path)
+            }
+        }
+    }
+
+    /// Checks that the provider has sent a code. The error is the status and the text for the user.
+    fn check_authorization_response(&self, request: &Request<'_>) -> Result<(), (u16, String)> {
+        // RFC 9207 §2.4.
+        if request.parameter("iss").is_some_and(|issuer| issuer != self.settings.issuer) {
+            return Err((400, "The response comes from another identity provider.".to_owned()));
+        }
+        if let Some(mut error) = request.parameter("error") {
+            // Any site can link to this page, so it shows no free text.
+            error.retain(|letter| letter.is_ascii_lowercase() || letter == '_');
+            error.truncate(40);
+            let description = request.parameter("error_description").unwrap_or_default();
+            info!(app = self.settings.realm, error, ?description, "the OIDC provider refused a login");
+            return Err((403, format!("The identity provider refused the sign-in: {error}.")));
+        }
+        request.parameter("code").map(drop).ok_or((400, "The response has no authorization code.".to_owned()))
+    }
+
+    /// Redeems the authorization code, and returns the `Set-Cookie` values of the new session.
+    async fn create_session(
+        &self,
+        request: &Request<'_>,
+        state: &LoginState,
+    ) -> Result<Vec<String>, ProviderError> {
+        let (code, secret) = (request.parameter("code").unwrap_or_default(), (self.secrets)().client_secret);
+        let authorization = self.authorization(request, state)?;
+        let tokens = self.provider.exchange_code(authorization, code, &secret, request.now).await?;
+        let session = Session::new(state.nonce.clone(), tokens, &self.settings, request.now);
+        let sealed = self.seal_session(&session).map_err(ProviderError::Unavailable)?;
+        Ok(self.session_cookies(request, &session, &sealed))
+    }
+
+    /// Starts a failed login again, which the user does not notice while the provider's session lasts. If it was already
+    /// restarted, shows `text` instead.
+    async fn restart_login(&self, request: &Request<'_>, state: LoginState, text: &str) -> Response {
+        match state.is_retry {
+            true => self.failure_page(request, 400, text, &state.return_path),
+            false => self.redirect_to_provider(request, LoginState { is_retry: true, ..state }).await,
+        }
+    }
+
+    async fn redirect_to_provider(&self, request: &Request<'_>, state: LoginState) -> Response {
+        let cookies = self.cookies(request);
+        let binding = cookies.login().map_or_else(random_token, |login| login.binding);
+        let cookie = cookies.set_login(&LoginCookie { binding: binding.clone(), completed_at: 0 });
+        let (nonce, pkce_verifier) = (random_token(), random_token());
+        let state = LoginState { nonce, pkce_verifier, binding, started_at: request.now, ..state };
+        let sealed = self.sealer(&state_purpose(request)).seal(&state);
+        let url =
+            async { self.provider.authorization_url(self.authorization(request, &state)?, sealed).await };
+        match url.await {
+            Ok(url) => Response::redirect(url).with_cookies([cookie]),
+            Err(error) => {
+                debug!(app = self.settings.realm, %error, "failed to start an OIDC login");
+                self.failure_page(request, 503, PROVIDER_FAILED, &state.return_path)
+            }
+        }
+    }
+
+    fn authorization<'a>(
+        &self,
+        request: &Request<'_>,
+        state: &'a LoginState,
+    ) -> Result<Authorization<'a>, ProviderError> {
+        let url = format!("{}{}", request.origin, self.path_of(Endpoint::Callback, request));
+        let redirect_uri = RedirectUrl::new(url)
+            .map_err(|error| ProviderError::Unavailable(format!("invalid redirect URI: {error}")))?;
+        Ok(Authorization { redirect_uri, nonce: &state.nonce, pkce_verifier: &state.pkce_verifier })
+    }
+
+    fn failure_page(&self, request: &Request<'_>, status: u16, text: &str, return_path: &str) -> Response {
+        (self.on_event)(Event::LoginFailed);
+        let query = form_urlencoded::Serializer::new(String::new()).append_pair("rd", return_path).finish();
+        let url = format!("{}?{query}", self.path_of(Endpoint::Login, request));
+        Response::page(status, "Sign-in failed", text, ("Try again", &url))
+    }
+}
+
+/// Returns the purpose for which login states are sealed. It binds each state to the site on which its login started.
+fn state_purpose(request: &Request<'_>) -> String {
+    format!("state {}{}", request.origin, request.base)
+}

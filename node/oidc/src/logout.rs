@@ -1,0 +1,106 @@
+//! Ends sessions: at the user's request (RP-Initiated Logout 1.0), or at the provider's (Back-Channel Logout 1.0).
+//!
+//! Deleting a cookie does not invalidate its copies, so each logout is also recorded until its sessions have expired.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tracing::{debug, warn};
+
+use crate::{
+    Digest, Endpoint, Event, RelyingParty, Request, Response, Revocation, message::form_value,
+    provider::logout_token::LoggedOut, session::Session,
+};
+
+/// Maximum length of an ID token that is sent as `id_token_hint`, in bytes. Servers commonly limit URLs to 8 KiB.
+const HINT_BYTES_MAX: usize = 4_096;
+/// How long a logout is remembered after its sessions have expired, in case the nodes' clocks differ.
+const CLOCK_MARGIN: Duration = Duration::from_secs(300);
+
+impl RelyingParty {
+    pub(crate) fn is_logged_out(&self, session: &Session) -> bool {
+        let ids = [
+            ("session", Some(&session.id)),
+            ("sid", session.provider_session.as_ref()),
+            ("sub", Some(&session.subject)),
+        ];
+        let keys = ids.into_iter().filter_map(|(kind, id)| Some(Digest::of(&self.settings, &[kind, id?])));
+        self.store.is_revoked(keys, session.issued_at)
+    }
+
+    /// Ends the session of a request on all nodes, and sends the browser to the provider's logout page.
+    pub(crate) async fn log_out(&self, request: &Request<'_>) -> Response {
+        if request.header("sec-fetch-site") == Some("cross-site") || request.is_prefetch() {
+            let link = ("Sign out", &*self.path_of(Endpoint::Logout, request));
+            return Response::page(200, "Sign out", "Do you want to sign out of this site?", link);
+        }
+        let session = self.session_of(request);
+        if let Some(session) = session.as_ref().filter(|session| !self.is_logged_out(session)) {
+            // The browser's own cookie is deleted even if this fails.
+            let _logged = self.revoke(["session", &session.id], u64::MAX).await;
+        }
+        let after = self
+            .settings
+            .logout_redirect
+            .as_ref()
+            .map(|path| format!("{}{}{path}", request.origin, request.base));
+        let response = match self.end_session_url(session.as_ref(), after.as_deref()).await.or(after) {
+            Some(url) => Response::redirect(url),
+            None => {
+                let text =
+                    "You are signed out of this site, but may still be signed in at the identity provider.";
+                Response::page(200, "Signed out", text, ("Sign in", &self.path_of(Endpoint::Login, request)))
+            }
+        };
+        response.with_cookies(self.cookies(request).delete_all())
+    }
+
+    /// Ends the sessions that the logout token in a request's form body names.
+    pub(crate) async fn log_out_by_token(&self, request: &Request<'_>, body: &[u8]) -> Response {
+        let (token, secret) =
+            (form_value(body, "logout_token").unwrap_or_default(), (self.secrets)().client_secret);
+        let result = match self.provider.verify_logout_token(&token, &secret, request.now).await {
+            Ok((LoggedOut::ProviderSession(id), issued_at)) => self.revoke(["sid", &id], issued_at).await,
+            Ok((LoggedOut::Subject(id), issued_at)) => self.revoke(["sub", &id], issued_at).await,
+            Err(error) => {
+                debug!(app = self.settings.realm, error, "rejected an OIDC logout token");
+                (self.on_event)(Event::LogoutFailed);
+                Err(error)
+            }
+        };
+        match result {
+            Ok(()) => Response::empty(200),
+            // Back-Channel Logout 1.0 §2.8 requires 400 for every failure.
+            Err(description) => {
+                let body =
+                    json!({ "error": "invalid_request", "error_description": description }).to_string();
+                Response { body, ..Response::empty(400) }
+                    .with_header("Content-Type", "application/json".to_owned())
+            }
+        }
+    }
+
+    /// Records the logout of the sessions with the given kind of id and id, which began at or before `issued_until`.
+    async fn revoke(&self, kind_and_id: [&str; 2], issued_until: u64) -> Result<(), String> {
+        let (key, lifetime) =
+            (Digest::of(&self.settings, &kind_and_id), self.settings.session_lifetime + CLOCK_MARGIN);
+        let result = self.store.revoke(Revocation { key, issued_until, lifetime }).await;
+        (self.on_event)(if result.is_ok() { Event::Logout } else { Event::LogoutFailed });
+        result.map_err(|error| {
+            warn!(app = self.settings.realm, %error, "failed to record an OIDC logout");
+            error.to_string()
+        })
+    }
+
+    /// Returns the URL of the provider's logout page, which then sends the browser to `after`; `None` if it has none.
+    async fn end_session_url(&self, session: Option<&Session>, after: Option<&str>) -> Option<String> {
+        let metadata = self.provider.metadata().await.ok()?;
+        let mut url = metadata.additional_metadata().end_session_endpoint.as_ref()?.url().clone();
+        let hint = session.map(Session::id_token).filter(|token| token.len() <= HINT_BYTES_MAX);
+        url.query_pairs_mut()
+            .append_pair("client_id", &self.settings.client_id)
+            .extend_pairs(hint.map(|token| ("id_token_hint", token)))
+            .extend_pairs(after.map(|url| ("post_logout_redirect_uri", url)));
+        Some(url.into())
+    }
+}

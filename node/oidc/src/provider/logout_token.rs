@@ -1,0 +1,145 @@
+//! Verifies the tokens with which a provider reports a logout (OpenID Connect Back-Channel Logout 1.0 §2.6).
+
+use openidconnect::{
+    JsonWebKey as _, JwsSigningAlgorithm as _,
+    core::{CoreJsonWebKey, CoreJwsSigningAlgorithm},
+};
+use serde_json::Value;
+
+use super::{LEEWAY_SECONDS, Metadata, Provider};
+use crate::{
+    Settings,
+    session::{Claims, decode_part, seconds},
+};
+
+const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
+
+/// The sessions that a verified logout token ends.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LoggedOut {
+    /// The sessions that came from the provider's session with this id (`sid`).
+    ProviderSession(String),
+    /// All sessions of the user with this id (`sub`).
+    Subject(String),
+}
+
+impl Provider {
+    /// Verifies a logout token, and returns the sessions that it ends and the time at which it was issued.
+    pub(crate) async fn verify_logout_token(
+        &self,
+        token: &str,
+        client_secret: &str,
+        now: u64,
+    ) -> Result<(LoggedOut, u64), String> {
+        let payload = token.split('.').nth(1).map(decode_part).unwrap_or_default();
+        let claims = serde_json::from_slice(&payload).map_err(|_| "the token is not a JWT")?;
+        let logged_out = check_claims(&claims, &self.settings, now)?;
+        let metadata = self.metadata().await.map_err(|error| error.to_string())?;
+        // The provider may have rotated its keys.
+        let is_signed = is_signed(token, &metadata, client_secret)
+            || self.discover().await.is_ok_and(|metadata| is_signed(token, &metadata, client_secret));
+        if is_signed { Ok(logged_out) } else { Err("the signature is invalid".to_owned()) }
+    }
+}
+
+fn is_signed(token: &str, metadata: &Metadata, client_secret: &str) -> bool {
+    let Some((message, signature)) = token.rsplit_once('.') else { return false };
+    let Some((header, payload)) = message.split_once('.') else { return false };
+    let header: Value = serde_json::from_slice(&decode_part(header)).unwrap_or_default();
+    let Ok(algorithm) = serde_json::from_value::<CoreJwsSigningAlgorithm>(header["alg"].clone()) else {
+        return false;
+    };
+    let verifies = |key: &CoreJsonWebKey| {
+        key.verify_signature(&algorithm, message.as_bytes(), &decode_part(signature)).is_ok()
+    };
+    let is_allowed = algorithm != CoreJwsSigningAlgorithm::None
+        && metadata.id_token_signing_alg_values_supported().contains(&algorithm)
+        && header.get("crit").is_none()
+        && !payload.contains('.');
+    is_allowed
+        && match algorithm.uses_shared_secret() {
+            true => verifies(&CoreJsonWebKey::new_symmetric(client_secret.into())),
+            false => metadata.jwks().keys().iter().any(verifies),
+        }
+}
+
+/// Checks the claims of a logout token. `exp` is optional, because providers sent none before the specification's first
+/// errata. A replay is harmless, since a token ends only the sessions that began before it was issued.
+fn check_claims(claims: &Claims, settings: &Settings, now: u64) -> Result<(LoggedOut, u64), &'static str> {
+    let text = |name: &str| claims.get(name).and_then(Value::as_str).map(str::to_owned);
+    let audiences = match claims.get("aud") {
+        Some(Value::Array(audiences)) => audiences.as_slice(),
+        audience => audience.map_or(&[][..], std::slice::from_ref),
+    };
+    if text("iss").as_ref() != Some(&settings.issuer) {
+        return Err("`iss` is not the configured issuer");
+    }
+    if !audiences.iter().any(|audience| *audience == settings.client_id) {
+        return Err("`aud` does not include this client");
+    }
+    if !claims.get("events").is_some_and(|events| events[LOGOUT_EVENT].is_object())
+        || claims.contains_key("nonce")
+    {
+        return Err("the token is not a logout token");
+    }
+    if seconds(claims, "exp").is_some_and(|expires| expires.saturating_add(LEEWAY_SECONDS) <= now) {
+        return Err("the token has expired");
+    }
+    let logged_out =
+        text("sid").map(LoggedOut::ProviderSession).or_else(|| text("sub").map(LoggedOut::Subject));
+    Ok((logged_out.ok_or("`sid` and `sub` are missing")?, seconds(claims, "iat").ok_or("`iat` is missing")?))
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+    use ring::hmac;
+    use serde_json::json;
+
+    use super::*;
+    use crate::seal::tests::settings;
+
+    #[test]
+    fn only_a_logout_token_for_this_client_is_accepted() {
+        let by_sid = || Ok((LoggedOut::ProviderSession("s".to_owned()), 900));
+        for (name, value, expected) in [
+            ("aud", json!(["other", "client"]), by_sid()),
+            ("exp", json!(null), by_sid()),
+            ("sub", json!(null), by_sid()),
+            ("sid", json!(null), Ok((LoggedOut::Subject("ann".to_owned()), 900))),
+            ("iss", json!("https://id.example/"), Err("`iss` is not the configured issuer")),
+            ("aud", json!("other"), Err("`aud` does not include this client")),
+            ("events", json!([LOGOUT_EVENT]), Err("the token is not a logout token")),
+            ("nonce", json!("n"), Err("the token is not a logout token")),
+            ("exp", json!(940), Err("the token has expired")),
+            ("iat", json!(null), Err("`iat` is missing")),
+        ] {
+            let mut claims = json!({ "iss": "https://id.example", "aud": "client", "iat": 900, "exp": 1_000,
+                "sub": "ann", "sid": "s", "events": { LOGOUT_EVENT: {} } });
+            claims[name] = value;
+            assert_eq!(check_claims(claims.as_object().unwrap(), &settings(), 1_000), expected, "{claims}");
+        }
+    }
+
+    #[test]
+    fn a_signature_needs_the_right_key_and_an_algorithm_that_the_provider_lists() {
+        for (listed, algorithm, secret, expected) in [
+            ("HS256", "HS256", "secret", true),
+            ("HS256", "HS256", "other", false),
+            ("RS256", "HS256", "secret", false),
+            ("RS256", "RS256", "secret", false),
+            ("none", "none", "secret", false),
+        ] {
+            let url = "https://id.example";
+            let metadata = json!({ "issuer": url, "authorization_endpoint": url, "jwks_uri": url,
+                "response_types_supported": [], "subject_types_supported": [],
+                "id_token_signing_alg_values_supported": [listed] });
+            let message = format!("{}.e30", URL_SAFE_NO_PAD.encode(json!({ "alg": algorithm }).to_string()));
+            let signature =
+                hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), message.as_bytes());
+            let token = format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature));
+            let metadata = serde_json::from_value(metadata).unwrap();
+            assert_eq!(is_signed(&token, &metadata, "secret"), expected, "{listed} {algorithm} {secret}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Refreshes the tokens of a session once, however many requests and nodes find them due at the same time.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, timeout_at};
+use tracing::{debug, warn};
+
+use crate::{
+    Claim, Digest, Event, RefreshOutcome, RelyingParty,
+    provider::ProviderError,
+    session::{Session, Validity},
+};
+
+/// How long after the start of a token refresh requests wait for it. Later ones continue with the old tokens.
+const WAIT: Duration = Duration::from_secs(3);
+/// Maximum number of successive token refreshes that one request with an outdated cookie catches up with.
+const CATCH_UP_MAX: usize = 16;
+
+impl RelyingParty {
+    /// Returns the session to use for a request, with its new cookie value if it was refreshed; `None` if it has ended.
+    pub(crate) async fn keep_fresh(
+        self: &Arc<Self>,
+        mut session: Session,
+        now: u64,
+    ) -> Option<(Session, Option<String>)> {
+        let mut cookie = None;
+        for _ in 0..CATCH_UP_MAX {
+            match session.validity(&self.settings, now) {
+                Validity::Valid => break,
+                Validity::Expired => return None,
+                Validity::RefreshDue => match self.wait_for_refresh(&session, now).await {
+                    RefreshOutcome::Refreshed(sealed) => {
+                        (session, cookie) = (self.open_session(&sealed)?, Some(sealed));
+                    }
+                    RefreshOutcome::Rejected => return None,
+                    RefreshOutcome::Unavailable => break,
+                },
+            }
+        }
+        Some((session, cookie))
+    }
+
+    /// Starts a session's refresh unless it has started, and waits for its outcome. It does not wait for a provider that
+    /// is known to be failing.
+    async fn wait_for_refresh(self: &Arc<Self>, session: &Session, now: u64) -> RefreshOutcome {
+        let key = Digest::of(&self.settings, &["refresh", &session.id, &session.refresh_count.to_string()]);
+        loop {
+            let finished = pin!(self.store.refresh_finished.notified());
+            let started = match self.store.claim_locally(key) {
+                Claim::Finished(outcome) => return outcome,
+                Claim::Busy(since) => since,
+                Claim::Granted => {
+                    let (this, session) = (Arc::clone(self), session.clone());
+                    let task = async move { this.store.refresh_once(key, this.refresh(session, now)).await };
+                    self.tasks.spawn_on(task, &self.runtime);
+                    Instant::now()
+                }
+            };
+            if self.provider.is_failing() || timeout_at(started + WAIT, finished).await.is_err() {
+                return RefreshOutcome::Unavailable;
+            }
+        }
+    }
+
+    async fn refresh(&self, session: Session, now: u64) -> RefreshOutcome {
+        let (app, secret) = (&self.settings.realm, (self.secrets)().client_secret);
+        let token = session.refresh_token.clone().unwrap_or_default();
+        let tokens = self.provider.refresh(token, &session.subject, &secret, now).await;
+        let sealed = tokens.and_then(|tokens| {
+            self.seal_session(&session.refreshed(tokens, &self.settings, now))
+                .map_err(ProviderError::InvalidToken)
+        });
+        let (event, outcome) = match sealed {
+            Ok(sealed) => (Event::Refresh, RefreshOutcome::Refreshed(sealed)),
+            Err(ProviderError::InvalidGrant(error)) => {
+                debug!(app, error, "the OIDC provider rejected a refresh token");
+                (Event::RefreshRejected, RefreshOutcome::Rejected)
+            }
+            Err(error @ ProviderError::InvalidToken(_)) => {
+                warn!(app, %error, "failed to refresh an OIDC session; it ends");
+                (Event::RefreshRejected, RefreshOutcome::Rejected)
+            }
+            Err(ProviderError::Unavailable(error)) => {
+                if self.provider.may_log_failure() {
+                    warn!(app, error, "failed to refresh an OIDC session; it continues with its old tokens");
+                }
+                (Event::RefreshFailed, RefreshOutcome::Unavailable)
+            }
+        };
+        (self.on_event)(event);
+        outcome
+    }
+}

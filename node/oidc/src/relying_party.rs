@@ -1,0 +1,193 @@
+//! The public interface of one OpenID Connect client: authenticates requests, and dispatches those for its endpoints.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::{
+    Digest, Environment, Event, Request, Response, Secrets, SessionStore, Settings,
+    cookie::{CHUNK_BYTES, CHUNKS_MAX, Cookies},
+    provider::Provider,
+    seal::Sealer,
+    session::Session,
+};
+
+/// An OpenID Connect client that signs users in and keeps their sessions in cookies.
+pub struct RelyingParty {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) provider: Provider,
+    pub(crate) store: Arc<SessionStore>,
+    pub(crate) secrets: Box<dyn Fn() -> Secrets + Send + Sync>,
+    pub(crate) on_event: Box<dyn Fn(Event) + Send + Sync>,
+    pub(crate) tasks: tokio_util::task::TaskTracker,
+    pub(crate) runtime: tokio::runtime::Handle,
+    /// The part of the cookie names that distinguishes this client from others on the same host.
+    cookie_id: String,
+}
+
+/// A URL that a relying party serves itself, below its configured path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Endpoint {
+    /// `PATH/login?rd=TARGET` starts a login, after which the browser returns to the local path `TARGET`.
+    Login,
+    /// `PATH/callback` is the redirect URI, to which the provider sends the browser with an authorization code.
+    Callback,
+    /// `PATH/logout` ends the browser's session, and then its session at the provider.
+    Logout,
+    /// `PATH/backchannel-logout` receives logout tokens from the provider. It is the only endpoint that reads a body.
+    BackChannelLogout,
+}
+
+/// The signed-in user of a request.
+pub struct User {
+    /// The claims of the user's ID token and UserInfo response, as a JSON object.
+    pub claims: Value,
+    /// The `Set-Cookie` values that the response must carry because the session was refreshed; usually none.
+    pub set_cookies: Vec<String>,
+    pub(crate) session: Session,
+}
+
+/// Why a request has no signed-in user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoSession {
+    /// The request has no session cookie, or one that cannot be decrypted.
+    Missing,
+    /// The request's session has expired, was logged out, or was ended by the provider.
+    Ended,
+}
+
+impl User {
+    /// Returns the user's access token; `None` unless [`Settings::keeps_access_token`] is set.
+    pub fn access_token(&self) -> Option<&str> {
+        self.session.access_token.as_deref()
+    }
+
+    /// Returns the user's latest ID token in compact form.
+    pub fn id_token(&self) -> String {
+        self.session.id_token()
+    }
+
+    /// Returns the time at which the user's session ends at the latest, in seconds since the Unix epoch.
+    pub fn expires_at(&self, settings: &Settings) -> u64 {
+        self.session.expires_at(settings)
+    }
+}
+
+impl RelyingParty {
+    /// Creates a client, and starts discovery in the background so that a wrong issuer is logged at once. Existing
+    /// sessions do not depend on the discovery.
+    pub fn start(settings: Settings, environment: Environment) -> Arc<RelyingParty> {
+        let Environment { secrets, http, store, tasks, runtime, on_event } = environment;
+        let cookie_id = format!("{:08x}", Digest::of(&settings, &["cookie", &settings.path]).0 >> 96);
+        let settings = Arc::new(settings);
+        let provider = Provider::new(Arc::clone(&settings), http);
+        let party =
+            Arc::new(Self { settings, provider, store, secrets, on_event, tasks, runtime, cookie_id });
+        let this = Arc::clone(&party);
+        party.tasks.spawn_on(async move { drop(this.provider.metadata().await) }, &party.runtime);
+        party
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the endpoint of this client that a URL path refers to, if any, on a site with the path prefix `base`.
+    pub fn endpoint(&self, base: &str, path: &str) -> Option<Endpoint> {
+        let rest = path.strip_prefix(base)?.strip_prefix(&self.settings.path)?;
+        [Endpoint::Login, Endpoint::Callback, Endpoint::Logout, Endpoint::BackChannelLogout]
+            .into_iter()
+            .find(|endpoint| endpoint.suffix() == rest)
+    }
+
+    /// Responds to a request for one of this client's endpoints.
+    pub async fn serve(&self, endpoint: Endpoint, request: &Request<'_>, body: &[u8]) -> Response {
+        let not_allowed = |methods: &str| Response::empty(405).with_header("Allow", methods.to_owned());
+        match (endpoint, request.method) {
+            (Endpoint::Login, b"GET") => {
+                self.start_login(request, request.local_path(&request.parameter("rd").unwrap_or_default()))
+                    .await
+            }
+            (Endpoint::Callback, b"GET") => self.finish_login(request).await,
+            (Endpoint::Logout, b"GET" | b"POST") => self.log_out(request).await,
+            (Endpoint::BackChannelLogout, b"POST") => self.log_out_by_token(request, body).await,
+            (Endpoint::Login | Endpoint::Callback, _) => not_allowed("GET"),
+            (Endpoint::Logout, _) => not_allowed("GET, POST"),
+            (Endpoint::BackChannelLogout, _) => not_allowed("POST"),
+        }
+    }
+
+    /// Returns the user of a request's session. If the session's tokens are due, this waits briefly for their refresh.
+    pub async fn authenticate(self: &Arc<Self>, request: &Request<'_>) -> Result<User, NoSession> {
+        let session = self.session_of(request).ok_or(NoSession::Missing)?;
+        if self.is_logged_out(&session) {
+            return Err(NoSession::Ended);
+        }
+        let (session, sealed) = self.keep_fresh(session, request.now).await.ok_or(NoSession::Ended)?;
+        let set_cookies = sealed.map(|sealed| self.session_cookies(request, &session, &sealed));
+        Ok(User {
+            claims: Value::Object(session.claims()),
+            set_cookies: set_cookies.unwrap_or_default(),
+            session,
+        })
+    }
+
+    /// Whether a user's session has been logged out since it authenticated a request. Long responses can poll this.
+    pub fn has_logged_out(&self, user: &User) -> bool {
+        self.is_logged_out(&user.session)
+    }
+
+    /// Returns the absolute path of one of this client's endpoints, on the site of a request.
+    pub fn path_of(&self, endpoint: Endpoint, request: &Request<'_>) -> String {
+        format!("{}{}{}", request.base, self.settings.path, endpoint.suffix())
+    }
+
+    pub(crate) fn cookies<'a>(&self, request: &'a Request<'a>) -> Cookies<'a> {
+        Cookies::new(&self.cookie_id, request)
+    }
+
+    pub(crate) fn sealer(&self, purpose: &str) -> Sealer {
+        Sealer::new(&self.settings, &(self.secrets)(), purpose)
+    }
+
+    /// Decrypts the session in a request's cookies, whether or not it is still valid.
+    pub(crate) fn session_of(&self, request: &Request<'_>) -> Option<Session> {
+        self.open_session(&self.cookies(request).session()?)
+    }
+
+    pub(crate) fn open_session(&self, sealed: &str) -> Option<Session> {
+        self.sealer("session").open(sealed)
+    }
+
+    /// Encrypts a session for its cookies. Fails if it does not fit into them.
+    pub(crate) fn seal_session(&self, session: &Session) -> Result<String, String> {
+        let (sealed, max) = (self.sealer("session").seal(session), CHUNK_BYTES * CHUNKS_MAX);
+        match sealed.len() {
+            bytes if bytes <= max => Ok(sealed),
+            bytes => Err(format!(
+                "the tokens need {bytes} bytes of cookies, and the limit is {max}; request fewer claims"
+            )),
+        }
+    }
+
+    pub(crate) fn session_cookies(
+        &self,
+        request: &Request<'_>,
+        session: &Session,
+        sealed: &str,
+    ) -> Vec<String> {
+        self.cookies(request)
+            .set_session(sealed, session.expires_at(&self.settings).saturating_sub(request.now))
+    }
+}
+
+impl Endpoint {
+    fn suffix(self) -> &'static str {
+        match self {
+            Endpoint::Login => "/login",
+            Endpoint::Callback => "/callback",
+            Endpoint::Logout => "/logout",
+            Endpoint::BackChannelLogout => "/backchannel-logout",
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! The content of the session cookie. Performs no I/O.
+//!
+//! Sessions outlive upgrades, so field numbers are never reused.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use serde_json::{Map, Value};
+
+use crate::Settings;
+
+/// A JSON object of OpenID Connect claims.
+pub(crate) type Claims = Map<String, Value>;
+
+/// Claims that describe the authentication itself. A UserInfo response cannot replace those of the ID token.
+const PROTOCOL_CLAIMS: [&str; 11] =
+    ["iss", "sub", "aud", "exp", "iat", "nonce", "sid", "azp", "acr", "amr", "auth_time"];
+/// The longest time before their expiry at which tokens are refreshed, so that they do not expire during a request.
+const REFRESH_MARGIN_MAX_SECONDS: u64 = 30;
+
+/// A signed-in user's session. Times are in seconds since the Unix epoch.
+#[derive(Clone, PartialEq, prost::Message)]
+#[prost(skip_debug)]
+pub(crate) struct Session {
+    /// The session's random id, which is the nonce of the login that created it.
+    #[prost(string, tag = "1")]
+    pub(crate) id: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) created_at: u64,
+    /// The session lifetime that was configured at the login, in seconds. A longer setting does not extend the session,
+    /// because the record of its logout is kept no longer.
+    #[prost(uint64, tag = "3")]
+    lifetime: u64,
+    /// The `iat` of the session's first ID token. It is compared with the `iat` of logout tokens, which comes from the
+    /// same clock.
+    #[prost(uint64, tag = "4")]
+    pub(crate) issued_at: u64,
+    #[prost(string, tag = "5")]
+    pub(crate) subject: String,
+    /// The provider's id for the user's session there (the `sid` claim), if it sends one.
+    #[prost(string, optional, tag = "6")]
+    pub(crate) provider_session: Option<String>,
+    /// The header, payload and signature of the latest ID token. They are decoded, so that they compress well.
+    #[prost(bytes = "vec", repeated, tag = "7")]
+    id_token: Vec<Vec<u8>>,
+    /// The UserInfo claims that differ from those of the ID token, as JSON.
+    #[prost(bytes = "vec", tag = "8")]
+    userinfo: Vec<u8>,
+    #[prost(string, optional, tag = "9")]
+    pub(crate) refresh_token: Option<String>,
+    #[prost(string, optional, tag = "10")]
+    pub(crate) access_token: Option<String>,
+    /// When the session's tokens are due to be refreshed.
+    #[prost(uint64, tag = "11")]
+    refresh_at: u64,
+    /// How often the session's tokens have been refreshed.
+    #[prost(uint64, tag = "12")]
+    pub(crate) refresh_count: u64,
+}
+
+/// The verified result of a call to the provider's token endpoint.
+pub(crate) struct Tokens {
+    /// The ID token in compact form. A refresh may return none.
+    pub(crate) id_token: Option<String>,
+    pub(crate) access_token: String,
+    pub(crate) refresh_token: Option<String>,
+    /// The lifetime of the access token, if the provider states it.
+    pub(crate) expires_in: Option<Duration>,
+    /// The claims from the UserInfo endpoint; `None` if it was unavailable.
+    pub(crate) userinfo: Option<Claims>,
+}
+
+/// What has to happen before a session can authenticate a request.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Validity {
+    Valid,
+    RefreshDue,
+    Expired,
+}
+
+impl Session {
+    pub(crate) fn new(id: String, tokens: Tokens, settings: &Settings, now: u64) -> Session {
+        let lifetime = settings.session_lifetime.as_secs();
+        let mut session = Session { id, created_at: now, lifetime, ..Session::default() };
+        session.store_tokens(tokens, settings, now);
+        let claims = session.id_token_claims();
+        let text = |name: &str| claims.get(name).and_then(Value::as_str).map(str::to_owned);
+        (session.subject, session.provider_session) = (text("sub").unwrap_or_default(), text("sid"));
+        session.issued_at = seconds(&claims, "iat").unwrap_or(now);
+        session
+    }
+
+    /// Returns the session with the tokens from a refresh. Those that the provider did not replace are kept.
+    pub(crate) fn refreshed(mut self, tokens: Tokens, settings: &Settings, now: u64) -> Session {
+        self.store_tokens(tokens, settings, now);
+        self.refresh_count += 1;
+        self
+    }
+
+    pub(crate) fn expires_at(&self, settings: &Settings) -> u64 {
+        self.created_at.saturating_add(self.lifetime.min(settings.session_lifetime.as_secs()))
+    }
+
+    pub(crate) fn validity(&self, settings: &Settings, now: u64) -> Validity {
+        let is_due = now >= self.refresh_at || settings.keeps_access_token && self.access_token.is_none();
+        match (is_due, &self.refresh_token) {
+            _ if now >= self.expires_at(settings) => Validity::Expired,
+            (true, Some(_)) => Validity::RefreshDue,
+            // Only a new login can replace the access token that upstream servers need.
+            (true, None) if settings.keeps_access_token => Validity::Expired,
+            (true, None) | (false, _) => Validity::Valid,
+        }
+    }
+
+    /// Returns the claims of the ID token, together with those from the UserInfo endpoint.
+    pub(crate) fn claims(&self) -> Claims {
+        let mut claims = self.id_token_claims();
+        claims.extend(serde_json::from_slice::<Claims>(&self.userinfo).unwrap_or_default());
+        claims
+    }
+
+    /// Returns the latest ID token in compact form.
+    pub(crate) fn id_token(&self) -> String {
+        self.id_token.iter().map(|part| URL_SAFE_NO_PAD.encode(part)).collect::<Vec<_>>().join(".")
+    }
+
+    fn id_token_claims(&self) -> Claims {
+        self.id_token.get(1).and_then(|payload| serde_json::from_slice(payload).ok()).unwrap_or_default()
+    }
+
+    fn store_tokens(&mut self, tokens: Tokens, settings: &Settings, now: u64) {
+        let Tokens { id_token, access_token, refresh_token, expires_in, userinfo } = tokens;
+        if let Some(token) = id_token {
+            self.id_token = token.split('.').map(decode_part).collect();
+        }
+        let claims = self.id_token_claims();
+        if let Some(mut userinfo) = userinfo {
+            userinfo
+                .retain(|name, value| !PROTOCOL_CLAIMS.contains(&&**name) && claims.get(name) != Some(value));
+            self.userinfo = Value::Object(userinfo).to_string().into_bytes();
+        }
+        self.refresh_token = refresh_token.or(self.refresh_token.take());
+        self.access_token = settings.keeps_access_token.then_some(access_token);
+        let of_id_token = || seconds(&claims, "exp")?.checked_sub(seconds(&claims, "iat")?);
+        let stated = expires_in.map(|lifetime| lifetime.as_secs()).filter(|seconds| *seconds > 0);
+        let lifetime = stated.or_else(of_id_token).unwrap_or(0).max(1);
+        self.refresh_at = now.saturating_add(lifetime - (lifetime / 10).min(REFRESH_MARGIN_MAX_SECONDS));
+    }
+}
+
+/// Decodes one of the three parts of a JWT; empty if it is not base64url.
+pub(crate) fn decode_part(part: &str) -> Vec<u8> {
+    URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).unwrap_or_default()
+}
+
+/// Returns a claim that is a time, in whole seconds since the Unix epoch.
+pub(crate) fn seconds(claims: &Claims, name: &str) -> Option<u64> {
+    Duration::try_from_secs_f64(claims.get(name)?.as_f64()?).ok().map(|time| time.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::seal::tests::settings;
+
+    fn id_token(claims: &Value) -> String {
+        format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string()))
+    }
+
+    fn tokens(refresh_token: Option<&str>) -> Tokens {
+        Tokens {
+            id_token: Some(id_token(
+                &json!({ "sub": "ann", "sid": "s", "iat": 7, "exp": 607, "name": "Ann" }),
+            )),
+            access_token: "access".to_owned(),
+            refresh_token: refresh_token.map(str::to_owned),
+            expires_in: Some(Duration::from_secs(100)),
+            userinfo: json!({ "sub": "bob", "name": "Ann", "groups": ["staff"] }).as_object().cloned(),
+        }
+    }
+
+    #[test]
+    fn a_session_is_refreshed_before_its_tokens_expire_and_ends_with_its_lifetime() {
+        use Validity::{Expired, RefreshDue, Valid};
+        for (refresh_token, keeps_access_token, now, expected) in [
+            (Some("r"), false, 1_089, Valid),
+            (Some("r"), false, 1_090, RefreshDue),
+            (Some("r"), false, 4_600, Expired),
+            (None, false, 4_599, Valid),
+            (None, true, 1_089, Valid),
+            (None, true, 1_090, Expired),
+        ] {
+            let settings = Settings { keeps_access_token, ..settings() };
+            let session = Session::new(String::new(), tokens(refresh_token), &settings, 1_000);
+            assert_eq!(session.validity(&settings, now), expected, "{refresh_token:?} at {now}");
+        }
+    }
+
+    #[test]
+    fn changed_settings_apply_to_existing_sessions_but_never_extend_them() {
+        let session = Session::new(String::new(), tokens(Some("r")), &settings(), 1_000);
+        let lasting = |seconds| Settings { session_lifetime: Duration::from_secs(seconds), ..settings() };
+        assert_eq!((session.expires_at(&lasting(60)), session.expires_at(&lasting(9_999))), (1_060, 4_600));
+        let passing = Settings { keeps_access_token: true, ..settings() };
+        assert_eq!(session.validity(&passing, 1_000), Validity::RefreshDue);
+    }
+
+    #[test]
+    fn userinfo_adds_claims_but_cannot_change_the_subject() {
+        let session = Session::new(String::new(), tokens(None), &settings(), 1_000);
+        assert_eq!(session.userinfo, br#"{"groups":["staff"]}"#);
+        assert_eq!(
+            (&session.claims()["sub"], &session.claims()["groups"]),
+            (&json!("ann"), &json!(["staff"]))
+        );
+        assert_eq!(Some(session.id_token()), tokens(None).id_token);
+    }
+
+    #[test]
+    fn a_refresh_keeps_what_the_provider_does_not_replace() {
+        let session = Session::new(String::new(), tokens(Some("r")), &settings(), 1_000);
+        let bare = Tokens { id_token: None, expires_in: None, userinfo: None, ..tokens(None) };
+        let refreshed = session.clone().refreshed(bare, &settings(), 2_000);
+        assert!(refreshed == Session { refresh_at: 2_570, refresh_count: 1, ..session });
+    }
+}
