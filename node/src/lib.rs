@@ -34,6 +34,7 @@ mod discovery;
     allow(unreachable_pub, reason = "the simulation exports these types")
 )]
 mod limits;
+mod oidc_sessions;
 mod restrictions;
 
 mod health;

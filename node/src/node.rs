@@ -44,6 +44,7 @@ use crate::{
     error::ApiError,
     host::{allocator, fd_limit},
     limits::FleetLimits,
+    oidc_sessions::OidcSessions,
     raft::{
         consistency, disk, elections, leader_status, membership,
         peer::Connector,
@@ -182,9 +183,9 @@ struct Node {
     /// Cancelled when the cluster has removed this node.
     removed: CancellationToken,
     upgrades: UpgradeState,
-    /// The task that exchanges the usage of cluster-wide rate and concurrency limits with other nodes. It outlives all
-    /// other tasks, because draining sessions still count towards those limits.
-    limits_task: JoinSet<()>,
+    /// The tasks that coordinate fleet-wide limits and OpenID Connect sessions with other nodes. They outlive all other
+    /// tasks, because the requests of a draining process still need them.
+    draining_tasks: JoinSet<()>,
 }
 
 impl Node {
@@ -207,9 +208,11 @@ impl Node {
         let secrets = Arc::new(DecryptedSecrets::new(credentials.clone(), security::PREFIX.into()));
         // The proxy polls the secrets' files until the process ends, and would report them as deleted.
         std::mem::forget(Arc::clone(&secrets));
+        let restrictions = Arc::new(Restrictions::new(proxy.clone()));
         let components = Components {
             limits: Arc::new(FleetLimits::new(shared_limits)),
-            restrictions: Arc::new(Restrictions::new(proxy.clone())),
+            oidc_sessions: Arc::new(OidcSessions::new(&proxy.oidc_sessions(), restrictions.clone())),
+            restrictions,
             applied_purges: watch::Sender::default(),
             audit_queue: Arc::default(),
             config,
@@ -240,7 +243,7 @@ impl Node {
             closing: CancellationToken::new(),
             removed: CancellationToken::new(),
             upgrades,
-            limits_task: JoinSet::new(),
+            draining_tasks: JoinSet::new(),
         }
     }
 
@@ -266,7 +269,7 @@ impl Node {
                     ended => break ended,
                 },
                 Some(ended) = self.tasks.join_next() => task_result(ended),
-                Some(ended) = self.limits_task.join_next() => ended.context("fleet-wide limits"),
+                Some(ended) = self.draining_tasks.join_next() => ended.context("fleet-wide limits or OIDC sessions"),
                 Some(ended) = next_member_task(&mut self.member_tasks) => self.handle_member_task_exit(task_result(ended)).await,
             };
             if let Err(err) = handled {
@@ -427,9 +430,11 @@ impl Node {
             "ticket keys",
             self.shared.ticket_keys.clone().run(desired.subscribe(), self.replica.subscribe()),
         );
-        self.limits_task = JoinSet::new();
+        self.draining_tasks = JoinSet::new();
         let connector = self.shared.membership.connector.clone();
-        self.limits_task.spawn(self.shared.limits.clone().run(connector, desired.subscribe()));
+        let (sessions, replica) = (self.shared.oidc_sessions.clone(), self.replica.subscribe());
+        self.draining_tasks.spawn(sessions.run(connector.clone(), desired.subscribe(), replica));
+        self.draining_tasks.spawn(self.shared.limits.clone().run(connector, desired.subscribe()));
         self.spawn(
             "served state",
             upgrade::state_sync::publish(self.shared.config.data_dir.clone(), desired.subscribe()),

@@ -1,4 +1,5 @@
-//! Bans, paused apps and apps in maintenance: state that all nodes share, but that is not in the Raft log.
+//! Bans, paused apps, apps in maintenance and OpenID Connect logouts: state that all nodes share, but that is not in the
+//! Raft log.
 //!
 //! Any node accepts a change, applies it to its proxy, saves it, and sends it to the other nodes. So changes need no
 //! leader, and no request waits for another node. [`map`] decides between conflicting changes.
@@ -10,6 +11,7 @@ use std::{
 };
 
 use flotilla_api::v1::{self, RestrictionDetails, RestrictionRun};
+use flotilla_oidc::Revocation;
 use flotilla_proxy::{Maintenance, Pause, Proxy, Suspension};
 use flotilla_raft_store::{Fleet, NodeId, Timestamp};
 use flotilla_spec::AppName;
@@ -31,7 +33,7 @@ use map::{Entry, Key, Map, Now, VersionVector};
 pub(crate) const BANS_MAX: usize = 200_000;
 /// Maximum number of replicated entries for client bans, paused apps and apps in maintenance, including expired and
 /// removed ones; see [`Map::truncate`].
-const ENTRIES_MAX: usize = 300_000;
+const ENTRIES_MAX: usize = 400_000;
 pub(crate) const BAN_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// This node's copy of the cluster's client bans, paused apps and apps in maintenance. It lives as long as the process.
@@ -204,6 +206,7 @@ impl Restrictions {
         self.versions.send_modify(|versions| versions.clone_from(map.versions()));
         self.publish_suspended(&map, now.monotonic);
         if !changed.is_empty() {
+            self.apply_logouts(&map, &changed, now.monotonic);
             self.update_bans(&map, changed, now.monotonic);
             self.changes.send_modify(|changes| *changes += 1);
         }
@@ -213,12 +216,22 @@ impl Restrictions {
         result
     }
 
+    fn apply_logouts(&self, map: &Map, changed: &[Key], now: u64) {
+        let revocation = |changed: &Key| {
+            let (Key::Logout(key), Some(entry)) = (changed, map.get(changed, now)) else { return None };
+            let lifetime = Duration::from_millis(entry.expires - now).min(BAN_DURATION_MAX);
+            Some(Revocation { key: *key, issued_until: entry.details.issued_until, lifetime })
+        };
+        let revocations: Vec<_> = changed.iter().filter_map(revocation).collect();
+        self.proxy.oidc_sessions().apply(revocations);
+    }
+
     fn update_bans(&self, map: &Map, changed: Vec<Key>, now: u64) {
         let change = |key: Key| {
             let expires = map.get(&key, now).map(|entry| self.instant_at(entry.expires, now));
             match key {
                 Key::Ban(ban) => Some((ban, expires)),
-                Key::Pause(_) | Key::Maintenance(_) => None,
+                Key::Pause(_) | Key::Maintenance(_) | Key::Logout(_) => None,
             }
         };
         let changes: Vec<_> = changed.into_iter().filter_map(change).collect();
@@ -239,7 +252,7 @@ impl Restrictions {
                         Some((self.instant_at(entry.expires, now), details));
                 }
                 Key::Maintenance(app) => apps.entry(Arc::clone(app)).or_default().maintenance = Some(details),
-                Key::Ban(_) => {}
+                Key::Ban(_) | Key::Logout(_) => {}
             }
         }
         let before = self.suspended.borrow().clone();

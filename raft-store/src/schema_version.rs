@@ -91,6 +91,7 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("upstream.host", None, SchemaVersion::V0_3),
     ("check.headers", None, SchemaVersion::V0_3),
     ("access.api_key", None, SchemaVersion::V0_3),
+    ("access.oidc", None, SchemaVersion::V0_3),
     ("access.inherit", None, SchemaVersion::V0_3),
     ("access.jwt.cookie", None, SchemaVersion::V0_3),
     ("access.jwt.require", None, SchemaVersion::V0_3),

@@ -10,7 +10,7 @@ const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 
 #[test]
 fn the_node_is_layered() {
-    let layers = "host config telemetry error security raft cluster cache_purges limits certificates balancer restrictions discovery agent coordinator health api explain standalone node";
+    let layers = "host config telemetry error security raft cluster cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health api explain standalone node";
     check("node/src", &layers.split(' ').collect::<Vec<_>>());
 }
 

@@ -20,6 +20,7 @@ mod sticky;
 
 pub use access::{
     AccessConfig, ApiKeyConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig,
+    OidcClientConfig, OidcConfig,
 };
 pub use compression::{CompressionConfig, ContentCoding};
 pub use error_page::ErrorPageConfig;

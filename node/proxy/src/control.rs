@@ -381,6 +381,7 @@ impl ControlState {
             app: &config.app,
             membership: &app.membership,
             signers: compiler.signers,
+            sessions: compiler.sessions,
             tasks: compiler.tasks,
             runtime: compiler.runtime,
         };

@@ -456,6 +456,7 @@ cells! {
     AuthMetrics {
         basic_denied: LocalCounter, basic_failed: LocalCounter, jwt_denied: LocalCounter, jwt_failed: LocalCounter, forward_denied: LocalCounter,
         forward_failed: LocalCounter, grpc_denied: LocalCounter, grpc_failed: LocalCounter, api_key_denied: LocalCounter,
+        oidc_denied: LocalCounter,
     }
 }
 
@@ -469,6 +470,7 @@ impl AuthMetrics {
             basic_denied: refused("basic", "denied"),
             basic_failed: refused("basic", "failed"),
             api_key_denied: refused("api_key", "denied"),
+            oidc_denied: refused("oidc", "denied"),
             jwt_denied: refused("jwt", "denied"),
             jwt_failed: refused("jwt", "failed"),
             forward_denied: refused("forward", "denied"),
@@ -647,6 +649,11 @@ pub(crate) fn set_memory_usage(used: u64, budget: u64, is_overloaded: bool) {
     gauge!("flotilla_memory_used_bytes").set(used);
     gauge!("flotilla_memory_budget_bytes").set(budget);
     gauge!("flotilla_overloaded").set(if is_overloaded { 1.0 } else { 0.0 });
+}
+
+/// Counts a login, a token refresh or a logout of an app's OpenID Connect client.
+pub(crate) fn count_oidc_event(app: &Arc<str>, event: &'static str) {
+    counter!("flotilla_oidc_events_total", "app" => app.clone(), "event" => event).increment(1);
 }
 
 /// Counts a failed attempt to fetch a JWKS.

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_oidc::SessionStore;
 use tokio::{
     runtime::{Handle, RuntimeMetrics},
     sync::{Notify, mpsc, oneshot, watch},
@@ -139,6 +140,7 @@ impl Drop for ProbeListener {
 
 struct Inner {
     caches: Arc<Caches>,
+    oidc_sessions: Arc<SessionStore>,
     shared: Arc<WorkerShared>,
     signers: Signers,
     ticket_keys: Arc<TicketKeyStore>,
@@ -243,6 +245,7 @@ impl Proxy {
         let inner = Arc::new(Inner {
             shared,
             caches,
+            oidc_sessions: Arc::default(),
             zone: config.zone,
             names_policy: config.names,
             resolver,
@@ -288,6 +291,11 @@ impl Proxy {
     /// Returns the handle through which the limits with fleet scope are shared with other proxies.
     pub fn shared_limits(&self) -> Arc<crate::shared_limits::SharedLimits> {
         Arc::clone(&self.state().shared_limits)
+    }
+
+    /// Returns the logouts and token refreshes of all OpenID Connect sessions, which a cluster shares between its nodes.
+    pub fn oidc_sessions(&self) -> Arc<SessionStore> {
+        Arc::clone(&self.0.oidc_sessions)
     }
 
     /// Returns the HTTP caches of all apps.
@@ -683,6 +691,7 @@ impl Inner {
             workers: self.commands.len(),
             strategies: &self.shared.strategies,
             signers: &self.signers,
+            sessions: &self.oidc_sessions,
             ticket_keys: Arc::clone(&self.ticket_keys),
             names: self.names_policy,
             zone: self.zone.as_deref(),

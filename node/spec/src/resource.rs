@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, fmt};
 
 use crate::{
     ANY_HOST, Access, ApiKey, AppSpec, Basic, Certificate, CertificateFiles, Check, ConsulService, ErrorPage,
-    ExtAuthz, Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Placement,
-    Pool, PoolLimits, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions,
-    UpstreamTls, ValueMatch, Wasm, claims,
+    ExtAuthz, Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Oidc,
+    Placement, Pool, PoolLimits, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls,
+    UpstreamOptions, UpstreamTls, ValueMatch, Wasm, claims,
 };
 
 mod settings;
@@ -333,7 +333,7 @@ impl<'a> Collector<'a> {
     }
 
     fn access(&mut self, access: &'a Access) {
-        let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, inherit: _ } =
+        let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit: _ } =
             access;
         if let Some(ApiKey { keys, header: _ }) = api_key {
             self.file("access.api_key.keys", keys, Usage::Credentials);
@@ -342,6 +342,7 @@ impl<'a> Collector<'a> {
             file.iter().for_each(|file| self.file("access.basic.file", file, Usage::Credentials));
         }
         jwt.iter().for_each(|jwt| self.jwt(jwt));
+        oidc.iter().filter(|oidc| !oidc.issuer.is_empty()).for_each(|oidc| self.oidc(oidc));
         if let Some(ForwardAuth { targets, path: _, copy: _, timeout: _, tls }) = forward {
             self.targets("access.forward.targets", targets);
             self.upstream_tls("access.forward.tls", tls.as_ref());
@@ -368,15 +369,32 @@ impl<'a> Collector<'a> {
             require: _,
             timeout: _,
         } = jwt;
-        match ["http://", "https://"].iter().find_map(|scheme| jwks.strip_prefix(scheme)) {
-            Some(rest) => {
-                let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-                let server = authority.rsplit_once('@').map_or(authority, |(_, server)| server);
-                self.add("access.jwt.jwks", Resource::Address(host_of(server)));
-            }
+        match host_of_url(jwks) {
+            Some(host) => self.add("access.jwt.jwks", Resource::Address(host)),
             None => self.file("access.jwt.jwks", jwks, Usage::Credentials),
         }
         self.trust_anchor("access.jwt.ca", ca.as_deref());
+    }
+
+    fn oidc(&mut self, oidc: &'a Oidc) {
+        let Oidc {
+            issuer,
+            client_id: _,
+            client_secret,
+            ca,
+            scopes: _,
+            params: _,
+            path: _,
+            session_lifetime: _,
+            logout_redirect: _,
+            userinfo: _,
+            require: _,
+            headers: _,
+        } = oidc;
+        self.add("access.oidc.issuer", Resource::Address(host_of_url(issuer).unwrap_or(issuer)));
+        // The secret is sent to a server that the app's owner chooses, who can therefore read it.
+        self.file("access.oidc.client_secret", client_secret, Usage::Content);
+        self.trust_anchor("access.oidc.ca", ca.as_deref());
     }
 
     fn route(&mut self, route: &'a Route) {
@@ -550,6 +568,13 @@ fn without_port(text: &str) -> &str {
 /// Returns the host part of a server address of the form `host`, `host:port` or `[address]:port`.
 fn host_of(server: &str) -> &str {
     without_port(server).trim_matches(['[', ']'])
+}
+
+/// Returns the host of an `http` or `https` URL; `None` for any other text.
+fn host_of_url(url: &str) -> Option<&str> {
+    let rest = ["http://", "https://"].iter().find_map(|scheme| url.strip_prefix(scheme))?;
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    Some(host_of(authority.rsplit_once('@').map_or(authority, |(_, server)| server)))
 }
 
 impl fmt::Display for Resource<'_> {

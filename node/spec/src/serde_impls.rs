@@ -88,6 +88,7 @@ fn deserialize_numbers_as_strings<'de, D: Deserializer<'de>, V: Visitor<'de>>(
 always_a_table!(
     Access,
     ApiKey,
+    Oidc,
     Cache,
     Cors,
     Compression,
@@ -180,7 +181,11 @@ table!(Filter {
 table!(Log { ; format, output, fields, headers, sample, query } _this => Self::default());
 table!(Trace { ; sample } _this => Self::default());
 table!(Metrics { ; detail } _this => Self::default());
-table!(Access { ; allow, deny, basic, jwt, forward, ext_authz, signer, api_key, inherit } _this => Self::default());
+table!(Access { ; allow, deny, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit } _this => Self::default());
+table!(Oidc {
+    ; issuer, client_id, client_secret, ca, scopes, params, path, session_lifetime: DurationText, logout_redirect, userinfo,
+    require, headers
+} _this => Self::default());
 table!(ApiKey { keys; header } _this => Self::default());
 table!(Cache {
     ; max_object_size: SizeText, default_ttl: DurationText, heuristic_max: DurationText, stale_if_unreachable: DurationText,

@@ -13,6 +13,7 @@ mod findings;
 mod fleet_limits;
 mod listen;
 mod log;
+mod oidc;
 mod placeholder;
 mod probe;
 mod resilience;

@@ -25,6 +25,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         .map(|(path, peer, _)| {
             format!("`{path}` accepts any certificate: an on-path attacker can impersonate {peer} and read all traffic")
         })
+        .chain(unencrypted_issuers(spec))
         .chain(exempt_routes(spec))
         .chain(routes_without_head(spec))
         .chain(bypassed_splits(spec))
@@ -33,6 +34,15 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         .chain(unreachable_routes::warnings(&spec.route))
         .chain(unauthenticated_ports(spec))
         .collect()
+}
+
+/// Warns about OpenID providers that are reached without TLS.
+fn unencrypted_issuers(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let is_unencrypted =
+        |access: &Access| access.oidc.as_ref().is_some_and(|oidc| oidc.issuer.starts_with("http:"));
+    spec.access_tables().filter(move |(_, access)| is_unencrypted(access)).map(|(path, _)| {
+        format!("`{path}.oidc.issuer` does not use HTTPS: an on-path attacker can sign in as any user")
+    })
 }
 
 /// Warns about the routes that are exempt from the app's access control settings (`access`).

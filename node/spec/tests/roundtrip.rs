@@ -492,6 +492,7 @@ fn access() -> impl Strategy<Value = Access> {
             ext_authz,
             signer,
             api_key: None,
+            oidc: None,
             inherit: true,
         },
     )

@@ -136,7 +136,7 @@ pub(crate) fn translate(
         log: app.log.as_ref().map(|log| log::translate(log, settings)),
         trace: app.trace.clone(),
         metrics: app.metrics.detail,
-        access: access::access(&app.access, settings, None),
+        access: access::access(app, &app.access, settings, None),
     }
 }
 

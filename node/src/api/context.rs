@@ -65,6 +65,7 @@ pub(crate) struct Components {
     pub(crate) traffic: Arc<TrafficHistory>,
     pub(crate) exporter: Exporter,
     pub(crate) restrictions: Arc<Restrictions>,
+    pub(crate) oidc_sessions: Arc<crate::oidc_sessions::OidcSessions>,
     pub(crate) applied_purges: crate::cache_purges::AppliedPurges,
     pub(crate) audit_queue: Arc<AuditQueue>,
 }

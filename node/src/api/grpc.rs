@@ -5,7 +5,8 @@ use std::time::Duration;
 use flotilla_api::v1::{
     cache_server::CacheServer, certificates_server::CertificatesServer, cluster_server::ClusterServer,
     fleet_health_server::FleetHealthServer, fleet_server::FleetServer, limits_server::LimitsServer,
-    peer_cache_server::PeerCacheServer, peer_limits_server::PeerLimitsServer, peer_server::PeerServer,
+    peer_cache_server::PeerCacheServer, peer_limits_server::PeerLimitsServer,
+    peer_oidc_server::PeerOidcServer, peer_server::PeerServer,
     restrictions_peer_server::RestrictionsPeerServer, restrictions_server::RestrictionsServer,
     teams_server::TeamsServer, ticket_keys_server::TicketKeysServer,
 };
@@ -39,6 +40,7 @@ mod logs;
 mod modules;
 pub(crate) mod node_lookup;
 mod nodes;
+mod oidc;
 mod peers;
 mod recover;
 mod restore;
@@ -113,6 +115,7 @@ pub(crate) async fn serve(
         .add_service(limits)
         .add_service(peers)
         .add_service(PeerCacheServer::new(peers::Service { shared: shared.clone() }))
+        .add_service(PeerOidcServer::new(peers::Service { shared: shared.clone() }))
         .add_service(TicketKeysServer::new(peers::Service { shared: shared.clone() }))
         .add_service(restrictions)
         .add_service(HealthServer::new(health::Service { shared: shared.clone() }))

@@ -1,4 +1,4 @@
-//! The replicated map of bans, pauses and maintenance. Performs no I/O.
+//! The replicated map of bans, pauses, maintenance and OpenID Connect logouts. Performs no I/O.
 //!
 //! The last writer wins, by a hybrid logical clock (Kulkarni et al., 2014): a write overrides everything that its node
 //! has received, whatever the wall clocks say. A removal is an entry that has already expired. An entry is kept for as
@@ -10,6 +10,7 @@
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use flotilla_api::v1::{RestrictionDetails, RestrictionEntry, RestrictionRun, restriction_entry::Kind};
+use flotilla_oidc::Digest;
 use flotilla_proxy::BanKey;
 
 /// The expiry time that marks a ban, app pause or maintenance entry as lasting until it is explicitly removed.
@@ -25,12 +26,15 @@ const COUNTER_MAX: u64 = 1 << 62;
 /// up to which a node has received all of its entries.
 pub(crate) type VersionVector = BTreeMap<u64, u64>;
 
-/// The key of a traffic restriction: an app's pause, an app's maintenance mode, or a client ban. Bans sort last.
+/// The key of a traffic restriction: an app's pause, an app's maintenance mode, a client ban, or a logout. They sort in
+/// this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     Pause(Arc<str>),
     Maintenance(Arc<str>),
     Ban(BanKey),
+    /// The OpenID Connect sessions that a logout has ended.
+    Logout(Digest),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -75,7 +79,7 @@ impl Key {
     pub(crate) fn ban(&self) -> Option<&BanKey> {
         match self {
             Key::Ban(ban) => Some(ban),
-            Key::Pause(_) | Key::Maintenance(_) => None,
+            Key::Pause(_) | Key::Maintenance(_) | Key::Logout(_) => None,
         }
     }
 
@@ -84,6 +88,7 @@ impl Key {
         match self {
             Key::Pause(app) | Key::Maintenance(app) => Some(app),
             Key::Ban(ban) => ban.app.as_ref(),
+            Key::Logout(_) => None,
         }
     }
 }
@@ -127,7 +132,8 @@ impl Map {
     /// Returns the app pauses and maintenance periods that are in effect, without iterating over the client bans in the
     /// same map.
     pub(crate) fn suspensions(&self, now: u64) -> impl Iterator<Item = (&Key, &Entry)> {
-        let entries = self.entries.iter().take_while(|(key, _)| !matches!(key, Key::Ban(_)));
+        let entries =
+            self.entries.iter().take_while(|(key, _)| matches!(key, Key::Pause(_) | Key::Maintenance(_)));
         entries.filter(move |(_, entry)| entry.is_active(now))
     }
 
@@ -312,15 +318,17 @@ fn remaining(until: u64, now: u64) -> u64 {
 }
 
 fn entry_to_pb(key: &Key, entry: &Entry, now: u64) -> RestrictionEntry {
-    let (kind, network) = match key {
-        Key::Pause(_) => (Kind::Pause, String::new()),
-        Key::Maintenance(_) => (Kind::Maintenance, String::new()),
-        Key::Ban(ban) => (Kind::Ban, ban.network.to_string()),
+    let (kind, network, sessions) = match key {
+        Key::Pause(_) => (Kind::Pause, String::new(), Vec::new()),
+        Key::Maintenance(_) => (Kind::Maintenance, String::new(), Vec::new()),
+        Key::Ban(ban) => (Kind::Ban, ban.network.to_string(), Vec::new()),
+        Key::Logout(digest) => (Kind::Logout, String::new(), digest.0.to_be_bytes().into()),
     };
     RestrictionEntry {
         kind: kind.into(),
         app: key.app().map(ToString::to_string).unwrap_or_default(),
         network,
+        sessions,
         counter: entry.version.counter,
         remaining_ms: remaining(entry.expires, now),
         retain_ms: remaining(entry.retain_until, now),
@@ -335,6 +343,7 @@ fn key_from_pb(entry: &RestrictionEntry) -> Option<Key> {
         Kind::Ban => Some(Key::Ban(BanKey { app, network: entry.network.parse().ok()? })),
         Kind::Pause => app.map(Key::Pause),
         Kind::Maintenance => app.map(Key::Maintenance),
+        Kind::Logout => Some(Key::Logout(Digest(u128::from_be_bytes(entry.sessions[..].try_into().ok()?)))),
     }
 }
 

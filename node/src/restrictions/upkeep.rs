@@ -186,6 +186,7 @@ fn record_metrics(transaction: &Transaction<'_>) {
             Key::Ban(_) => manual += 1,
             Key::Pause(_) => paused += 1,
             Key::Maintenance(_) => maintenance += 1,
+            Key::Logout(_) => {}
         }
     }
     gauge!("flotilla_bans", "source" => "manual").set(manual);

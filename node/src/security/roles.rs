@@ -130,6 +130,8 @@ pub(crate) fn permission_for(method: Method) -> Permission {
         | Method::PeerLimitsExchange
         | Method::PeerCacheCountPurges
         | Method::PeerCacheAwaitPurges
+        | Method::PeerOidcClaimRefresh
+        | Method::PeerOidcPublishRefresh
         | Method::PeerBalance
         | Method::PeerIdentify
         | Method::PeerRefused => Permission::Member,

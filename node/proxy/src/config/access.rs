@@ -6,6 +6,8 @@ use ipnet::IpNet;
 
 pub use flotilla_spec::JwtAlgorithm;
 
+use super::StickyKey;
+
 /// Access control for an app: rules for client addresses, and authentication of HTTP requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessConfig {
@@ -27,19 +29,60 @@ pub struct AccessConfig {
     pub signer: Option<String>,
     /// Authentication by a static key in a request header.
     pub api_key: Option<ApiKeyConfig>,
+    /// Single sign-on with OpenID Connect. It runs before the other authentication methods.
+    pub oidc: Option<OidcConfig>,
 }
 
 impl AccessConfig {
     /// Whether the access settings include anything besides the IP allow and deny lists, such as authentication.
     pub(crate) fn has_auth(&self) -> bool {
-        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer, api_key } = self;
+        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer, api_key, oidc } = self;
         basic.is_some()
             || jwt.is_some()
             || forward.is_some()
             || grpc.is_some()
             || signer.is_some()
             || api_key.is_some()
+            || oidc.is_some()
     }
+}
+
+/// Single sign-on with OpenID Connect: the client that signs users in, and the rules for those users.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OidcConfig {
+    pub client: OidcClientConfig,
+    /// Claims that a signed-in user must have, each with its accepted values, of which one must match.
+    pub require: BTreeMap<String, Vec<String>>,
+    /// Request headers that pass the signed-in user to the target, by their lower-case names. Values may contain
+    /// `{claim.NAME}`, `{access_token}` and `{id_token}`.
+    pub headers: BTreeMap<String, String>,
+}
+
+/// An OpenID Connect client. Within one app, clients with the same `path` must be equal, and share their sessions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OidcClientConfig {
+    /// The OpenID provider's issuer URL, exactly as it appears in the provider's discovery document.
+    pub issuer: String,
+    pub client_id: String,
+    /// The file that holds the OAuth client secret.
+    pub client_secret: PathBuf,
+    /// PEM file of the CAs that are trusted for the OpenID provider; `None` = the system's trust store.
+    pub ca: Option<PathBuf>,
+    /// The OAuth scopes to request. `openid` is always requested.
+    pub scopes: Vec<String>,
+    /// Additional query parameters of the authorization request, such as `prompt`.
+    pub params: BTreeMap<String, String>,
+    /// The URL path below which the proxy serves the login, callback and logout endpoints, such as `/oauth2`.
+    pub path: String,
+    /// The longest time from a login to the end of its session, however often the tokens are refreshed.
+    pub session_lifetime: Duration,
+    /// The URL path to which the browser returns after a logout; `None` leaves it on the provider's page.
+    pub logout_redirect: Option<String>,
+    /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
+    pub uses_userinfo: bool,
+    /// The key that encrypts session cookies, together with the client secret. Proxies that share both accept each
+    /// other's sessions.
+    pub key: StickyKey,
 }
 
 /// Authentication by a static key in a request header.

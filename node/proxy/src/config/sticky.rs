@@ -25,7 +25,8 @@ impl StickyKey {
         self.0.store(Arc::new(tag.as_ref().try_into().expect("SHA-256 has 32 bytes")));
     }
 
-    pub(crate) fn current(&self) -> [u8; 32] {
+    /// Returns the bytes of the current cookie key.
+    pub fn current(&self) -> [u8; 32] {
         **self.0.load()
     }
 }

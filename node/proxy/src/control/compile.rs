@@ -56,6 +56,7 @@ pub(crate) struct Compiler<'a> {
     pub(crate) workers: usize,
     pub(crate) strategies: &'a Strategies,
     pub(crate) signers: &'a Signers,
+    pub(crate) sessions: &'a Arc<flotilla_oidc::SessionStore>,
     pub(crate) ticket_keys: Arc<TicketKeyStore>,
     pub(crate) names: NamesPolicy,
     /// Zone in which this proxy runs.

@@ -82,7 +82,10 @@ fn compiler<'a>(
     let signers = &NO_SIGNERS;
     static CACHES: std::sync::LazyLock<crate::Caches> =
         std::sync::LazyLock::new(|| crate::Caches::new(None, None));
+    static SESSIONS: std::sync::LazyLock<Arc<flotilla_oidc::SessionStore>> =
+        std::sync::LazyLock::new(Arc::default);
     Compiler {
+        sessions: &SESSIONS,
         caches: &CACHES,
         workers: 1,
         strategies,

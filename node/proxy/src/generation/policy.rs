@@ -11,7 +11,7 @@ use crate::{
         RoutePolicy, Timeouts,
     },
     http::{
-        auth::{Auth, AuthContext, AuthPools},
+        auth::{Auth, AuthContext, AuthPools, Logins},
         cors::Cors,
         route::PathConsumers,
     },
@@ -36,12 +36,15 @@ pub(crate) struct Policy {
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
     /// The auth providers that check a request: first the app's, then the route's.
     pub(crate) auth: Vec<(Arc<Auth>, AuthPools)>,
+    /// Whether the access phase has work for the request: auth providers, WebAssembly filters, or an OpenID Connect
+    /// login anywhere in the app, whose endpoints and cookies concern all routes.
+    pub(crate) needs_access_phase: bool,
     /// Maximum size of a request body, in bytes; 0 = no limit.
     pub(crate) max_body_bytes: u64,
     pub(crate) buffers_requests: bool,
     /// The indexes of the app's WebAssembly filters that apply to the request, in ascending order.
     pub(crate) filters: Vec<usize>,
-    /// Headers that forward auth sets on other routes of the app. Upstream targets trust these headers, so clients must
+    /// Headers that forward auth or a login sets on other routes of the app. Upstream targets trust these headers, so clients must
     /// not be able to supply them on this route.
     pub(crate) foreign_auth_headers: Vec<String>,
     /// Whether the request path is used only for route matching, or also by an authorization service, a WebAssembly
@@ -62,6 +65,8 @@ pub(crate) struct Policies {
     /// The request policy (such as access rules, rate limits and auth) of each route, by route index, with `None` where
     /// the app's policy applies. Empty if no route has its own.
     routes: Vec<Option<Box<Policy>>>,
+    /// The OpenID Connect clients of the app and its routes, if there are any.
+    pub(crate) logins: Option<Logins>,
     /// Whether the app or any route has a CORS policy.
     pub(crate) has_cors: bool,
     /// The app's HTTP cache, if caching is enabled for the app or any of its routes.
@@ -127,13 +132,15 @@ impl Policies {
             app_cache,
             state: PolicyState::default(),
         };
-        let app = Policy {
+        let logins = context.map(|context| Logins::compile(config, context)).transpose()?.flatten();
+        let mut app = Policy {
             address_rules: address_rules(&config.access)
                 .filter(|_| !has_connection_wide_access(config, routes))
                 .into_iter()
                 .collect(),
             rate_limits: config.limits.rates().map(|rate| builder.rate_limiter("", rate)).collect(),
             auth: builder.auth(&config.access)?.into_iter().collect(),
+            needs_access_phase: false,
             max_body_bytes: config.limits.max_body_bytes,
             buffers_requests: config.limits.buffers_requests,
             filters: filter_indexes(config, None),
@@ -150,9 +157,13 @@ impl Policies {
             let policy = own.as_deref().map(|own| builder.route(name, own, &app).map(Box::new));
             policy.transpose().map_err(|error| format!("route `{name}`: {error}"))
         };
-        let routes: Vec<_> = routes.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
+        let mut routes: Vec<_> = routes.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
+        for policy in routes.iter_mut().flatten().map(Box::as_mut).chain([&mut app]) {
+            policy.needs_access_phase =
+                logins.is_some() || !policy.auth.is_empty() || !policy.filters.is_empty();
+        }
         let has_cors = app.cors.is_some() || routes.iter().flatten().any(|policy| policy.cors.is_some());
-        Ok((Policies { app, routes, has_cors, app_cache: builder.app_cache }, builder.state))
+        Ok((Policies { app, routes, logins, has_cors, app_cache: builder.app_cache }, builder.state))
     }
 
     /// Returns the request policy of the route at the given index, or the app's policy if the index is `None`.
@@ -226,6 +237,7 @@ impl Builder<'_> {
             address_rules: rules,
             rate_limits: own_limits.chain(app.rate_limits.iter().cloned()).collect(),
             auth,
+            needs_access_phase: false,
             max_body_bytes: max_body_bytes.unwrap_or(app.max_body_bytes),
             buffers_requests: buffers_requests.unwrap_or(app.buffers_requests),
             filters: filter_indexes(self.config, filters.as_deref()),
@@ -299,10 +311,11 @@ fn access_in_effect<'a>(
     inherited.into_iter().chain(own.map(|own| &own.access))
 }
 
-/// Returns the names of the request headers that forward auth sets. Headers that carry the client's own credentials are
+/// Returns the names of the request headers that forward auth or a login sets. Headers that carry the client's own credentials are
 /// omitted, because the target or another auth provider verifies them.
 fn copied_headers(access: &AccessConfig) -> impl Iterator<Item = &str> {
-    let names = access.forward.iter().flat_map(|forward| &forward.copy).map(String::as_str);
+    let of_login = access.oidc.iter().flat_map(|oidc| oidc.headers.keys());
+    let names = access.forward.iter().flat_map(|forward| &forward.copy).chain(of_login).map(String::as_str);
     names.filter(|name| !matches!(*name, "authorization" | "cookie"))
 }
 

@@ -1,4 +1,4 @@
-//! Request authentication and authorization: Basic auth, API keys, JWT, forward auth and `ext_authz`, as well as request signing.
+//! Request authentication and authorization: OpenID Connect, Basic auth, API keys, JWT, forward auth and `ext_authz`, as well as request signing.
 //!
 //! All checks fail closed: if a client cannot be verified in time, it receives a 503, and no part of its request is
 //! forwarded. An app without auth pays one comparison per request.
@@ -34,8 +34,10 @@ mod claims;
 mod ext_authz;
 mod forward;
 mod header_mutation;
+mod http_client;
 mod jwks;
 mod jwt;
+mod oidc;
 mod query;
 mod sign;
 mod subrequest;
@@ -45,6 +47,7 @@ pub use sign::{Sign, Signers, UnsignedRequest};
 pub(crate) use api_key::validate_api_keys;
 pub(crate) use basic::validate_passwords;
 pub(crate) use jwks::validate_key_set;
+pub(crate) use oidc::{LoginRule, Logins, load_client_secret};
 
 pub(super) use claims::Claims;
 pub(super) use header_mutation::HeaderMutations;
@@ -60,6 +63,7 @@ use jwt::JwtError;
 pub(crate) struct Auth {
     app: Arc<str>,
     config: AccessConfig,
+    login_rule: Option<LoginRule>,
     basic: Option<BasicAuth>,
     api_key: Option<ApiKeyAuth>,
     jwt: Option<JwtAuth>,
@@ -88,6 +92,7 @@ pub(crate) struct AuthContext<'a> {
     pub(crate) app: &'a Arc<str>,
     pub(crate) membership: &'a Arc<Membership>,
     pub(crate) signers: &'a Signers,
+    pub(crate) sessions: &'a Arc<flotilla_oidc::SessionStore>,
     pub(crate) tasks: &'a TaskTracker,
     pub(crate) runtime: &'a tokio::runtime::Handle,
 }
@@ -119,7 +124,7 @@ impl Auth {
         if !config.has_auth() {
             return Ok(None);
         }
-        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc: _, signer, api_key } = config;
+        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc: _, signer, api_key, oidc } = config;
         if let Some(previous) = previous.filter(|previous| previous.has_config(config)) {
             // A file may have changed since. Reload it now, so that no generation is prepared that would fail to load
             // after a restart.
@@ -144,6 +149,7 @@ impl Auth {
         };
         Ok(Some(Arc::new(Auth {
             app: Arc::clone(context.app),
+            login_rule: oidc.as_ref().map(LoginRule::compile).transpose()?,
             basic: basic.as_ref().map(BasicAuth::compile).transpose()?,
             api_key: api_key.as_ref().map(ApiKeyAuth::compile).transpose()?,
             jwt: jwt.as_ref().map(|jwt| JwtAuth::start(jwt, context)).transpose()?,
@@ -157,6 +163,11 @@ impl Auth {
     /// lists.
     pub(crate) fn has_config(&self, config: &AccessConfig) -> bool {
         self.config == without_address_rules(config)
+    }
+
+    /// Returns the rule for users of an OpenID Connect login, which is checked before [`Auth::check_access`] runs.
+    pub(super) fn login_rule(&self) -> Option<&LoginRule> {
+        self.login_rule.as_ref()
     }
 
     /// Whether there are files that [`Auth::refresh`] has to poll for changes.
@@ -299,7 +310,8 @@ impl JwtAuth {
             let claims = Claims::of_verified(token);
             if !claims.satisfy(&self.config.require) {
                 metrics.jwt_denied.inc();
-                return Err(insufficient_claims());
+                // RFC 6750 §3.1.
+                return Err(forbidden("WWW-Authenticate: Bearer error=\"insufficient_scope\"\r\n"));
             }
             first.get_or_insert(claims);
         }
@@ -368,10 +380,10 @@ fn reject_token(reason: JwtError, metrics: &AuthMetrics) -> ProxyError {
     ))
 }
 
-/// Builds the 403 response for a valid JWT that lacks a required claim (RFC 6750 §3.1).
-fn insufficient_claims() -> ProxyError {
-    let header_lines =
-        format!("WWW-Authenticate: Bearer error=\"insufficient_scope\"\r\n{CONTENT_TYPE_TEXT}");
+/// Builds the 403 for an authenticated client that lacks a required claim. `challenge` is a complete `WWW-Authenticate`
+/// header line, or empty.
+pub(super) fn forbidden(challenge: &str) -> ProxyError {
+    let header_lines = format!("{challenge}{CONTENT_TYPE_TEXT}");
     ProxyError::from_response(LocalResponse {
         status: 403,
         header_lines: header_lines.into_bytes(),
@@ -380,7 +392,7 @@ fn insufficient_claims() -> ProxyError {
 }
 
 /// The current time in seconds since the Unix epoch.
-fn unix_time() -> f64 {
+pub(super) fn unix_time() -> f64 {
     #[allow(clippy::disallowed_methods, reason = "tokens expire at a wall-clock time")]
     let now = std::time::SystemTime::now();
     now.duration_since(std::time::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
@@ -396,7 +408,7 @@ const UNAUTHORIZED_BODY: &[u8] = b"missing, invalid or insufficient credentials\
 const CONTENT_TYPE_TEXT: &str = "Content-Type: text/plain\r\n";
 
 /// Builds a 401 response. `challenge` is a complete `WWW-Authenticate` header line.
-fn unauthorized(challenge: &str) -> ProxyError {
+pub(super) fn unauthorized(challenge: &str) -> ProxyError {
     let header_lines = format!("{challenge}{CONTENT_TYPE_TEXT}").into_bytes();
     ProxyError::from_response(LocalResponse {
         status: 401,
@@ -406,7 +418,7 @@ fn unauthorized(challenge: &str) -> ProxyError {
 }
 
 /// Returns the `WWW-Authenticate` challenge of a 401 or 403 response built by [`unauthorized`] or
-/// [`insufficient_claims`]; `None` for any other response.
+/// [`forbidden`]; `None` for any other response.
 pub(super) fn challenge_of(response: &LocalResponse) -> Option<&[u8]> {
     let is_own = matches!(response.status, 401 | 403) && response.body == UNAUTHORIZED_BODY;
     response.header_lines.strip_suffix(CONTENT_TYPE_TEXT.as_bytes()).filter(|_| is_own)
@@ -442,7 +454,7 @@ fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Dura
 }
 
 /// Waits at most `timeout` for an auth check to finish. Returns `None` if it timed out.
-async fn with_timeout<C: Downstream, F: Future>(
+pub(super) async fn with_timeout<C: Downstream, F: Future>(
     connection: &mut Connection<C>,
     timeout: Duration,
     check: F,

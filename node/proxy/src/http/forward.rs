@@ -17,6 +17,7 @@ use self::{
     buffer::{Reservation, buffer_body},
     cache::CacheExchange,
     downstream::DownstreamBody,
+    login::SessionCookies,
     rate_limit::{RateLimitHeaders, limit_rate, wait_for_rate_limits},
     respond::{
         ResponseKind, response_filters, response_headers, send_local_response, stream_body, switch_protocols,
@@ -54,6 +55,7 @@ mod admit;
 mod buffer;
 mod cache;
 mod downstream;
+mod login;
 pub(crate) mod phases;
 mod rate_limit;
 mod respond;
@@ -74,20 +76,21 @@ pub(crate) struct RequestBuffers {
     response_writer: MessageWriter,
     /// Response headers set by an external authorization service.
     pub(super) auth_headers: HeaderMutations,
-    /// The per-request state for CORS, JWT authentication, request buffering and `RateLimit` headers; `None` unless one of them needs it.
+    /// The per-request state for CORS, authentication, request buffering and `RateLimit` headers; `None` unless one of them needs it.
     pub(super) policy_state: Option<Box<RequestPolicyState>>,
 }
 
-/// The per-request state of CORS, JWT authentication, request buffering and `RateLimit` headers.
+/// The per-request state of CORS, authentication, request buffering and `RateLimit` headers.
 #[derive(Default)]
 pub(super) struct RequestPolicyState {
     /// The request's `Origin` header, as the client sent it.
     origin: Option<Box<[u8]>>,
-    /// The claims of the request's verified JWT.
+    /// The claims of the request's verified JWT, or else of its OpenID Connect session.
     pub(super) claims: Option<Claims>,
     /// The reservation that the buffered request body holds in the worker's memory budget.
     body_memory: Option<Reservation>,
     rate_limit_headers: RateLimitHeaders,
+    session_cookies: SessionCookies,
 }
 
 impl Recycle for RequestBuffers {
@@ -317,7 +320,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         {
             Box::pin(wait_for_rate_limits(connection, exchange, bufs, pending)).await?;
         }
-        if exchange.checks_credentials() {
+        if exchange.policy().needs_access_phase || exchange.worker_config.local.layers.is_some() {
             Box::pin(authorize(connection, exchange, bufs)).await?;
         }
         // Buffer the request body.

@@ -293,12 +293,31 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
                 "flotilla_access_refused_total",
                 &[
                     APP,
-                    ("guard", &["basic", "api_key", "jwt", "forward", "ext_authz"]),
+                    ("guard", &["basic", "api_key", "jwt", "oidc", "forward", "ext_authz"]),
                     ("reason", &["denied", "failed"]),
                 ],
                 "Requests rejected by authentication or authorization; `failed` means that the check could not be completed in time",
             ),
             counter("flotilla_access_keys_failed_total", &[APP], "Failed attempts to fetch a JWKS"),
+            counter(
+                "flotilla_oidc_events_total",
+                &[
+                    APP,
+                    (
+                        "event",
+                        &[
+                            "login",
+                            "login_failed",
+                            "refresh",
+                            "refresh_rejected",
+                            "refresh_failed",
+                            "logout",
+                            "logout_failed",
+                        ],
+                    ),
+                ],
+                "OpenID Connect logins, token refreshes and logouts; a rejected refresh ends its session, and a failed one does not",
+            ),
             counter("flotilla_rate_limited_total", &[APP], "Requests rejected by a rate limit"),
             gauge("flotilla_requests_pending", &[APP], "Requests and sessions queued at a concurrency limit"),
             counter("flotilla_limit_hits_total", &[("limit", &LIMITS)], "Times that a limit was reached"),

@@ -9,11 +9,12 @@ use super::references::is_reference;
 const REDACTED: &str = "***";
 /// Spec fields whose values may be credentials, because they are sent to other programs or compared with their input.
 /// All nested values are redacted, except lists of header names.
-const OPAQUE: [&str; 11] = [
+const OPAQUE: [&str; 12] = [
     "headers",
     "request_headers",
     "response_headers",
     "query",
+    "params",
     "expr",
     "config",
     "vm_config",

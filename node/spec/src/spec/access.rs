@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{AppSpec, Target, UpstreamTls, units};
+use crate::{AppSpec, Oidc, Target, UpstreamTls, units};
 
 /// Access control for an app or a route: by client address, and by the credentials of HTTP requests.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -30,6 +30,7 @@ pub struct Access {
     /// forwarded.
     pub signer: Option<String>,
     pub api_key: Option<ApiKey>,
+    pub oidc: Option<Oidc>,
     /// Whether a route's access control rules apply in addition to the app's, rather than replacing them. Used only on
     /// routes.
     pub inherit: bool,
@@ -63,6 +64,7 @@ impl Default for Access {
             ext_authz: None,
             signer: None,
             api_key: None,
+            oidc: None,
             inherit: true,
         }
     }

@@ -37,7 +37,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 }
 
 fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
-    let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, inherit: _ } = access;
+    let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit: _ } =
+        access;
     let has_tcp = spec.listen.iter().any(|listen| listen.protocol != Protocol::Http);
     for (name, is_set) in [
         ("basic", basic.is_some()),
@@ -46,6 +47,7 @@ fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
         ("ext_authz", ext_authz.is_some()),
         ("signer", signer.is_some()),
         ("api_key", api_key.is_some()),
+        ("oidc", oidc.is_some()),
     ] {
         if is_set && has_tcp {
             let message = "this setting applies only to HTTP requests, so clients of this app's non-HTTP port would bypass it";
@@ -57,6 +59,9 @@ fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
     }
     if let Some(jwt) = jwt {
         self::jwt(jwt, findings);
+    }
+    if let Some(oidc) = oidc {
+        super::oidc::validate(oidc, spec, findings);
     }
     if let Some(ApiKey { keys, header }) = api_key {
         if keys.is_empty() {

@@ -4,8 +4,8 @@
 
 use super::{Findings, Violation};
 use crate::{
-    AppSpec, CLAIM_PLACEHOLDER_PREFIX, CLIENT_CERT_PLACEHOLDERS, CONNECTION_PLACEHOLDERS, HeaderEdits,
-    REQUEST_PLACEHOLDERS, decode::similarity, diagnostic::UNKNOWN_NAME,
+    Access, AppSpec, CLAIM_PLACEHOLDER_PREFIX, CLIENT_CERT_PLACEHOLDERS, CONNECTION_PLACEHOLDERS,
+    HeaderEdits, REQUEST_PLACEHOLDERS, decode::similarity, diagnostic::UNKNOWN_NAME,
 };
 
 /// Maps the placeholders allowed in the spec's header values, such as `{request_id}`, to the equivalent variable names
@@ -59,15 +59,17 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         ("response_headers.set".to_owned(), &all.set, TextContext::ResponseHeader),
         ("response_headers.add".to_owned(), &all.add, TextContext::ResponseHeader),
     ];
-    let has_jwt = spec.access_tables().any(|(_, access)| access.jwt.is_some());
+    let provides_claims = |access: &Access| access.jwt.is_some() || access.oidc.is_some();
+    let has_claims = spec.access_tables().any(|(_, access)| provides_claims(access));
     for (path, value) in values("request_headers", &spec.request_headers) {
-        check_request_header(&path, value, has_jwt, findings);
+        check_request_header(&path, value, has_claims, findings);
     }
     for (index, route) in spec.route.iter().enumerate() {
         let at = |field: &str| format!("route[{index}].{field}");
-        let has_jwt = route.access.jwt.is_some() || route.access.inherit && spec.access.jwt.is_some();
+        let has_claims =
+            provides_claims(&route.access) || route.access.inherit && provides_claims(&spec.access);
         for (path, value) in values(&at("request_headers"), &route.request_headers) {
-            check_request_header(&path, &route.without_groups(value), has_jwt, findings);
+            check_request_header(&path, &route.without_groups(value), has_claims, findings);
         }
         if let Some(path) = route.redirect.as_ref().and_then(|redirect| redirect.path.as_ref()) {
             check(&at("redirect.path"), &route.without_groups(path), TextContext::Path, findings);
@@ -109,11 +111,15 @@ fn values<'a>(path: &str, edits: &'a HeaderEdits) -> Vec<(String, &'a str)> {
     .collect()
 }
 
-fn check_request_header(path: &str, value: &str, has_jwt: bool, findings: &mut Findings) {
-    if value.contains(CLAIM_PLACEHOLDER_PREFIX) && !has_jwt {
+fn check_request_header(path: &str, value: &str, has_claims: bool, findings: &mut Findings) {
+    if value.contains(CLAIM_PLACEHOLDER_PREFIX) && !has_claims {
         findings
-            .add(path, UNKNOWN_NAME, "claims come from a verified JWT, but no `access.jwt` applies here")
-            .help("add `access.jwt` to the app or the route");
+            .add(
+                path,
+                UNKNOWN_NAME,
+                "claims come from a JWT or a login, but no `access.jwt` or `access.oidc` applies here",
+            )
+            .help("add one of them to the app or the route");
     }
     check(path, value, TextContext::RequestHeader, findings);
 }

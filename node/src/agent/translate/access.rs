@@ -18,11 +18,13 @@ fn pool_name(service: &str, route: Option<&str>) -> String {
 /// Translates access control settings into the proxy's configuration. `route` is the label of the route that they
 /// belong to; `None` for the app-wide settings.
 pub(super) fn access(
+    app: &spec::AppSpec,
     access: &spec::Access,
     settings: &NodeSettings,
     route: Option<&str>,
 ) -> proxy::AccessConfig {
-    let spec::Access { allow, deny, basic, jwt, forward, ext_authz, signer, api_key, inherit: _ } = access;
+    let spec::Access { allow, deny, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit: _ } =
+        access;
     proxy::AccessConfig {
         allow: allow.clone(),
         deny: deny.clone(),
@@ -39,6 +41,7 @@ pub(super) fn access(
             timeout: service.timeout,
         }),
         signer: signer.clone(),
+        oidc: oidc.as_ref().map(|oidc| self::oidc(app, oidc, settings)),
         api_key: api_key.as_ref().map(|spec::ApiKey { keys, header }| proxy::ApiKeyConfig {
             file: path(keys, settings),
             header: header.to_ascii_lowercase(),
@@ -78,6 +81,31 @@ fn basic(basic: &spec::Basic, settings: &NodeSettings) -> proxy::BasicConfig {
         users: users.clone(),
         file: file.as_ref().map(|file| path(file, settings)),
         timeout: *timeout,
+    }
+}
+
+fn oidc(app: &spec::AppSpec, oidc: &spec::Oidc, settings: &NodeSettings) -> proxy::OidcConfig {
+    let client = oidc.client(app);
+    proxy::OidcConfig {
+        client: proxy::OidcClientConfig {
+            issuer: client.issuer.clone(),
+            client_id: client.client_id.clone(),
+            client_secret: path(&client.client_secret, settings),
+            ca: client.ca.as_ref().map(|ca| file(ca, settings)),
+            scopes: client.scopes.clone(),
+            params: client.params.clone(),
+            path: client.path.clone(),
+            session_lifetime: client.session_lifetime,
+            logout_redirect: client.logout_redirect.clone(),
+            uses_userinfo: client.userinfo,
+            key: settings.sticky_key.clone(),
+        },
+        require: oidc.require.clone(),
+        headers: oidc
+            .headers
+            .iter()
+            .map(|(name, value)| (name.to_ascii_lowercase(), value.clone()))
+            .collect(),
     }
 }
 

@@ -158,7 +158,7 @@ fn policy(
 ) -> proxy::RoutePolicy {
     let spec::Route { access, limits, timeouts, retry, cors, cache, compression, log, filter, .. } = route;
     proxy::RoutePolicy {
-        access: super::access::access(access, settings, Some(name)),
+        access: super::access::access(app, access, settings, Some(name)),
         skips_app_access: !access.inherit,
         rates: limits.rate.iter().map(super::rate).collect(),
         max_body_bytes: limits.max_body_size,

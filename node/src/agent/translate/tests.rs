@@ -327,6 +327,7 @@ fn every_access_field_is_translated_and_auth_services_become_pools() {
         grpc: Some(proxy::GrpcAuthConfig { pool: "access:ext_authz".to_owned(), timeout: seconds(7) }),
         signer: Some("s".to_owned()),
         api_key: None,
+        oidc: None,
     };
     assert_eq!(app.access, expected);
     let forward = &app.pools["access:forward"];

@@ -155,6 +155,8 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         | Method::PeerLimitsExchange
         | Method::PeerCacheCountPurges
         | Method::PeerCacheAwaitPurges
+        | Method::PeerOidcClaimRefresh
+        | Method::PeerOidcPublishRefresh
         | Method::PeerBalance
         | Method::PeerIdentify
         | Method::TicketKeysExchange

@@ -23,6 +23,10 @@ pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
     for access in config.access_configs() {
         paths.extend(access.basic.as_ref().and_then(|basic| basic.file.as_deref()));
         paths.extend(access.api_key.as_ref().map(|api_key| api_key.file.as_path()));
+        if let Some(oidc) = &access.oidc {
+            paths.push(&oidc.client.client_secret);
+            paths.extend(oidc.client.ca.as_deref());
+        }
         if let Some(jwt) = &access.jwt {
             paths.extend((!jwt.jwks.contains("://")).then(|| Path::new(&jwt.jwks)));
             paths.extend(jwt.ca.as_deref());

@@ -49,7 +49,14 @@ pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
         }
     }
     for access in config.access_configs() {
-        let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _, api_key } = access;
+        let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _, api_key, oidc } =
+            access;
+        if let Some(oidc) = oidc {
+            if oidc.client.client_secret == file {
+                auth::load_client_secret(file).map_err(role("an OIDC client secret"))?;
+            }
+            ca(oidc.client.ca.as_deref()).map_err(role("the CA of an OIDC provider"))?;
+        }
         if api_key.as_ref().is_some_and(|api_key| api_key.file == file) {
             auth::validate_api_keys(file).map_err(role("a list of API keys"))?;
         }

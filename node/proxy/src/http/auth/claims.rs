@@ -17,6 +17,11 @@ impl Claims {
         Claims { token, payload: OnceCell::new() }
     }
 
+    /// Wraps the claims of a signed-in OpenID Connect user, which are already parsed.
+    pub(crate) fn of_payload(payload: Value) -> Claims {
+        Claims { token: String::new(), payload: OnceCell::from(payload) }
+    }
+
     /// Whether each JWT claim named in `required` has one of the values accepted for it. `scope` and `scp` are treated
     /// as space-separated lists (RFC 8693 §4.2).
     pub(super) fn satisfy(&self, required: &BTreeMap<String, Vec<String>>) -> bool {

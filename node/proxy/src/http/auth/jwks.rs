@@ -4,25 +4,23 @@
 //! once every few seconds, so that made-up key IDs cannot cause one fetch each.
 
 use std::{
-    fmt,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use http::{Request, Uri, header};
-use http_body_util::Empty;
-use rustls::ClientConfig;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
     sync::{Notify, watch},
     time::Instant,
 };
-use tokio_rustls::TlsConnector;
 
-use super::jwt::KeySet;
+use super::{
+    http_client::{self, RedactedUri, RootCerts},
+    jwt::KeySet,
+};
 use crate::{
     app_group::Membership,
     config::JwtConfig,
@@ -30,14 +28,10 @@ use crate::{
         self,
         watch::{ChangeDetector, DisplayPath, FileStamp, strip_bom},
     },
-    tls::upstream::{client_config_for, watched_ca_path},
-    upstream::one_shot,
 };
 
 /// Total timeout of one JWKS fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a JWKS, in bytes. A set of a hundred keys is about 100 KiB.
-const JWKS_BYTES_MAX: usize = 1024 * 1024;
 /// Delay after the first failed JWKS fetch. It doubles with each failure, up to the refresh interval.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum time between two JWKS fetches, regardless of the server's `Cache-Control`.
@@ -58,49 +52,6 @@ pub(super) enum JwksSource {
     Url { uri: Uri, tls: Option<Arc<RootCerts>> },
 }
 
-/// The CA certificates that the JWKS server's certificate is verified against. The proxy's control plane reloads their
-/// file when it changes.
-pub(super) struct RootCerts {
-    /// Path of the CA bundle for verifying the JWKS server; empty for the system's root certificates.
-    file: PathBuf,
-    tls: ArcSwap<ClientConfig>,
-    stamps: ChangeDetector,
-}
-
-impl RootCerts {
-    fn load(file: PathBuf) -> Result<RootCerts, String> {
-        let stamps = ChangeDetector::new(vec![FileStamp::from_path(watched_ca_path(&file))]);
-        let tls = ArcSwap::new(client_config_for(&file)?);
-        Ok(RootCerts { file, tls, stamps })
-    }
-
-    /// Reloads the CA file that verifies the JWKS server if it has changed, and returns whether new certificates were
-    /// loaded. If the file is invalid, the previous certificates stay in use.
-    fn reload_if_changed(&self, app: &str) -> bool {
-        if !self.stamps.detect_change(vec![FileStamp::from_path(watched_ca_path(&self.file))]) {
-            return false;
-        }
-        let result = self.reload();
-        match &result {
-            Ok(()) => tracing::info!(app, "reloaded CA certificates for the JWKS server"),
-            Err(error) => {
-                tracing::error!(
-                    app,
-                    error,
-                    "failed to reload CA certificates for the JWKS server, keeping the previous ones"
-                );
-            }
-        }
-        result.is_ok()
-    }
-
-    /// Reloads the CA file that is used to verify the JWKS server, whether or not the file has changed.
-    fn reload(&self) -> Result<(), String> {
-        self.tls.store(client_config_for(&self.file)?);
-        Ok(())
-    }
-}
-
 impl JwksSource {
     pub(super) fn compile(config: &JwtConfig) -> Result<JwksSource, String> {
         let JwtConfig { jwks, ca, .. } = config;
@@ -113,7 +64,9 @@ impl JwksSource {
         let jwks = RedactedUri(&uri);
         let tls = match (uri.scheme_str(), ca) {
             (Some("http"), _) => None,
-            (Some("https"), ca) => Some(Arc::new(RootCerts::load(ca.clone().unwrap_or_default())?)),
+            (Some("https"), ca) => {
+                Some(Arc::new(RootCerts::load(ca.clone().unwrap_or_default(), "JWKS server")?))
+            }
             _ => return Err(format!("jwks `{jwks}`: scheme must be http or https")),
         };
         if uri.host().is_none() {
@@ -147,8 +100,7 @@ impl JwksSource {
                 return Ok((set.map_err(|error| error.to_string())??, None));
             }
             JwksSource::Url { uri, tls } => {
-                let tls = tls.as_ref().map(|tls| tls.tls.load_full());
-                let fetched = tokio::time::timeout(FETCH_TIMEOUT, get(uri, tls.as_ref(), membership));
+                let fetched = tokio::time::timeout(FETCH_TIMEOUT, get(uri, tls.as_deref(), membership));
                 fetched.await.map_err(|_| format!("no response within {FETCH_TIMEOUT:?}"))??
             }
         };
@@ -286,62 +238,18 @@ impl JwksCache {
     }
 }
 
-/// Displays a URL without its userinfo and query, which may contain secrets.
-struct RedactedUri<'a>(&'a Uri);
-
-impl fmt::Display for RedactedUri<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", self.0.scheme_str().unwrap_or_default(), host_of(self.0), self.0.path())
-    }
-}
-
-/// Returns the host of a URL, with its port if it has one.
-fn host_of(uri: &Uri) -> &str {
-    let authority = uri.authority().map_or("", |authority| authority.as_str());
-    authority.rsplit_once('@').map_or(authority, |(_, host)| host)
-}
-
 async fn get(
     uri: &Uri,
-    tls: Option<&Arc<ClientConfig>>,
+    roots: Option<&RootCerts>,
     membership: &Membership,
 ) -> Result<(Bytes, Option<Duration>), String> {
-    let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-    let port = uri.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
-    let stream = crate::upstream::connect_within(membership, host, port)
-        .await
-        .map_err(|error| format!("{}: {error}", RedactedUri(uri)))?;
-    crate::net::socket::mark::Mark::Proxied.set(&stream);
-    match tls {
-        None => send_get(stream, uri).await,
-        Some(config) => {
-            let name = rustls::pki_types::ServerName::try_from(host.to_owned())
-                .map_err(|_| format!("`{host}` is not a valid server name"))?;
-            let stream = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
-            send_get(stream.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?, uri).await
-        }
-    }
-}
-
-async fn send_get<S>(stream: S, uri: &Uri) -> Result<(Bytes, Option<Duration>), String>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let failed = |error: hyper::Error| format!("{}: {error}", RedactedUri(uri));
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let request = Request::get(path)
-        .header(header::HOST, host_of(uri))
-        .header(header::ACCEPT, "application/json")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| format!("{}: {error}", RedactedUri(uri)))?;
-    let response = one_shot::send(stream, request).await.map_err(failed)?;
+    let request = Request::get(uri).header(header::ACCEPT, "application/json").body(Vec::new());
+    let response = http_client::send(request.map_err(|error| error.to_string())?, roots, membership).await?;
     if response.status() != 200 {
         return Err(format!("{}: status {}", RedactedUri(uri), response.status().as_u16()));
     }
     let age = response.headers().get(header::CACHE_CONTROL).and_then(|value| max_age(value.to_str().ok()?));
-    let body = response.into_body().read_to_end(JWKS_BYTES_MAX).await;
-    Ok((body.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?, age))
+    Ok((response.into_body(), age))
 }
 
 /// Parses `max-age` from a `Cache-Control` value (RFC 9111 §5.2.2.1).

@@ -13,7 +13,7 @@ use flotilla_http::{
 use http::Method;
 
 use super::{
-    Exchange, RequestBuffers,
+    Exchange, RequestBuffers, login,
     phases::{self, ParsedRequest, RouteAction, RouteMatch, Rules, compute_hash_key},
     restrictions,
 };
@@ -202,13 +202,24 @@ pub(super) async fn authorize<C: Downstream>(
         return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
-    for (auth, pools) in &worker_config.local.generation.policies.of(exchange.route).auth {
-        if let Err(error) = auth.check_access(connection, &worker_config, bufs, *pools).await {
-            exchange.log_record.iter_mut().for_each(|log_record| log_record.mark_unauthorized());
-            return Err(error);
-        }
+    let policies = &worker_config.local.generation.policies;
+    if let Some(logins) = &policies.logins {
+        Box::pin(login::serve_endpoint(connection, exchange, bufs, logins)).await?;
     }
-    Ok(())
+    let checks = async {
+        if let Some(logins) = &policies.logins {
+            Box::pin(login::require_session(connection, exchange, bufs, logins)).await?;
+        }
+        for (auth, pools) in &policies.of(exchange.route).auth {
+            auth.check_access(connection, &worker_config, bufs, *pools).await?;
+        }
+        Ok(())
+    };
+    let result = checks.await;
+    if result.is_err() {
+        exchange.log_record.iter_mut().for_each(|log_record| log_record.mark_unauthorized());
+    }
+    result
 }
 
 /// Replaces the request's hop-by-hop and forwarding headers with those for the upstream hop, and adds the request id.

@@ -64,8 +64,31 @@ pub(super) async fn buffer_body<C: Downstream>(
     if routed.body == Framing::Length(0) || is_grpc(&bufs.request) {
         return Ok(());
     }
+    let expects_continue = std::mem::take(&mut routed.expects_continue);
+    let (body, memory) = read_body(connection, exchange, bufs, expects_continue, usize::MAX).await?;
+    let Connection { read_buf, worker, .. } = connection;
+    let RequestBuffers { request, upload, policy_state, .. } = bufs;
+    let length = body.len() as u64;
+    read_buf.prepend(body, &worker.buffers);
+    routed.body = Framing::Length(length);
+    upload.begin(routed.body, 0);
+    phases::remove_streaming_headers(request);
+    request.set_content_length(length);
+    policy_state.get_or_insert_default().body_memory = Some(memory);
+    Ok(())
+}
+
+/// Receives the whole body of a request, and returns it with the memory that is reserved for it. If `expects_continue`
+/// is set, the client first gets `100 Continue`.
+pub(super) async fn read_body<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &Exchange,
+    bufs: &mut RequestBuffers,
+    expects_continue: bool,
+    bytes_max: usize,
+) -> Result<(Vec<u8>, Reservation), ProxyError> {
     let Connection { io, read_buf, deadline, worker, .. } = connection;
-    let RequestBuffers { request, upload, response_writer, policy_state, .. } = bufs;
+    let RequestBuffers { request, upload, response_writer, .. } = bufs;
     let metrics = exchange.metrics();
     let mut source = DownstreamBody {
         body: BodyReader {
@@ -81,7 +104,7 @@ pub(super) async fn buffer_body<C: Downstream>(
         mirror: None,
         filter_chain: None,
     };
-    if std::mem::take(&mut routed.expects_continue) {
+    if expects_continue {
         source.send_continue();
     }
     let (mut body, mut memory) = (Vec::new(), Reservation { worker: Rc::clone(worker), bytes: 0 });
@@ -91,6 +114,9 @@ pub(super) async fn buffer_body<C: Downstream>(
         while let Poll::Ready(received) = source.poll_bytes(cx) {
             received.map_err(|error| body_error(worker, error))?;
             let (bytes, is_end) = (source.bytes().len(), source.is_end());
+            if body.len() + bytes > bytes_max {
+                return Poll::Ready(Err(ProxyError::BodyTooLarge));
+            }
             memory.grow(bytes)?;
             body.extend_from_slice(source.bytes());
             source.consume(bytes);
@@ -108,14 +134,7 @@ pub(super) async fn buffer_body<C: Downstream>(
         }))
     })
     .await?;
-    let length = body.len() as u64;
-    read_buf.prepend(body, &worker.buffers);
-    routed.body = Framing::Length(length);
-    upload.begin(routed.body, 0);
-    phases::remove_streaming_headers(request);
-    request.set_content_length(length);
-    policy_state.get_or_insert_default().body_memory = Some(memory);
-    Ok(())
+    Ok((body, memory))
 }
 
 fn body_error(worker: &Worker, error: BodyError) -> ProxyError {

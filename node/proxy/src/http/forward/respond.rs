@@ -180,6 +180,7 @@ fn write_head<C: Downstream>(
     }
     if let Some(state) = policy_state {
         state.rate_limit_headers.apply(response);
+        state.session_cookies.apply(response);
     }
     compress::update_headers(coding, response);
     let out = response_writer.begin(if chunked { BodyEncoding::Chunked } else { BodyEncoding::Plain });
@@ -323,7 +324,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
         return Err(ProxyError::Upstream("the target switched protocols without an upgrade request\n"));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
-    let RequestBuffers { response, download, response_writer, auth_headers, .. } = bufs;
+    let RequestBuffers { response, download, response_writer, auth_headers, policy_state, .. } = bufs;
     let date = connection.worker.date.at(connection.worker.clock.now());
     if exchange.is_connect {
         // RFC 9110 §9.3.6: neither a length nor a transfer encoding means anything here. `sanitize_response` removes
@@ -334,6 +335,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
         ResponseOptions { upgrade: exchange.is_upgrade, chunked: false, connection: None, date: &date };
     headers::sanitize_response(response, &options);
     auth_headers.apply(response);
+    policy_state.iter().for_each(|state| state.session_cookies.apply(response));
     let out = response_writer.begin(BodyEncoding::Plain);
     response.write_status_line(out);
     response.write_headers(out);
@@ -424,6 +426,9 @@ pub(super) async fn send_local_response<C: Downstream>(
     }
     if let Some(state) = bufs.policy_state.as_ref().filter(|state| !state.rate_limit_headers.is_empty()) {
         state.rate_limit_headers.apply_to_local(page.get_or_insert_with(|| error.to_response()));
+    }
+    if let Some(state) = bufs.policy_state.as_ref().filter(|state| !state.session_cookies.is_empty()) {
+        state.session_cookies.apply_to_local(page.get_or_insert_with(|| error.to_response()));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
     let RequestBuffers { request, upload, response_writer, .. } = bufs;

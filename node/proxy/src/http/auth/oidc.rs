@@ -1,0 +1,192 @@
+//! The OpenID Connect clients of an app, and the rules that its routes apply to signed-in users. The protocol itself is
+//! in [`flotilla_oidc`].
+
+use std::{collections::BTreeMap, path::Path, sync::Arc};
+
+use flotilla_http::head::Head;
+use flotilla_oidc::{Environment, HttpClient, RelyingParty, Secrets, Settings, User};
+use flotilla_spec::OidcHeaderPart;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    AuthContext, Claims,
+    forward::may_be_copied,
+    http_client::{self, RootCerts},
+};
+use crate::{
+    config::{AppConfig, OidcClientConfig, OidcConfig},
+    files::{
+        SecretValue,
+        watch::{self, DisplayPath},
+    },
+    http::headers::without_port,
+};
+
+/// The OpenID Connect clients of one config generation of an app. Routes with the same client settings share one.
+pub(crate) struct Logins {
+    pub(crate) clients: Vec<Arc<RelyingParty>>,
+    /// The host names and path prefixes of an app that serves only parts of some hosts; otherwise empty.
+    prefixes: Vec<(String, String)>,
+}
+
+/// What an app or a route requires of a signed-in user, and the headers that pass the user to the target.
+pub(crate) struct LoginRule {
+    /// The URL path of the endpoints of the rule's OpenID Connect client, which identifies that client within the app.
+    client_path: String,
+    require: BTreeMap<String, Vec<String>>,
+    headers: Vec<(String, Vec<OidcHeaderPart>)>,
+}
+
+impl Logins {
+    /// Starts the OpenID Connect clients of an app; `None` if it has none.
+    pub(crate) fn compile(config: &AppConfig, context: &AuthContext<'_>) -> Result<Option<Logins>, String> {
+        let mut by_path = BTreeMap::new();
+        for oidc in config.access_configs().filter_map(|access| access.oidc.as_ref()) {
+            let (client, keeps_access_token) =
+                by_path.entry(&oidc.client.path).or_insert((&oidc.client, false));
+            if **client != oidc.client {
+                return Err(format!("access: two OIDC clients use the path `{}`", oidc.client.path));
+            }
+            let rule = LoginRule::compile(oidc)?;
+            *keeps_access_token |=
+                rule.headers.iter().any(|(_, parts)| parts.contains(&OidcHeaderPart::AccessToken));
+        }
+        if by_path.is_empty() {
+            return Ok(None);
+        }
+        let start = |(client, keeps_access_token): (&OidcClientConfig, bool)| {
+            let environment =
+                environment(client, context).map_err(|error| format!("access: oidc: {error}"))?;
+            let settings = Settings { keeps_access_token, ..settings(client, context.app) };
+            Ok::<_, String>(RelyingParty::start(settings, environment))
+        };
+        let claims =
+            config.ports.iter().flat_map(|port| &port.hosts).map(|claim| flotilla_spec::split_claim(claim));
+        let prefixes = claims.filter(|(_, prefix)| !prefix.is_empty());
+        Ok(Some(Logins {
+            clients: by_path.into_values().map(start).collect::<Result<_, _>>()?,
+            prefixes: prefixes.map(|(host, prefix)| (host.to_ascii_lowercase(), prefix.to_owned())).collect(),
+        }))
+    }
+
+    /// Returns the index of the OpenID Connect client that a rule belongs to.
+    pub(crate) fn index_of(&self, rule: &LoginRule) -> usize {
+        let index = self.clients.iter().position(|client| client.settings().path == rule.client_path);
+        index.expect("the client of every rule was started")
+    }
+
+    /// Returns the path prefix by which a request has reached the app; empty if the app has the whole host.
+    pub(crate) fn base(&self, host: &str, path: &str) -> &str {
+        let matches = |(pattern, prefix): &&(String, String)| {
+            let host = without_port(host).to_ascii_lowercase();
+            pattern.strip_prefix('*').map_or(host == *pattern, |suffix| host.ends_with(suffix))
+                && path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        let matching = self.prefixes.iter().filter(matches).map(|(_, prefix)| prefix.as_str());
+        matching.max_by_key(|prefix| prefix.len()).unwrap_or_default()
+    }
+}
+
+impl LoginRule {
+    pub(super) fn compile(OidcConfig { client, require, headers }: &OidcConfig) -> Result<LoginRule, String> {
+        let header = |(name, value): (&String, &String)| match OidcHeaderPart::parse(value) {
+            Ok(parts) if may_be_copied(name) && !value.contains(char::is_control) => {
+                Ok((name.clone(), parts))
+            }
+            Ok(_) => Err(format!("access: an OIDC login cannot set the header `{name}`")),
+            Err(placeholder) => {
+                Err(format!("access: unknown placeholder `{placeholder}` in the header `{name}`"))
+            }
+        };
+        let headers = headers.iter().map(header).collect::<Result<_, _>>()?;
+        Ok(LoginRule { client_path: client.path.clone(), require: require.clone(), headers })
+    }
+
+    pub(crate) fn allows(&self, claims: &Claims) -> bool {
+        claims.satisfy(&self.require)
+    }
+
+    /// Sets the request headers that pass the user to the target. The client's own headers with these names are removed,
+    /// also where a claim is missing.
+    pub(crate) fn set_headers(&self, user: &User, claims: &Claims, request: &mut Head) {
+        let expand = |part: &OidcHeaderPart| {
+            let text = match part {
+                OidcHeaderPart::Text(text) => text.clone(),
+                OidcHeaderPart::Claim(name) => claims.header_value(name),
+                OidcHeaderPart::AccessToken => user.access_token()?.to_owned(),
+                OidcHeaderPart::IdToken => user.id_token(),
+            };
+            (!text.is_empty() && !text.contains(char::is_control)).then_some(text)
+        };
+        for (name, parts) in &self.headers {
+            request.remove(name.as_bytes());
+            if let Some(value) = parts.iter().map(expand).collect::<Option<String>>() {
+                request.add(name, &[value.as_bytes()]);
+            }
+        }
+    }
+}
+
+/// Loads an OAuth client secret. One that the cluster stores follows later changes; a file is read once.
+pub(crate) fn load_client_secret(path: &Path) -> Result<SecretValue, String> {
+    match path.to_str().filter(|path| SecretValue::is_reference(path)) {
+        Some(reference) => SecretValue::resolve(reference),
+        None => SecretValue::new(watch::read(path)?.reveal())
+            .map_err(|reason| format!("{} {reason}", DisplayPath(path))),
+    }
+}
+
+fn settings(config: &OidcClientConfig, app: &str) -> Settings {
+    Settings {
+        realm: app.to_owned(),
+        issuer: config.issuer.clone(),
+        client_id: config.client_id.clone(),
+        scopes: config.scopes.clone(),
+        params: config.params.clone(),
+        path: config.path.clone(),
+        session_lifetime: config.session_lifetime,
+        logout_redirect: config.logout_redirect.clone(),
+        uses_userinfo: config.uses_userinfo,
+        keeps_access_token: false,
+    }
+}
+
+fn environment(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<Environment, String> {
+    let (secret, key, app) =
+        (load_client_secret(&config.client_secret)?, config.key.clone(), Arc::clone(context.app));
+    Ok(Environment {
+        secrets: Box::new(move || Secrets {
+            cluster_key: key.current(),
+            client_secret: secret.with(|secret| String::from_utf8_lossy(secret).into_owned()),
+        }),
+        http: provider_client(config, context)?,
+        store: Arc::clone(context.sessions),
+        tasks: context.tasks.clone(),
+        runtime: context.runtime.clone(),
+        on_event: Box::new(move |event| crate::metrics::count_oidc_event(&app, event.label())),
+    })
+}
+
+/// Returns the HTTP client for calls to an OpenID provider. The calls run on the proxy's control thread, and connect only
+/// to the networks that are granted to the app. An `https` issuer cannot name endpoints without TLS.
+fn provider_client(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<HttpClient, String> {
+    let requires_tls = config.issuer.starts_with("https:");
+    let roots = requires_tls.then(|| RootCerts::load(config.ca.clone().unwrap_or_default(), "OIDC provider"));
+    let roots = roots.transpose()?.map(Arc::new);
+    let (app, membership) = (Arc::clone(context.app), Arc::clone(context.membership));
+    let (tasks, runtime) = (context.tasks.clone(), context.runtime.clone());
+    Ok(Box::new(move |request| {
+        let (roots, app, membership) = (roots.clone(), Arc::clone(&app), Arc::clone(&membership));
+        let call = async move {
+            if request.uri().scheme_str() != Some(if requires_tls { "https" } else { "http" }) {
+                return Err("the provider's endpoints must have the same URL scheme as its issuer".to_owned());
+            }
+            let reload = move || roots.inspect(|roots| _ = roots.reload_if_changed(&app));
+            let roots = tokio::task::spawn_blocking(reload).await.map_err(|error| error.to_string())?;
+            let response = http_client::send(request, roots.as_deref(), &membership).await?;
+            Ok(response.map(Vec::from))
+        };
+        let task = AbortOnDropHandle::new(tasks.spawn_on(call, &runtime));
+        Box::pin(async move { task.await.map_err(|error| error.to_string())? })
+    }))
+}

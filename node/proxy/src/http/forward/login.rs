@@ -1,0 +1,198 @@
+//! The OpenID Connect part of the access phase: serves the login endpoints, and requires a session where the route does.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_http::head::{Head, header_lines::write_line};
+use flotilla_oidc::{Endpoint, RelyingParty, Request, Response, User, is_own_cookie};
+
+use super::{Exchange, RequestBuffers, buffer::read_body};
+use crate::http::{
+    auth::{self, Claims, Logins, with_timeout},
+    connection::{Connection, Downstream},
+    direct_response::LocalResponse,
+    error::ProxyError,
+    headers::{self, BadRequest, ClientInfo},
+};
+
+/// Timeout for a request's login or logout step, which may call the OpenID provider several times.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum size of the body of a back-channel logout request, in bytes.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// The `Set-Cookie` values of an OpenID Connect session that was refreshed during a request; usually none.
+#[derive(Default)]
+pub(super) struct SessionCookies(Vec<String>);
+
+/// The origin and path prefix under which the browser has reached the app, and the time of its request.
+struct Site<'a> {
+    origin: String,
+    base: &'a str,
+    now: u64,
+}
+
+/// Ends a request with the response of an OpenID Connect client if it is for one of their endpoints, such as the
+/// callback. They are served whichever route they match.
+pub(super) async fn serve_endpoint<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &Exchange,
+    bufs: &mut RequestBuffers,
+    logins: &Logins,
+) -> Result<(), ProxyError> {
+    let base = logins.base(headers::host_of(&bufs.request), bufs.request.path());
+    let mut clients = logins.clients.iter();
+    let found = clients.find_map(|client| Some((client, client.endpoint(base, bufs.request.path())?)));
+    let Some((client, endpoint)) = found else { return Ok(()) };
+    let mut body = Vec::new();
+    if endpoint == Endpoint::BackChannelLogout && !bufs.upload.is_done() {
+        let expects_continue = !bufs.request.is_http10() && headers::expects_continue(&bufs.request);
+        (body, _) = read_body(connection, exchange, bufs, expects_continue, BODY_BYTES_MAX).await?;
+    }
+    let (site, headers) =
+        (Site::of(&bufs.request, &connection.client_info, logins)?, header_list(&bufs.request));
+    let request = site.request(&bufs.request, &headers);
+    Err(respond(with_timeout(connection, TIMEOUT, client.serve(endpoint, &request, &body)).await?))
+}
+
+/// Checks a request's sessions against the login rules of its route, and passes the user to the target. The login's
+/// cookies are removed from the request, also on routes without a rule.
+pub(super) async fn require_session<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &Exchange,
+    RequestBuffers { request: head, policy_state, .. }: &mut RequestBuffers,
+    logins: &Logins,
+) -> Result<(), ProxyError> {
+    // The app and its route often share a client, whose session is then read once.
+    let mut current: Option<(usize, User, Claims)> = None;
+    for rule in exchange.policy().auth.iter().filter_map(|(auth, _)| auth.login_rule()) {
+        let index = logins.index_of(rule);
+        let (_, user, claims) = match current.take().filter(|(other, ..)| *other == index) {
+            Some(same) => current.insert(same),
+            None => {
+                let mut user =
+                    authenticate(connection, exchange, head, logins, &logins.clients[index]).await?;
+                policy_state.get_or_insert_default().session_cookies.0.append(&mut user.set_cookies);
+                let claims = Claims::of_payload(user.claims.take());
+                current.insert((index, user, claims))
+            }
+        };
+        if !rule.allows(claims) {
+            count_denial(exchange);
+            return Err(auth::forbidden(""));
+        }
+        rule.set_headers(user, claims, head);
+    }
+    if let Some((_, _, claims)) = current {
+        policy_state.get_or_insert_default().claims = Some(claims);
+    }
+    remove_own_cookies(head);
+    Ok(())
+}
+
+/// Returns the user of a request's session. Without one, a browser is redirected to the provider, and any other client
+/// gets a 401.
+async fn authenticate<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &Exchange,
+    head: &Head,
+    logins: &Logins,
+    client: &Arc<RelyingParty>,
+) -> Result<User, ProxyError> {
+    let (site, headers) = (Site::of(head, &connection.client_info, logins)?, header_list(head));
+    let request = site.request(head, &headers);
+    let reason = match with_timeout(connection, TIMEOUT, client.authenticate(&request)).await? {
+        Some(Ok(user)) => return Ok(user),
+        Some(Err(reason)) => reason,
+        None => return Err(ProxyError::AuthUnavailable),
+    };
+    count_denial(exchange);
+    if request.is_navigation() {
+        return Err(respond(with_timeout(connection, TIMEOUT, client.challenge(&request, reason)).await?));
+    }
+    let login = client.path_of(Endpoint::Login, &request);
+    Err(auth::unauthorized(&format!("WWW-Authenticate: OIDC login=\"{login}\"\r\n")))
+}
+
+fn count_denial(exchange: &Exchange) {
+    exchange.worker_config.local.auth_metrics.iter().for_each(|metrics| metrics.oidc_denied.inc());
+}
+
+impl<'s> Site<'s> {
+    fn of(head: &Head, client_info: &ClientInfo, logins: &'s Logins) -> Result<Self, ProxyError> {
+        let scheme = if client_info.is_secure() { "https" } else { "http" };
+        let origin = match headers::original_host(head, client_info) {
+            "" => return Err(ProxyError::BadRequest(BadRequest::MissingHost)),
+            host => format!("{scheme}://{}", host.to_ascii_lowercase()),
+        };
+        let now = Duration::from_secs_f64(auth::unix_time()).as_secs();
+        Ok(Site { origin, base: logins.base(headers::host_of(head), head.path()), now })
+    }
+
+    fn request<'a>(&'a self, head: &'a Head, headers: &'a [(&'a [u8], &'a [u8])]) -> Request<'a> {
+        let Site { origin, base, now } = self;
+        Request {
+            method: head.method(),
+            origin,
+            base,
+            path: head.path(),
+            query: head.query(),
+            headers,
+            now: *now,
+        }
+    }
+}
+
+fn header_list(head: &Head) -> Vec<(&[u8], &[u8])> {
+    head.iter().map(|header| (header.name, header.value)).collect()
+}
+
+/// Converts the response of an OpenID Connect client into the value that ends the request; `None` means that the client
+/// timed out.
+fn respond(response: Option<Response>) -> ProxyError {
+    let Some(Response { status, headers, body }) = response else { return ProxyError::AuthUnavailable };
+    let mut header_lines = Vec::new();
+    headers.iter().for_each(|(name, value)| write_line(name.as_bytes(), value.as_bytes(), &mut header_lines));
+    ProxyError::from_response(LocalResponse { status, header_lines, body: body.into() })
+}
+
+/// Removes the login's cookies from a request. They are credentials, and may exceed the header size limit of a target.
+fn remove_own_cookies(request: &mut Head) {
+    if request.all_cookies().any(|(name, _)| is_own_cookie(name)) {
+        let pairs = request.get_all_named(b"cookie").flat_map(|header| header.split(|byte| *byte == b';'));
+        let kept = pairs.map(<[u8]>::trim_ascii).filter(|pair| !pair.is_empty() && !is_own_cookie(pair));
+        let kept = kept.collect::<Vec<_>>().join(&b"; "[..]);
+        request.remove_named(b"cookie");
+        if !kept.is_empty() {
+            request.add("Cookie", &[&kept]);
+        }
+    }
+}
+
+impl SessionCookies {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds the cookies to a response, and keeps caches in front of the proxy from passing them to other users.
+    #[inline]
+    pub(super) fn apply(&self, response: &mut Head) {
+        if !self.is_empty() {
+            response.retain(|header| !is_cache_control(header.name));
+            self.headers().for_each(|(name, value)| response.add(name, &[value.as_bytes()]));
+        }
+    }
+
+    /// Adds the session cookies and `Cache-Control: no-store` to a response that the proxy generates itself.
+    pub(super) fn apply_to_local(&self, response: &mut LocalResponse) {
+        let lines = &mut response.header_lines;
+        self.headers().for_each(|(name, value)| write_line(name.as_bytes(), value.as_bytes(), lines));
+    }
+
+    fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|cookie| ("Set-Cookie", cookie.as_str())).chain([("Cache-Control", "no-store")])
+    }
+}
+
+fn is_cache_control(name: &[u8]) -> bool {
+    let names = ["cache-control", "cdn-cache-control", "surrogate-control"];
+    names.iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
+}

@@ -1,0 +1,232 @@
+//! Extends the proxy's OpenID Connect sessions to the whole fleet, without a leader.
+//!
+//! Logouts are replicated like bans. For a token refresh, a node takes a lease on each of a few nodes that the session
+//! hashes to. All nodes take them in the same order and skip those that are unreachable, so two nodes refresh the same
+//! session only if they can reach none of these in common.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use flotilla_api::v1::{self, RestrictionDetails, peer_oidc_client::PeerOidcClient};
+use flotilla_oidc::{Claim, ClusterRequest, Digest, RefreshOutcome, RefreshTable, Revocation, SessionStore};
+use flotilla_raft_store::{Fleet, LastKnownGood, NodeId};
+use futures_util::future::join_all;
+use sha2::{Digest as _, Sha256};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{Status, transport::Channel};
+
+use crate::{
+    raft::{
+        peer::{Connector, Peers, channel::PeerChannel},
+        replica::Replica,
+    },
+    restrictions::{Restrictions, map::Key, millis},
+};
+
+/// Number of nodes that hold the lease of one token refresh, and keep its outcome.
+const LEASE_NODES: usize = 3;
+/// How long a node may take to respond about a token refresh, before it is skipped.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a node checks whether another node has finished a token refresh.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Maximum number of token refreshes and logouts that a node coordinates at once. Further ones fail.
+const TASKS_MAX: usize = 4_096;
+
+/// This node's part in the fleet-wide token refreshes and logouts of OpenID Connect sessions.
+pub(crate) struct OidcSessions {
+    /// The leases and outcomes of the token refreshes that hash to this node.
+    leases: Mutex<RefreshTable>,
+    requests: tokio::sync::Mutex<mpsc::Receiver<ClusterRequest>>,
+    restrictions: Arc<Restrictions>,
+}
+
+/// The nodes that hold the lease of one token refresh, in the order in which it is taken.
+struct LeaseNodes {
+    key: Digest,
+    nodes: Vec<NodeId>,
+    peers: Arc<Peers>,
+}
+
+impl OidcSessions {
+    pub(crate) fn new(store: &SessionStore, restrictions: Arc<Restrictions>) -> Self {
+        let requests = store.join_cluster().expect("a proxy belongs to one node");
+        Self { leases: Mutex::default(), requests: requests.into(), restrictions }
+    }
+
+    /// Handles a node's request for the lease of a token refresh.
+    pub(crate) fn handle_claim(&self, key: &[u8]) -> Result<v1::ClaimRefreshReply, Status> {
+        Ok(match self.leases().claim(key_from_pb(key)?, Instant::now()) {
+            Claim::Granted => v1::ClaimRefreshReply { granted: true, outcome: None },
+            Claim::Busy(_) => v1::ClaimRefreshReply::default(),
+            Claim::Finished(outcome) => {
+                v1::ClaimRefreshReply { granted: false, outcome: Some(to_pb(outcome)) }
+            }
+        })
+    }
+
+    /// Records the outcome of a token refresh that a node reports.
+    pub(crate) fn handle_publish(&self, key: &[u8], outcome: v1::RefreshOutcome) -> Result<(), Status> {
+        self.leases().publish(key_from_pb(key)?, from_pb(outcome), Instant::now());
+        Ok(())
+    }
+
+    /// Coordinates the proxy's token refreshes and logouts with the other nodes, until the future is dropped. `served` is
+    /// the cluster state that the node serves, which is available without a quorum.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        connector: Connector,
+        served: watch::Receiver<LastKnownGood>,
+        replica: watch::Receiver<Option<Arc<Replica>>>,
+    ) {
+        let (mut requests, mut tasks) = (self.requests.lock().await, JoinSet::new());
+        let (fleet_sender, fleet_watch) = watch::channel(served.borrow().fleet.clone());
+        let mut connections = None;
+        while let Some(request) = requests.recv().await {
+            while tasks.try_join_next().is_some() {}
+            if tasks.len() >= TASKS_MAX {
+                continue;
+            }
+            let LastKnownGood { identity, fleet } = served.borrow().clone();
+            fleet_sender.send_replace(fleet.clone());
+            connections.take_if(|(known, _)| *known != identity);
+            let (_, peers) = connections.get_or_insert_with(|| {
+                let peers = Peers::new(
+                    identity.cluster.clone(),
+                    identity.node,
+                    fleet_watch.clone(),
+                    connector.clone(),
+                );
+                (identity, peers)
+            });
+            let holders = |key| LeaseNodes { key, nodes: lease_nodes(&fleet, key), peers: peers.clone() };
+            match request {
+                ClusterRequest::Claim { key, reply } => tasks.spawn(holders(key).claim(reply)),
+                ClusterRequest::Publish { key, outcome, done } => {
+                    let holders = holders(key);
+                    tasks.spawn(async move {
+                        holders.publish(&holders.nodes, outcome).await;
+                        let _cancelled = done.send(());
+                    })
+                }
+                ClusterRequest::Revoke { revocation, done } => {
+                    tasks.spawn(revoke(self.restrictions.clone(), replica.borrow().clone(), revocation, done))
+                }
+            };
+        }
+    }
+
+    fn leases(&self) -> MutexGuard<'_, RefreshTable> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl LeaseNodes {
+    /// Takes the lease on each node in turn, and replies with `None` once it has them all, or with the outcome if another
+    /// node has made the refresh.
+    async fn claim(self, reply: oneshot::Sender<Option<RefreshOutcome>>) {
+        for (index, node) in self.nodes.iter().enumerate() {
+            if let Some(outcome) = self.claim_on(*node, &reply).await {
+                let _cancelled = reply.send(Some(outcome.clone()));
+                return self.publish(&self.nodes[..index], outcome).await;
+            }
+        }
+        if reply.send(None).is_err() {
+            self.publish(&self.nodes, RefreshOutcome::Unavailable).await;
+        }
+    }
+
+    /// Waits for the lease on one node. Returns `None` if it was granted or the node is unreachable, and otherwise the
+    /// outcome of the refresh.
+    async fn claim_on(
+        &self,
+        node: NodeId,
+        caller: &oneshot::Sender<Option<RefreshOutcome>>,
+    ) -> Option<RefreshOutcome> {
+        while !caller.is_closed() {
+            let request =
+                v1::ClaimRefreshRequest { envelope: self.peers.envelope(node), key: self.key_bytes() };
+            let reply = timeout(CALL_TIMEOUT, self.client(node)?.claim_refresh(request)).await.ok()?.ok()?;
+            match reply.into_inner() {
+                v1::ClaimRefreshReply { granted: false, outcome: None } => sleep(POLL_INTERVAL).await,
+                v1::ClaimRefreshReply { outcome, .. } => return outcome.map(from_pb),
+            }
+        }
+        Some(RefreshOutcome::Unavailable)
+    }
+
+    async fn publish(&self, nodes: &[NodeId], outcome: RefreshOutcome) {
+        let outcome = Some(to_pb(outcome));
+        let calls = nodes.iter().filter_map(|node| {
+            let (mut client, envelope) = (self.client(*node)?, self.peers.envelope(*node));
+            let request =
+                v1::PublishRefreshRequest { envelope, key: self.key_bytes(), outcome: outcome.clone() };
+            Some(async move { timeout(CALL_TIMEOUT, client.publish_refresh(request)).await.is_ok() })
+        });
+        join_all(calls).await;
+    }
+
+    /// Returns a client for a node that holds the lease. A node also calls itself over the network: during a binary
+    /// upgrade, that reaches the new process.
+    fn client(&self, node: NodeId) -> Option<PeerOidcClient<Channel>> {
+        self.peers.channel(node, PeerChannel::Forwarded).ok().map(PeerOidcClient::new)
+    }
+
+    fn key_bytes(&self) -> Vec<u8> {
+        self.key.0.to_be_bytes().into()
+    }
+}
+
+/// Selects the nodes that hold the lease of a token refresh, by rendezvous hashing.
+fn lease_nodes(fleet: &Fleet, key: Digest) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = fleet.current_members().map(|(node, _)| node).collect();
+    nodes.sort_by_cached_key(|node| {
+        Sha256::new_with_prefix(key.0.to_be_bytes()).chain_update(node.0.to_be_bytes()).finalize()
+    });
+    nodes.truncate(LEASE_NODES);
+    nodes
+}
+
+/// Saves a logout and sends it to the other nodes. `done` is dropped if this process has no connection to them.
+async fn revoke(
+    restrictions: Arc<Restrictions>,
+    replica: Option<Arc<Replica>>,
+    Revocation { key, issued_until, lifetime }: Revocation,
+    done: oneshot::Sender<()>,
+) {
+    let details = Arc::new(RestrictionDetails { issued_until, ..RestrictionDetails::default() });
+    restrictions
+        .transact(move |transaction| transaction.write(Key::Logout(key), millis(lifetime), &details))
+        .await;
+    if let Some(replica) = replica {
+        // A node that does not confirm receives the logout when it is reachable again.
+        restrictions.confirm(&replica).await;
+        let _cancelled = done.send(());
+    }
+}
+
+fn key_from_pb(key: &[u8]) -> Result<Digest, Status> {
+    let bytes = key.try_into().map_err(|_| Status::invalid_argument("the key must have 16 bytes"))?;
+    Ok(Digest(u128::from_be_bytes(bytes)))
+}
+
+fn to_pb(outcome: RefreshOutcome) -> v1::RefreshOutcome {
+    match outcome {
+        RefreshOutcome::Refreshed(session) => v1::RefreshOutcome { session, rejected: false },
+        RefreshOutcome::Rejected => v1::RefreshOutcome { session: String::new(), rejected: true },
+        RefreshOutcome::Unavailable => v1::RefreshOutcome::default(),
+    }
+}
+
+fn from_pb(v1::RefreshOutcome { session, rejected }: v1::RefreshOutcome) -> RefreshOutcome {
+    match (rejected, session.is_empty()) {
+        (true, _) => RefreshOutcome::Rejected,
+        (false, true) => RefreshOutcome::Unavailable,
+        (false, false) => RefreshOutcome::Refreshed(session),
+    }
+}
