@@ -86,14 +86,14 @@ impl FleetLimits {
     }
 
     /// Handles a message about fleet-wide limits from another node.
-    pub(crate) fn handle(&self, request: v1::LimitsRequest) -> Result<v1::LimitsResponse, ApiError> {
+    pub(crate) async fn handle(&self, request: v1::LimitsRequest) -> Result<v1::LimitsResponse, ApiError> {
         let (me, participant) = self.current().ok_or(ApiError::Starting)?;
         let envelope =
             request.envelope.as_ref().filter(|to| to.cluster_id == me.cluster.0 && to.to == me.node.0);
         let envelope =
             envelope.ok_or_else(|| ApiError::WrongNode("it is for another cluster or node".to_owned()))?;
         let request = convert::request_from_pb(NodeId(envelope.from), request);
-        Ok(convert::response_to_pb(participant.handle(request)))
+        Ok(convert::response_to_pb(participant.handle(request).await))
     }
 
     /// Returns the aggregator: the node that sums all nodes' usage of fleet-wide rate and concurrency limits, and to

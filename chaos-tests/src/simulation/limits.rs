@@ -145,13 +145,14 @@ impl Network {
         self.state().record(&request.body);
         self.transmit(ends).await;
         let receiver = self.state().listening.get(&to).cloned();
-        let response = receiver.map(|receiver| {
-            let response = receiver.handle(request.clone());
-            if self.random.chance(self.state().unreliable_percent) {
-                receiver.handle(request);
+        let mut response = None;
+        if let Some(receiver) = receiver {
+            response = Some(receiver.handle(request.clone()).await);
+            let is_duplicated = self.random.chance(self.state().unreliable_percent);
+            if is_duplicated {
+                receiver.handle(request).await;
             }
-            response
-        });
+        }
         self.transmit(ends).await;
         response
     }
@@ -181,6 +182,7 @@ impl NetworkState {
         self.keys += match body {
             Body::Report(report) => report.usage.rates.iter().map(|rate| rate.keys.len() as u64).sum(),
             Body::Copy(copy) => copy.debts.len() as u64,
+            Body::Recall(request) => request.recall.keys.len() as u64,
             Body::Probe | Body::LeasesChanged | Body::PermitsInUse(_) => 0,
         };
     }

@@ -21,6 +21,9 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
+#[path = "limits/escrow.rs"]
+mod escrow;
+
 const SIZES: [u64; 2] = [3, 9];
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const MILLISECOND: Duration = Duration::from_millis(1);

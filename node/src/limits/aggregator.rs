@@ -10,18 +10,20 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::shared_limits::{LeaseReport, Reply};
+use flotilla_proxy::shared_limits::{LeaseReport, RateReply, RateReport, Reply, Share};
 use flotilla_raft_store::NodeId;
 
 use super::{
     membership::Membership,
-    message::{NodeReport, Process},
+    message::{NodeReport, Process, RecallResponse},
 };
 
 mod allocate;
+mod escrows;
 mod leases;
 mod rates;
 
+use escrows::{Escrows, RecallId};
 use leases::{Conditions, Leases};
 pub(super) use rates::{Forward, Rates};
 
@@ -42,6 +44,7 @@ const TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(super) struct Aggregator {
     pub(super) rates: Rates,
+    pub(super) escrows: Escrows,
     leases: Leases,
     contacts: BTreeMap<Process, Contact>,
     /// The nodes that have not yet reported their usage of fleet-wide limits to this node, which aggregates the
@@ -59,6 +62,31 @@ pub(super) struct Aggregator {
     pub(super) predecessor: Option<(Process, Vec<LeaseReport>)>,
 }
 
+/// The aggregator's reply to a node's usage report, which may still lack the decisions on some rate-limited requests.
+pub(super) struct DraftReply {
+    /// The reply so far, which rejects the requests that are not decided yet.
+    pub(super) reply: Reply,
+    from: Process,
+    deferred: Vec<Deferred>,
+}
+
+/// The requests in one rate limit's report whose decision depends on a recall of escrowed tokens from other proxies.
+struct Deferred {
+    /// The index of the rate limit in the node's report.
+    rate_index: usize,
+    /// The index of each deferred request among the keys of the original report.
+    key_indexes: Vec<usize>,
+    /// The rate limit's report, reduced to the deferred requests.
+    report: RateReport,
+}
+
+impl DraftReply {
+    /// Whether all rate-limited requests in the report are decided.
+    pub(super) fn is_complete(&self) -> bool {
+        self.deferred.is_empty()
+    }
+}
+
 struct Contact {
     reported_at: Duration,
     sequence: u64,
@@ -68,14 +96,16 @@ struct Contact {
 impl Aggregator {
     /// Adds a node's reported usage of fleet-wide rate and concurrency limits to the totals, and returns the reply to
     /// that node; `None` if the report is outdated, or if the node must first send its full usage rather than only
-    /// changes.
+    /// changes. A decision is deferred while it depends on a recall of escrowed tokens that is younger than
+    /// `recall_timeout`; [`Aggregator::decide_deferred`] completes the reply.
     pub(super) fn handle(
         &mut self,
         from: Process,
         report: NodeReport,
         membership: &Membership,
+        recall_timeout: Duration,
         now: Duration,
-    ) -> Option<Reply> {
+    ) -> Option<DraftReply> {
         let NodeReport { sequence, reachable, is_leaving, usage } = report;
         self.expire(now);
         if self.contacts.get(&from).map_or(reachable.is_none(), |contact| sequence <= contact.sequence) {
@@ -104,14 +134,90 @@ impl Aggregator {
             is_majority: membership.is_majority(&in_contact),
             is_complete: self.expected.is_empty() && now >= self.active_since + TAKEOVER_DELAY,
         };
-        Some(Reply {
-            rates: usage
-                .rates
-                .iter()
-                .map(|rate| self.rates.charge(rate, share(&rate.app), is_full, now))
-                .collect(),
-            grants: self.leases.update(from, usage.leases, &conditions),
-        })
+        let (mut rates, mut deferred) = (Vec::new(), Vec::new());
+        for (rate_index, rate) in usage.rates.iter().enumerate() {
+            let (mut reply, key_indexes) =
+                self.charge(from, rate, share(&rate.app), is_full, recall_timeout, now);
+            // A recall cannot reach a process that is leaving, and the reserved tokens assume complete buckets that are
+            // charged at the full rate.
+            if conditions.is_complete && !is_leaving && !reply.is_reduced {
+                reply.escrow = self.escrows.grant(from, rate, &self.rates, now);
+            }
+            rates.push(reply);
+            if !key_indexes.is_empty() {
+                let keys = key_indexes.iter().map(|index| rate.keys[*index]).collect();
+                let report = RateReport { keys, app: rate.app.clone(), ..*rate };
+                deferred.push(Deferred { rate_index, key_indexes, report });
+            }
+        }
+        self.escrows.confirm(from, sequence);
+        let reply = Reply { rates, grants: self.leases.update(from, usage.leases, &conditions) };
+        Some(DraftReply { reply, from, deferred })
+    }
+
+    /// Decides the deferred requests of a reply, except those that still depend on a recall of escrowed tokens that is
+    /// younger than `recall_timeout`. A timeout of zero decides all of them, from the usage that is known.
+    pub(super) fn decide_deferred(
+        &mut self,
+        draft: &mut DraftReply,
+        recall_timeout: Duration,
+        now: Duration,
+    ) {
+        let DraftReply { reply, from, deferred } = draft;
+        deferred.retain_mut(|Deferred { rate_index, key_indexes, report }| {
+            let rate = &mut reply.rates[*rate_index];
+            let (decided, remaining) = self.charge(*from, report, rate.share, false, recall_timeout, now);
+            key_indexes.iter().zip(decided.keys).for_each(|(index, key)| rate.keys[*index] = key);
+            *key_indexes = remaining.iter().map(|index| key_indexes[*index]).collect();
+            report.keys = remaining.iter().map(|index| report.keys[*index]).collect();
+            !remaining.is_empty()
+        });
+    }
+
+    /// Applies a proxy's response to a recall of its escrowed tokens; `None` if the recall has failed.
+    pub(super) fn finish_recall(
+        &mut self,
+        recall: RecallId,
+        response: Option<RecallResponse>,
+        membership: &Membership,
+        now: Duration,
+    ) {
+        let from = recall.holder.process;
+        self.escrows.record_response(recall, response.as_ref().map(|response| response.next_sequence));
+        if let Some(usage) = response.and_then(|response| response.usage) {
+            let in_contact = self.followers().into_iter().chain(self.expected.keys().copied()).collect();
+            self.charge(from, &usage, membership.share(&usage.app, &in_contact), false, Duration::ZERO, now);
+        }
+        if let Some(contact) = self.contacts.get(&from) {
+            self.escrows.confirm(from, contact.sequence);
+        }
+    }
+
+    /// Charges one rate limit's report, and recalls the keys that need the tokens in escrow. Returns the reply, and the
+    /// indexes of the requests whose decision must wait for a recall; there are none if `recall_timeout` is zero.
+    fn charge(
+        &mut self,
+        from: Process,
+        report: &RateReport,
+        share: Share,
+        is_first_report: bool,
+        recall_timeout: Duration,
+        now: Duration,
+    ) -> (RateReply, Vec<usize>) {
+        let quota = share.of_quota(report.quota);
+        let mut reservations = self.escrows.reservations(from, report, quota, recall_timeout, now);
+        let mut deferred = Vec::new();
+        let reply = self.rates.charge(report, share, is_first_report, now, |index, full_at| {
+            let key = &report.keys[index];
+            let leaves_enough =
+                reservations.as_mut().is_none_or(|reserved| reserved.leaves_enough(key.key, full_at));
+            let must_wait = !leaves_enough && key.allowed == 0 && !recall_timeout.is_zero();
+            if must_wait {
+                deferred.push(index);
+            }
+            !must_wait
+        });
+        (reply, deferred)
     }
 
     /// Removes stale state of cluster-wide limits: nodes that have stopped reporting, the concurrency permits leased to
@@ -127,6 +233,7 @@ impl Aggregator {
         self.release_reserved(|_, until| now >= until);
         self.expected.retain(|_, until| now < *until);
         self.rates.expire(now);
+        self.escrows.expire(now);
     }
 
     /// Frees the permits of cluster-wide concurrency limits that were being kept for an unresponsive node. Called when

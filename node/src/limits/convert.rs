@@ -2,11 +2,14 @@
 
 use flotilla_api::v1::{self, limits_request::Body as BodyPb};
 use flotilla_proxy::shared_limits::{
-    Grant, KeyReply, KeyReport, LeaseReport, Quota, RateReply, RateReport, Reply, Report, Share,
+    EscrowRequest, Grant, KeyReply, KeyReport, LeaseReport, Quota, RateReply, RateReport, Recall, Reply,
+    Report, Share,
 };
 use flotilla_raft_store::NodeId;
 
-use super::message::{Body, BucketCopy, Candidate, NodeReport, Process, Request, Response};
+use super::message::{
+    Body, BucketCopy, Candidate, NodeReport, Process, RecallRequest, RecallResponse, Request, Response,
+};
 
 pub(super) fn request_to_pb(envelope: Option<v1::Envelope>, request: Request) -> v1::LimitsRequest {
     let body = match request.body {
@@ -15,6 +18,13 @@ pub(super) fn request_to_pb(envelope: Option<v1::Envelope>, request: Request) ->
             leases: leases.into_iter().map(lease_to_pb).collect(),
         })),
         Body::LeasesChanged => Some(BodyPb::LeasesChanged(true)),
+        Body::Recall(RecallRequest { incarnation, escrow, recall }) => {
+            Some(BodyPb::Recall(v1::EscrowRecallRequest {
+                incarnation,
+                escrow,
+                recall: Some(recall_to_pb(recall)),
+            }))
+        }
         Body::Copy(BucketCopy { id, interval, max_keys, debts, reduced_for: reduced_ns }) => {
             let (keys, debt_ns) = debts.into_iter().unzip();
             Some(BodyPb::Copy(v1::LimitsCopy {
@@ -47,6 +57,13 @@ pub(super) fn request_from_pb(from: NodeId, request: v1::LimitsRequest) -> Reque
             Body::PermitsInUse(in_use.leases.into_iter().map(lease_from_pb).collect())
         }
         Some(BodyPb::LeasesChanged(_)) => Body::LeasesChanged,
+        Some(BodyPb::Recall(v1::EscrowRecallRequest { incarnation, escrow, recall })) => {
+            Body::Recall(RecallRequest {
+                incarnation,
+                escrow,
+                recall: recall.map(recall_from_pb).unwrap_or_default(),
+            })
+        }
         Some(BodyPb::Copy(v1::LimitsCopy {
             id,
             interval_ns: interval,
@@ -85,9 +102,16 @@ pub(super) fn response_to_pb(response: Response) -> v1::LimitsResponse {
     let Candidate { process, followers, has_state, is_leaving } = response.candidate;
     let needs_full_report = response.reply.is_none();
     let Reply { rates, grants } = response.reply.unwrap_or_default();
-    let rate = |RateReply { share: Share { in_contact, nodes }, is_reduced, keys }| {
+    let rate = |RateReply { share: Share { in_contact, nodes }, is_reduced, keys, escrow }| {
         let (debt_ns, is_allowed) = keys.iter().map(|key| (key.debt, key.is_allowed)).unzip();
-        v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed, is_reduced }
+        v1::RateLimitReply {
+            in_contact,
+            nodes,
+            debt_ns,
+            is_allowed,
+            is_reduced,
+            escrow: escrow.map(recall_to_pb),
+        }
     };
     v1::LimitsResponse {
         incarnation: process.incarnation,
@@ -95,6 +119,10 @@ pub(super) fn response_to_pb(response: Response) -> v1::LimitsResponse {
         has_state,
         is_leaving,
         needs_full_report,
+        recall: response.recall.map(|RecallResponse { usage, next_sequence }| v1::EscrowRecallResponse {
+            usage: usage.map(rate_to_pb),
+            next_sequence,
+        }),
         rates: rates.into_iter().map(rate).collect(),
         grants: grants
             .into_iter()
@@ -112,16 +140,19 @@ pub(super) fn response_from_pb(from: NodeId, response: v1::LimitsResponse) -> Re
         needs_full_report,
         rates,
         grants,
+        recall,
     } = response;
-    let rate = |v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed, is_reduced }| RateReply {
-        share: Share { in_contact, nodes },
-        is_reduced,
-        keys: debt_ns
-            .into_iter()
-            .zip(is_allowed)
-            .map(|(debt, is_allowed)| KeyReply { debt, is_allowed })
-            .collect(),
-    };
+    let rate =
+        |v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed, is_reduced, escrow }| RateReply {
+            escrow: escrow.map(recall_from_pb),
+            share: Share { in_contact, nodes },
+            is_reduced,
+            keys: debt_ns
+                .into_iter()
+                .zip(is_allowed)
+                .map(|(debt, is_allowed)| KeyReply { debt, is_allowed })
+                .collect(),
+        };
     Response {
         candidate: Candidate {
             process: Process { node: from, incarnation },
@@ -129,6 +160,10 @@ pub(super) fn response_from_pb(from: NodeId, response: v1::LimitsResponse) -> Re
             has_state,
             is_leaving,
         },
+        recall: recall.map(|v1::EscrowRecallResponse { usage, next_sequence }| RecallResponse {
+            usage: usage.map(rate_from_pb),
+            next_sequence,
+        }),
         reply: (!needs_full_report).then(|| Reply {
             rates: rates.into_iter().map(rate).collect(),
             grants: grants
@@ -139,7 +174,7 @@ pub(super) fn response_from_pb(from: NodeId, response: v1::LimitsResponse) -> Re
     }
 }
 
-fn rate_to_pb(RateReport { id, app, quota, max_keys, keys }: RateReport) -> v1::RateLimitReport {
+fn rate_to_pb(RateReport { id, app, quota, max_keys, keys, escrow }: RateReport) -> v1::RateLimitReport {
     v1::RateLimitReport {
         id,
         app: app.to_string(),
@@ -149,21 +184,48 @@ fn rate_to_pb(RateReport { id, app, quota, max_keys, keys }: RateReport) -> v1::
         keys: keys.iter().map(|key| key.key).collect(),
         allowed: keys.iter().map(|key| key.allowed).collect(),
         min_debt_ms: keys.iter().map(|key| key.min_debt_millis).collect(),
+        age_ms: keys.iter().map(|key| key.age_millis).collect(),
+        escrow: escrow.map(|EscrowRequest { id, is_held }| v1::EscrowRequest { id, is_held }),
     }
 }
 
 fn rate_from_pb(rate: v1::RateLimitReport) -> RateReport {
-    let v1::RateLimitReport { id, app, interval_ns, burst_ns, max_keys, keys, allowed, min_debt_ms } = rate;
-    let keys = keys.into_iter().zip(allowed).zip(min_debt_ms);
+    let v1::RateLimitReport {
+        id,
+        app,
+        interval_ns,
+        burst_ns,
+        max_keys,
+        keys,
+        allowed,
+        min_debt_ms,
+        age_ms,
+        escrow,
+    } = rate;
+    let keys = keys.into_iter().zip(allowed).zip(min_debt_ms).zip(age_ms);
     RateReport {
         id,
         app: app.into(),
         quota: Quota { interval: interval_ns, burst: burst_ns },
         max_keys,
         keys: keys
-            .map(|((key, allowed), min_debt_millis)| KeyReport { key, allowed, min_debt_millis })
+            .map(|(((key, allowed), min_debt_millis), age_millis)| KeyReport {
+                key,
+                allowed,
+                min_debt_millis,
+                age_millis,
+            })
             .collect(),
+        escrow: escrow.map(|v1::EscrowRequest { id, is_held }| EscrowRequest { id, is_held }),
     }
+}
+
+fn recall_to_pb(Recall { keys, duration }: Recall) -> v1::EscrowRecall {
+    v1::EscrowRecall { keys, duration_ns: duration }
+}
+
+fn recall_from_pb(v1::EscrowRecall { keys, duration_ns }: v1::EscrowRecall) -> Recall {
+    Recall { keys, duration: duration_ns }
 }
 
 fn lease_to_pb(LeaseReport { id, app, limit, wants_spare, held, demand }: LeaseReport) -> v1::LeaseReport {

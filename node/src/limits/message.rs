@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_proxy::shared_limits::{LeaseReport, Reply, Report};
+use flotilla_proxy::shared_limits::{LeaseReport, RateReport, Recall, Reply, Report};
 use flotilla_raft_store::NodeId;
 
 /// Identifies one OS process of a cluster node. During a binary upgrade, a node has two: the old and the new one.
@@ -34,6 +34,27 @@ pub enum Body {
     /// Notifies a node that the number of permits allocated to it under a cluster-wide concurrency limit has changed.
     /// To fetch the new number, it reports its usage to the node that allocates the permits.
     LeasesChanged,
+    Recall(RecallRequest),
+}
+
+/// The aggregator's request that a proxy stop using its escrow (its reserved token of each bucket of a fleet-wide rate
+/// limit) for some keys.
+#[derive(Clone, Debug)]
+pub struct RecallRequest {
+    /// The random id of the process that holds the escrow. Another process of the same node ignores the request.
+    pub incarnation: u64,
+    /// The id of the escrow within its process.
+    pub escrow: u64,
+    pub recall: Recall,
+}
+
+/// A proxy's confirmation that it has stopped using its escrow of a fleet-wide rate limit for the recalled keys.
+#[derive(Clone, Debug)]
+pub struct RecallResponse {
+    /// The requests that the proxy has allowed for the recalled keys and not reported yet; `None` if there are none.
+    pub usage: Option<RateReport>,
+    /// The sequence number of the proxy's next usage report. Earlier reports may still be on their way.
+    pub next_sequence: u64,
 }
 
 /// A node's report of its use of cluster-wide limits, sent to the node that aggregates them. It also serves as a
@@ -77,6 +98,8 @@ pub struct Response {
     /// The reply of the aggregator (the node that sums the usage of fleet-wide limits) to a usage report. `None` if the
     /// message was not a usage report, or if the sender must first report its full usage rather than only changes.
     pub reply: Option<Reply>,
+    /// The response to a recall of escrowed rate limit tokens; `None` if the message was not a recall for this process.
+    pub recall: Option<RecallResponse>,
 }
 
 /// The attributes of a node that are used to select the aggregator, the node that coordinates fleet-wide limits.

@@ -12,12 +12,12 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::shared_limits::{Extent, MINOR_REPORT_INTERVAL, REPORT_INTERVAL, SharedLimits};
+use flotilla_proxy::shared_limits::{Extent, MINOR_REPORT_INTERVAL, REPORT_INTERVAL, Reply, SharedLimits};
 use flotilla_raft_store::NodeId;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tracing::info;
 
@@ -25,7 +25,7 @@ use super::{
     aggregator::{Aggregator, Forward},
     election,
     membership::{Membership, count},
-    message::{Body, Candidate, NodeReport, Process, Request, Response},
+    message::{Body, Candidate, NodeReport, Process, RecallRequest, RecallResponse, Request, Response},
 };
 
 /// Interval at which a node with no usage to report sends a heartbeat to the node that adds up all nodes' usage of
@@ -70,6 +70,11 @@ pub struct Participant {
     /// Signals that this process, as the aggregator of cluster-wide rate limits, has modified buckets that must be
     /// replicated to another node.
     has_copies: Notify,
+    /// Signals that this process, as the aggregator of fleet-wide rate limits, has to recall keys from escrows.
+    has_recalls: Notify,
+    /// Changes when this process, as the aggregator of fleet-wide rate limits, may have completed a recall from an
+    /// escrow, so that the requests that wait for it can be decided.
+    recall_progress: watch::Sender<()>,
 }
 
 #[derive(Clone, Debug)]
@@ -95,6 +100,8 @@ impl Participant {
             leases_changed: Notify::new(),
             has_urgent: Notify::new(),
             has_copies: Notify::new(),
+            has_recalls: Notify::new(),
+            recall_progress: watch::Sender::default(),
         }
     }
 
@@ -127,9 +134,9 @@ impl Participant {
     }
 
     /// Handles a message that coordinates cluster-wide rate and concurrency limits, sent by another node or by this
-    /// one.
-    pub fn handle(&self, Request { from, body }: Request) -> Response {
-        let mut reply = None;
+    /// one. Waits only if a report needs rate limit tokens that must first be recalled from other nodes.
+    pub async fn handle(&self, Request { from, body }: Request) -> Response {
+        let (mut reply, mut recall) = (None, None);
         match body {
             Body::Probe => {}
             Body::PermitsInUse(in_use) => {
@@ -142,19 +149,15 @@ impl Participant {
                 self.has_state.store(true, Relaxed);
                 self.state().rates.merge(&copy, forward, self.started.elapsed());
             }
-            Body::Report(report) => {
-                let membership = self.membership.borrow().clone();
-                let mut state = self.state();
-                reply = state.handle(from, report, &membership, self.started.elapsed());
-                if state.has_urgent() {
-                    self.has_urgent.notify_one();
-                }
-                if state.rates.has_changes() {
-                    self.has_copies.notify_one();
-                }
+            Body::Report(report) => reply = self.handle_report(from, report).await,
+            Body::Recall(request) => {
+                recall = (request.incarnation == self.me.incarnation).then(|| {
+                    let usage = self.shared.recall(request.escrow, &request.recall);
+                    RecallResponse { usage, next_sequence: self.sequence.load(Relaxed) }
+                });
             }
         }
-        Response { candidate: self.candidate(), reply }
+        Response { candidate: self.candidate(), reply, recall }
     }
 
     /// Exchanges the state of fleet-wide limits with the other nodes whenever an app has such limits, until the future
@@ -170,12 +173,47 @@ impl Participant {
                 () = tasks.select_aggregator() => {}
                 () = tasks.report() => {}
                 () = tasks.notify_holders() => {}
+                () = tasks.recall_escrows() => {}
                 () = tasks.copy_buckets() => {}
                 () = tasks.copy_permits_in_use() => {}
             }
             self.selection.send_replace(None);
             *self.state() = Aggregator::default();
         }
+    }
+
+    /// Adds a node's usage report to the aggregator's state, and returns the reply once all its requests are decided.
+    async fn handle_report(&self, from: Process, report: NodeReport) -> Option<Reply> {
+        // The rest of a request's waiting time is for the report and the reply to travel.
+        let recall_timeout = (self.shared.wait() * 3 / 5).min(REPLY_TIMEOUT / 2);
+        let (deadline, membership) = (Instant::now() + recall_timeout, self.membership.borrow().clone());
+        let mut progress = self.recall_progress.subscribe();
+        let mut draft =
+            self.update(|state, now| state.handle(from, report, &membership, recall_timeout, now))?;
+        self.recall_progress.send_replace(());
+        while !draft.is_complete() {
+            let is_late =
+                timeout_at(deadline, progress.changed()).await.is_err() || Instant::now() > deadline;
+            let recall_timeout = if is_late { Duration::ZERO } else { recall_timeout };
+            self.update(|state, now| state.decide_deferred(&mut draft, recall_timeout, now));
+        }
+        Some(draft.reply)
+    }
+
+    /// Changes the aggregator's state at the current time, and wakes the tasks that have messages to send as a result.
+    fn update<T>(&self, change: impl FnOnce(&mut Aggregator, Duration) -> T) -> T {
+        let mut state = self.state();
+        let result = change(&mut state, self.started.elapsed());
+        if state.has_urgent() {
+            self.has_urgent.notify_one();
+        }
+        if state.escrows.has_recalls() {
+            self.has_recalls.notify_one();
+        }
+        if state.rates.has_changes() {
+            self.has_copies.notify_one();
+        }
+        result
     }
 
     fn is_aggregator(&self) -> bool {
@@ -277,18 +315,20 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
                 continue;
             };
             let started = Instant::now();
+            // Numbered first, so that the response to a concurrent recall accounts for this report.
+            let sequence = node.sequence.fetch_add(1, Relaxed);
             let (usage, pending) =
                 node.shared.take_report(if needs_full { Extent::Full } else { Extent::Changes });
             let waiting =
                 usage.rates.iter().flat_map(|rate| &rate.keys).filter(|key| key.allowed == 0).count();
             let report = NodeReport {
-                sequence: node.sequence.fetch_add(1, Relaxed),
+                sequence,
                 reachable: needs_full.then_some(reachable),
                 is_leaving: node.is_leaving.load(Relaxed),
                 usage,
             };
             let response = self.call(aggregator, Body::Report(report)).await;
-            let Some(Response { candidate, reply }) = response else {
+            let Some(Response { candidate, reply, .. }) = response else {
                 drop(pending);
                 node.selection
                     .send_if_modified(|now| now.take_if(|now| now.aggregator == aggregator).is_some());
@@ -349,6 +389,32 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
+    /// On the node that aggregates fleet-wide rate limits, recalls the keys that are near their limit from the proxies
+    /// that hold an escrow, and charges the requests that those proxies have allowed for them.
+    async fn recall_escrows(&self) {
+        let node = self.node;
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            let recalls = node.state().escrows.take_recalls(node.started.elapsed());
+            for (id, recall) in recalls {
+                let (to, escrow) = (id.holder.process, id.holder.escrow);
+                let body = Body::Recall(RecallRequest { incarnation: to.incarnation, escrow, recall });
+                in_flight.push(async move { (id, self.call(to, body).await) });
+            }
+            // Cancel-safe: the calls in flight are kept outside, and a notification that is not consumed stays pending.
+            tokio::select! {
+                biased;
+                Some((id, response)) = in_flight.next() => {
+                    let response = response.and_then(|response| response.recall);
+                    let membership = node.membership.borrow().clone();
+                    node.update(|state, now| state.finish_recall(id, response, &membership, now));
+                    node.recall_progress.send_replace(());
+                }
+                () = node.has_recalls.notified() => {}
+            }
+        }
+    }
+
     /// Replicates changed buckets of cluster-wide rate limits. The aggregator (the process that coordinates these
     /// limits) sends them to its standby; any other process sends them to the aggregator. A new recipient first gets
     /// all buckets.
@@ -402,7 +468,7 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
     async fn call(&self, to: Process, body: Body) -> Option<Response> {
         let request = Request { from: self.node.me, body };
         if to == self.node.me {
-            return Some(self.node.handle(request));
+            return Some(self.node.handle(request).await);
         }
         let response = timeout(REPLY_TIMEOUT, (self.send)(to.node, request)).await.ok()??;
         (response.candidate.process == to).then_some(response)

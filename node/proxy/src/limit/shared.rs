@@ -7,6 +7,7 @@
 use std::{
     hash::Hasher as _,
     net::IpAddr,
+    pin::pin,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -21,13 +22,19 @@ use super::{buckets::nanos, lock, rate_limit::Key};
 
 #[doc(hidden)]
 pub mod driver;
+mod escrow;
 pub(crate) mod lease;
 mod message;
 pub(crate) mod rate;
 
-pub use message::{Grant, KeyReply, KeyReport, LeaseReport, RateReply, RateReport, Reply, Report, Share};
+pub use escrow::{ESCROW_LEASE, RECALLED_KEYS_MAX};
+pub use message::{
+    EscrowRequest, Grant, KeyReply, KeyReport, LeaseReport, RateReply, RateReport, Recall, Reply, Report,
+    Share,
+};
 
 pub use super::buckets::{Buckets, Quota};
+use escrow::Escrows;
 use lease::Leases;
 use rate::{ReportedRate, SharedBuckets};
 
@@ -58,6 +65,7 @@ pub struct SharedLimits {
     unanswered_since: AtomicU64,
     /// The fleet-wide rate limits with usage that this proxy has yet to report to the node that aggregates them.
     changed_rates: Mutex<Vec<Arc<SharedBuckets>>>,
+    escrows: Escrows,
     leases: Leases,
     late_decisions: AtomicU64,
     minor_change: Notify,
@@ -94,6 +102,7 @@ impl Default for SharedLimits {
             nodes: AtomicU32::new(1),
             unanswered_since: AtomicU64::new(u64::MAX),
             changed_rates: Mutex::default(),
+            escrows: Escrows::default(),
             leases: Leases::default(),
             late_decisions: AtomicU64::new(0),
             minor_change: Notify::new(),
@@ -141,12 +150,26 @@ impl SharedLimits {
     pub fn take_report(self: &Arc<Self>, extent: Extent) -> (Report, PendingReport) {
         let now = self.nanos_at(Instant::now());
         self.unanswered_since.fetch_min(now, Relaxed);
+        // This report covers all changes so far. Their notifications would cause further, empty reports.
+        for notify in [&self.minor_change, &self.changed, &self.urgent] {
+            pin!(notify.notified()).enable();
+        }
+        // The aggregator may be a new one, which has reserved no tokens for this proxy.
+        if extent == Extent::Full {
+            self.escrows.release_all();
+        }
         let changed = std::mem::take(&mut *lock(&self.changed_rates));
         let mut budget = REPORT_KEYS_MAX;
         let (reports, rates) =
             changed.iter().filter_map(|buckets| buckets.take_report(now, &mut budget)).unzip();
         let report = Report { rates: reports, leases: self.leases.take_reports(extent, now) };
         (report, PendingReport { shared: Arc::clone(self), rates })
+    }
+
+    /// Stops using the escrow `id` (this proxy's reserved token of each bucket of a fleet-wide rate limit) for the
+    /// recalled keys. Returns their unreported requests, which no later report repeats; `None` if there are none.
+    pub fn recall(&self, id: u64, recall: &Recall) -> Option<RateReport> {
+        self.escrows.get(id)?.recall(recall, self.nanos_at(Instant::now()))
     }
 
     /// Returns how many requests and connections this proxy checked against fleet-wide limits using only its local
@@ -159,7 +182,8 @@ impl SharedLimits {
         self.wait.get().is_some()
     }
 
-    fn wait(&self) -> Duration {
+    /// Returns how long a request may wait for a decision from the node that aggregates fleet-wide limits.
+    pub fn wait(&self) -> Duration {
         self.wait.get().copied().unwrap_or_default()
     }
 

@@ -59,21 +59,29 @@ impl Rates {
     ///
     /// While some nodes are unreachable, the limit's rate is scaled down. A node's first report is still charged at the
     /// full rate, because the node was not yet aware of the reduction.
+    ///
+    /// `may_charge` is called for every charge, with the index of the key in the report and the time at which its bucket
+    /// would be full again. If it returns false, a request that awaits a decision is neither allowed nor charged.
     pub(super) fn charge(
         &mut self,
         report: &RateReport,
         share: Share,
         is_first_report: bool,
         now: Duration,
+        mut may_charge: impl FnMut(usize, u64) -> bool,
     ) -> RateReply {
         let (now, quota, is_copying) = (nanos(now), share.of_quota(report.quota), self.is_copying);
         let table = (report.id, report.quota.interval);
         let mut limit = self.take_limit(table, report.max_keys, now);
-        let keys = report.keys.iter().map(|key| {
+        let keys = report.keys.iter().enumerate().map(|(index, key)| {
             let earlier_debt = self.take_debt_at_other_rates(table, key.key, now).min(quota.burst);
             let full_at = limit.buckets.full_at_mut(key.key, now);
             let before = *full_at;
-            let known = before.max(now + earlier_debt.max(u64::from(key.min_debt_millis) * NANOS_PER_MILLI));
+            let used_at = now.saturating_sub(u64::from(key.age_millis) * NANOS_PER_MILLI);
+            let known = match earlier_debt.max(u64::from(key.min_debt_millis) * NANOS_PER_MILLI) {
+                0 => before,
+                debt => before.max(now + debt),
+            };
             // The other side of a partition may have charged this debt, at its lowered rate.
             let reported = now + u64::from(key.min_debt_millis) * NANOS_PER_MILLI;
             if reported > before.max(now + earlier_debt) + COPIED_DEBT_MIN {
@@ -81,9 +89,10 @@ impl Rates {
             }
             let charged = match key.allowed {
                 0 => quota.check(known, now).ok(),
-                allowed if is_first_report => Some(report.quota.charge(known, allowed, now)),
-                allowed => Some(quota.charge(known, allowed, now)),
+                allowed if is_first_report => Some(report.quota.charge(known, allowed, used_at)),
+                allowed => Some(quota.charge(known, allowed, used_at)),
             };
+            let charged = charged.filter(|after| may_charge(index, *after) || key.allowed != 0);
             let after = charged.unwrap_or(known);
             *full_at = after;
             limit.all_full_at = limit.all_full_at.max(after);
@@ -96,9 +105,16 @@ impl Rates {
         if share.in_contact < share.nodes {
             limit.reduced_until = limit.all_full_at.max(now + 1);
         }
-        let reply = RateReply { share, is_reduced: now < limit.reduced_until, keys };
+        let reply = RateReply { share, is_reduced: now < limit.reduced_until, keys, escrow: None };
         self.limits.insert(table, limit);
         reply
+    }
+
+    /// Returns the keys whose buckets of the rate limit `id` lack more than `tokens` tokens. Visits every bucket.
+    pub(super) fn keys_using_more_than(&self, id: u64, tokens: u64, now: u64) -> impl Iterator<Item = u64> {
+        self.limits.range((id, 0)..=(id, u64::MAX)).flat_map(move |(&(_, interval), limit)| {
+            limit.buckets.keys_in_debt_at(now.saturating_add(interval.saturating_mul(tokens)))
+        })
     }
 
     /// Merges rate limit buckets copied from another node. For each key, it keeps the bucket that takes longer to be
@@ -218,7 +234,7 @@ impl Limit {
     }
 }
 
-fn nanos(time: Duration) -> u64 {
+pub(super) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -238,22 +254,34 @@ mod tests {
             app: "web".into(),
             quota: Quota { interval: interval * SECOND, burst: interval * burst * SECOND },
             max_keys: 100,
-            keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0 }; 20],
+            keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0, age_millis: 0 }; 20],
+            escrow: None,
         };
-        let reply =
-            rates.charge(&report, Share { in_contact: 1, nodes: 1 }, false, Duration::from_secs(at_second));
+        let reply = rates.charge(
+            &report,
+            Share { in_contact: 1, nodes: 1 },
+            false,
+            Duration::from_secs(at_second),
+            |_, _| true,
+        );
         reply.keys.iter().filter(|key| key.is_allowed).count()
     }
 
     #[test]
     fn a_limit_counts_as_reduced_until_the_requests_charged_at_a_lower_rate_have_returned() {
         let mut rates = Rates::default();
-        let keys = vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0 }; 4];
+        let keys = vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0, age_millis: 0 }; 4];
         let quota = Quota { interval: 10 * SECOND, burst: 120 * SECOND };
-        let report = RateReport { id: 1, app: "web".into(), quota, max_keys: 100, keys };
+        let report = RateReport { id: 1, app: "web".into(), quota, max_keys: 100, keys, escrow: None };
         let mut is_reduced = |in_contact, second| {
             rates
-                .charge(&report, Share { in_contact, nodes: 3 }, false, Duration::from_secs(second))
+                .charge(
+                    &report,
+                    Share { in_contact, nodes: 3 },
+                    false,
+                    Duration::from_secs(second),
+                    |_, _| true,
+                )
                 .is_reduced
         };
         assert!(!is_reduced(3, 0));
@@ -270,11 +298,18 @@ mod tests {
             app: "web".into(),
             quota,
             max_keys: 100,
-            keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis }],
+            keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis, age_millis: 0 }],
+            escrow: None,
         };
         let charge = |rates: &mut Rates, in_contact, debt, second| {
             rates
-                .charge(&report(debt), Share { in_contact, nodes: 3 }, false, Duration::from_secs(second))
+                .charge(
+                    &report(debt),
+                    Share { in_contact, nodes: 3 },
+                    false,
+                    Duration::from_secs(second),
+                    |_, _| true,
+                )
                 .is_reduced
         };
         let (mut minority, mut by_copy) = (Rates::default(), Rates::default());
@@ -284,6 +319,19 @@ mod tests {
         assert!(charge(&mut by_copy, 3, 0, 29));
         assert!(!charge(&mut by_copy, 3, 0, 30));
         assert!(charge(&mut Rates::default(), 3, 30_000, 0), "reported by a node before the copy");
+    }
+
+    #[test]
+    fn requests_are_charged_as_of_when_they_were_allowed() {
+        let (mut rates, quota) = (Rates::default(), Quota { interval: SECOND, burst: 10 * SECOND });
+        // A request that was allowed before the bucket had refilled adds a whole interval.
+        for (age_millis, debt_millis) in [(1500, 0), (300, 700), (300, 1700)] {
+            let keys = vec![KeyReport { key: 7, allowed: 1, min_debt_millis: 0, age_millis }];
+            let report = RateReport { id: 1, app: "web".into(), quota, max_keys: 100, keys, escrow: None };
+            let share = Share { in_contact: 1, nodes: 1 };
+            let reply = rates.charge(&report, share, false, Duration::from_secs(60), |_, _| true);
+            assert_eq!(reply.keys[0].debt, debt_millis * NANOS_PER_MILLI);
+        }
     }
 
     #[test]

@@ -23,6 +23,27 @@ pub struct RateReport {
     pub quota: Quota,
     pub max_keys: u32,
     pub keys: Vec<KeyReport>,
+    pub escrow: Option<EscrowRequest>,
+}
+
+/// A proxy's request for an escrow: a lease on one token of each bucket of a fleet-wide rate limit, which the proxy may
+/// use without waiting for the node that keeps the buckets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EscrowRequest {
+    /// The id of the escrow, which is unique within the requesting process.
+    pub id: u64,
+    /// Whether the proxy holds the escrow and knows all keys that are recalled from it, so that it needs only a renewal.
+    pub is_held: bool,
+}
+
+/// The keys of a fleet-wide rate limit for which a proxy must not use its escrow (its reserved token of each bucket),
+/// because they are near the limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Recall {
+    /// The hashes of the recalled rate limit keys.
+    pub keys: Vec<u64>,
+    /// How long the keys stay recalled, in nanoseconds.
+    pub duration: u64,
 }
 
 /// A proxy's report of the requests that it has allowed for one key of a fleet-wide rate limit since its previous
@@ -39,6 +60,9 @@ pub struct KeyReport {
     /// proxy. The node that keeps the buckets of fleet-wide limits recreates the bucket from this value if it has no
     /// state for that key.
     pub min_debt_millis: u32,
+    /// How many milliseconds ago a rate limit key's bucket began to refill the tokens of the reported requests, as
+    /// known to one proxy. Charging them as of then keeps the delay of the report from counting against the client.
+    pub age_millis: u32,
 }
 
 /// A proxy's report of how many permits of one fleet-wide concurrency limit it holds and needs.
@@ -83,6 +107,9 @@ pub struct RateReply {
     /// The fleet-wide token bucket state of each rate limit key for which the proxy reported request counts, in the
     /// order in which it reported them.
     pub keys: Vec<KeyReply>,
+    /// Set if the escrow that the proxy requested (one reserved token of each bucket) is granted or renewed, to the
+    /// keys for which the proxy must not use it.
+    pub escrow: Option<Recall>,
 }
 
 /// The state of one key of a fleet-wide rate limit, as returned by the aggregator (the node that sums the usage of all

@@ -3,12 +3,16 @@
 //!
 //! Other proxies can only take tokens from a bucket, so a request that the cached bucket rejects is rejected
 //! immediately. A request that the cached bucket allows is allowed immediately as long as few requests are unreported;
-//! the aggregator counts it later, even if that overdraws the bucket. All other requests wait for the aggregator's
+//! the aggregator counts it later, even if that overdraws the bucket. The first request of a key may use a token that
+//! the aggregator has reserved for this proxy (see [`super::escrow`]). All other requests wait for the aggregator's
 //! decision, which makes small limits exact.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed, Ordering::SeqCst},
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed, Ordering::SeqCst},
+    },
 };
 
 use siphasher::sip::SipHasher13;
@@ -17,7 +21,10 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{KeyReport, Quota, REPORT_INTERVAL, RateReply, RateReport, SharedLimits, hash_key};
+use super::{
+    KeyReport, Quota, RECALLED_KEYS_MAX, REPORT_INTERVAL, RateReply, RateReport, Recall, SharedLimits,
+    escrow::Escrow, hash_key,
+};
 use crate::limit::{
     buckets::{Bucket, Table, nanos},
     lock,
@@ -60,6 +67,7 @@ pub(crate) struct SharedBuckets {
     /// Whether the next usage report for this fleet-wide rate limit is scheduled at the normal interval, rather than at
     /// the longer interval that is used while clients are far below the limit.
     is_due: AtomicBool,
+    pub(super) escrow: Escrow,
     shards: Box<[Mutex<Shard>]>,
 }
 
@@ -71,6 +79,13 @@ struct Shard {
     /// Requests that await a rate limit decision and have yet to be sent to the node that aggregates fleet-wide limits.
     /// Each entry holds the hashed rate limit key and the channel for the decision.
     waiting: Vec<(u64, oneshot::Sender<Decision>)>,
+    /// Number of requests of each rate limit key that wait for a decision, whether or not they have been sent to the
+    /// node that aggregates fleet-wide rate limits.
+    undecided: HashMap<u64, i32>,
+    /// The rate limit keys for which this proxy must not use its escrow, each until the time in its `full_at`.
+    recalled: Table<()>,
+    /// Number of requests since the last report that found a full bucket and could be allowed locally only by an escrow.
+    escrow_demand: u64,
     checked: u64,
 }
 
@@ -92,6 +107,8 @@ pub(crate) struct PendingCheck {
     buckets: Arc<SharedBuckets>,
     key: u64,
     decision: oneshot::Receiver<Decision>,
+    /// Whether the request has neither received its decision nor stopped waiting for it.
+    is_waiting: bool,
 }
 
 /// An in-flight usage report for one fleet-wide rate limit: the client keys that were sent to the aggregator (the node
@@ -100,6 +117,8 @@ pub(crate) struct PendingCheck {
 pub(super) struct ReportedRate {
     buckets: Arc<SharedBuckets>,
     keys: Vec<(u64, Option<oneshot::Sender<Decision>>)>,
+    /// When the usage report was created, in nanoseconds.
+    created_at: u64,
 }
 
 impl SharedBuckets {
@@ -110,8 +129,15 @@ impl SharedBuckets {
         shared: &Arc<SharedLimits>,
     ) -> Self {
         let shard = |_| {
-            let table = Table::new(max_keys.div_ceil(SHARDS));
-            Mutex::new(Shard { table, changed: Vec::new(), waiting: Vec::new(), checked: 0 })
+            Mutex::new(Shard {
+                table: Table::new(max_keys.div_ceil(SHARDS)),
+                changed: Vec::new(),
+                waiting: Vec::new(),
+                undecided: HashMap::new(),
+                recalled: Table::new(RECALLED_KEYS_MAX / SHARDS),
+                escrow_demand: 0,
+                checked: 0,
+            })
         };
         Self {
             shared: Arc::clone(shared),
@@ -124,6 +150,7 @@ impl SharedBuckets {
             is_reduced: AtomicBool::new(false),
             is_changed: AtomicBool::new(false),
             is_due: AtomicBool::new(false),
+            escrow: shared.escrows.create(),
             shards: (0..SHARDS).map(shard).collect(),
         }
     }
@@ -157,16 +184,35 @@ impl SharedBuckets {
             }
             return Check::Decided(Decision { debt: Ok(full_at - now), quota, has_evicted });
         }
+        // The waiting requests come first. If they need all remaining tokens, no reply can allow this one.
+        let undecided = shard.undecided.get(&key).copied().unwrap_or(0);
+        if let Err(wait) = quota.check(quota.charge(bucket.full_at, undecided, now), now) {
+            return Check::Decided(Decision { debt: Err(wait), quota, has_evicted });
+        }
+        if undecided == 0 && bucket.full_at <= now && bucket.extra == Uncharged::default() {
+            shard.escrow_demand += 1;
+            if self.escrow.is_held(now)
+                && shard.recalled.get_mut(key).is_none_or(|recall| recall.full_at <= now)
+            {
+                bucket.full_at = full_at;
+                bucket.extra.add(1);
+                shard.list(key);
+                drop(guard);
+                self.mark_minor_change();
+                return Check::Decided(Decision { debt: Ok(full_at - now), quota, has_evicted });
+            }
+        }
         if self.shared.is_stalled(now) {
             drop(guard);
             return Check::Decided(self.check_cached(key, now));
         }
         let (sender, decision) = oneshot::channel();
         shard.waiting.push((key, sender));
+        *shard.undecided.entry(key).or_default() += 1;
         drop(guard);
         self.mark_changed();
         self.shared.urgent.notify_one();
-        Check::Pending(PendingCheck { buckets: Arc::clone(self), key, decision })
+        Check::Pending(PendingCheck { buckets: Arc::clone(self), key, decision, is_waiting: true })
     }
 
     /// Checks a request against a fleet-wide rate limit using only the locally cached token bucket, because the node
@@ -199,31 +245,24 @@ impl SharedBuckets {
         self.is_changed.store(false, SeqCst);
         self.is_due.store(false, SeqCst);
         let quota = self.current_quota();
-        let min_debt_millis = |bucket: &Bucket<Uncharged>| {
-            let uncharged = quota.interval.saturating_mul(bucket.extra.count());
-            let debt =
-                bucket.full_at.saturating_sub(now).saturating_sub(uncharged).saturating_sub(DELAY_ALLOWANCE);
-            u32::try_from(debt / NANOS_PER_MILLI).unwrap_or(u32::MAX)
-        };
-        let (mut keys, mut reported, mut has_more) = (Vec::new(), Vec::new(), false);
+        let (mut keys, mut reported, mut has_more, mut demand) = (Vec::new(), Vec::new(), false, 0);
         for shard in &self.shards {
-            let Shard { table, changed, waiting, .. } = &mut *lock(shard);
-            for key in changed.drain(changed.len().saturating_sub(budget.saturating_sub(keys.len()))..) {
-                let Some(bucket) = table.get_mut(key).filter(|bucket| bucket.extra.unreported != 0) else {
-                    continue;
-                };
-                keys.push(KeyReport {
-                    key,
-                    allowed: bucket.extra.unreported,
-                    min_debt_millis: min_debt_millis(bucket),
-                });
-                bucket.extra = Uncharged { unreported: 0, reported: bucket.extra.unreported };
-                reported.push((key, None));
+            let Shard { table, changed, waiting, escrow_demand, .. } = &mut *lock(shard);
+            demand += std::mem::take(escrow_demand);
+            waiting.retain(|(_, request)| !request.is_closed());
+            let first = changed.len().saturating_sub(budget.saturating_sub(keys.len()));
+            // The decision on a waiting request depends on its key's earlier requests, so they ignore the budget.
+            for key in changed.drain(first..).chain(waiting.iter().map(|(key, _)| *key)) {
+                if let Some(report) =
+                    table.get_mut(key).and_then(|bucket| bucket.take_unreported(key, quota, now))
+                {
+                    keys.push(report);
+                    reported.push((key, None));
+                }
             }
             has_more |= !changed.is_empty();
-            for (key, request) in waiting.drain(..).filter(|(_, request)| !request.is_closed()) {
-                let min_debt_millis = table.get_mut(key).map_or(0, |bucket| min_debt_millis(bucket));
-                keys.push(KeyReport { key, allowed: 0, min_debt_millis });
+            for (key, request) in waiting.drain(..) {
+                keys.push(table.get_mut(key).copied().unwrap_or_default().report(key, 0, quota, now));
                 reported.push((key, Some(request)));
             }
         }
@@ -232,12 +271,47 @@ impl SharedBuckets {
             self.mark_changed();
             self.shared.urgent.notify_one();
         }
-        (!keys.is_empty()).then(|| {
-            let (id, app, quota, max_keys) = (self.id, Arc::clone(&self.app), self.quota, self.max_keys);
-            (
-                RateReport { id, app, quota, max_keys, keys },
-                ReportedRate { buckets: Arc::clone(self), keys: reported },
-            )
+        let escrow = self.escrow.request(demand, now);
+        if let Some(request) = escrow {
+            self.shared.escrows.register(request.id, self);
+        }
+        let report = RateReport { escrow, ..self.report_of(keys)? };
+        Some((report, ReportedRate { buckets: Arc::clone(self), keys: reported, created_at: now }))
+    }
+
+    /// Stops using the escrow for the recalled keys, and returns their unreported requests; `None` if there are none.
+    pub(super) fn recall(&self, recall: &Recall, now: u64) -> Option<RateReport> {
+        let quota = self.current_quota();
+        let keys = recall.keys.iter().filter_map(|&key| {
+            let mut shard = lock(&self.shards[shard_index(key)]);
+            self.mark_recalled(&mut shard, key, recall.duration, now);
+            let bucket = shard.table.get_mut(key).filter(|bucket| bucket.extra.unreported > 0)?;
+            let report = bucket.report(key, bucket.extra.unreported, quota, now);
+            bucket.extra.unreported = 0;
+            Some(report)
+        });
+        self.report_of(keys.collect())
+    }
+
+    /// Stops using the escrow for a key of `shard` for `duration` nanoseconds.
+    fn mark_recalled(&self, shard: &mut Shard, key: u64, duration: u64, now: u64) {
+        let (recall, has_evicted) = shard.recalled.bucket(key, now);
+        recall.full_at = recall.full_at.max(now.saturating_add(duration));
+        if has_evicted {
+            self.escrow.release();
+        }
+    }
+
+    /// Returns a usage report of this rate limit for `keys`, without a request for an escrow; `None` if they are empty.
+    fn report_of(&self, keys: Vec<KeyReport>) -> Option<RateReport> {
+        let (id, quota, max_keys) = (self.id, self.quota, self.max_keys);
+        (!keys.is_empty()).then(|| RateReport {
+            id,
+            app: Arc::clone(&self.app),
+            quota,
+            max_keys,
+            keys,
+            escrow: None,
         })
     }
 
@@ -279,6 +353,16 @@ impl SharedBuckets {
 }
 
 impl Shard {
+    /// Records that a request of a rate limit key no longer waits for a decision.
+    fn remove_undecided(&mut self, key: u64) {
+        if let Entry::Occupied(mut count) = self.undecided.entry(key) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
     /// Queues a rate limit key whose usage must be sent to the node that sums the usage of all nodes. Once the queue
     /// reaches twice the capacity of the token bucket table, duplicates and keys evicted from that table are removed
     /// first.
@@ -290,6 +374,28 @@ impl Shard {
             changed.retain(|key| table.get_mut(*key).is_some());
         }
         changed.push(key);
+    }
+}
+
+impl Bucket<Uncharged> {
+    /// Returns the report of `allowed` requests for this bucket of a fleet-wide rate limit, whose key is `key`.
+    fn report(&self, key: u64, allowed: i32, quota: Quota, now: u64) -> KeyReport {
+        let millis = |nanos: u64| u32::try_from(nanos / NANOS_PER_MILLI).unwrap_or(u32::MAX);
+        let charged_full_at = self.full_at.saturating_sub(quota.interval.saturating_mul(self.extra.count()));
+        KeyReport {
+            key,
+            allowed,
+            min_debt_millis: millis(charged_full_at.saturating_sub(now).saturating_sub(DELAY_ALLOWANCE)),
+            age_millis: if allowed > 0 { millis(now.saturating_sub(charged_full_at)) } else { 0 },
+        }
+    }
+
+    /// Returns the report of this bucket's unreported requests, and counts them as reported; `None` if there are none.
+    fn take_unreported(&mut self, key: u64, quota: Quota, now: u64) -> Option<KeyReport> {
+        let allowed = Some(self.extra.unreported).filter(|allowed| *allowed != 0)?;
+        let report = self.report(key, allowed, quota, now);
+        self.extra = Uncharged { unreported: 0, reported: allowed };
+        Some(report)
     }
 }
 
@@ -313,13 +419,33 @@ impl PendingCheck {
     /// Waits for the node that aggregates a fleet-wide rate limit to allow or reject a request that started at `start`.
     /// If the reply is late, this proxy decides from its cached copy of the bucket.
     pub(crate) async fn decide(mut self, start: Instant) -> Decision {
-        let shared = &self.buckets.shared;
-        if let Ok(Ok(decision)) = timeout_at(start + shared.wait(), &mut self.decision).await {
+        if let Ok(Ok(decision)) = timeout_at(start + self.buckets.shared.wait(), &mut self.decision).await {
+            self.is_waiting = false;
             return decision;
         }
+        let decision = self.stop_waiting();
+        decision.unwrap_or_else(|| {
+            self.buckets.check_cached(self.key, self.buckets.shared.nanos_at(Instant::now()))
+        })
+    }
+
+    /// Stops waiting for the aggregator's decision on the request, and returns the decision if it has just arrived.
+    fn stop_waiting(&mut self) -> Option<Decision> {
+        self.is_waiting = false;
         self.decision.close();
-        let late = |_| self.buckets.check_cached(self.key, shared.nanos_at(Instant::now()));
-        self.decision.try_recv().unwrap_or_else(late)
+        let decision = self.decision.try_recv().ok();
+        if decision.is_none() {
+            lock(&self.buckets.shards[shard_index(self.key)]).remove_undecided(self.key);
+        }
+        decision
+    }
+}
+
+impl Drop for PendingCheck {
+    fn drop(&mut self) {
+        if self.is_waiting {
+            self.stop_waiting();
+        }
     }
 }
 
@@ -335,12 +461,29 @@ impl ReportedRate {
         buckets.interval.store(quota.interval, Relaxed);
         buckets.is_reduced.store(reply.is_reduced, Relaxed);
         buckets.nodes.store(reply.share.nodes, Relaxed);
+        match &reply.escrow {
+            Some(recall) => {
+                recall.keys.iter().for_each(|key| {
+                    buckets.mark_recalled(
+                        &mut lock(&buckets.shards[shard_index(*key)]),
+                        *key,
+                        recall.duration,
+                        now,
+                    );
+                });
+                buckets.escrow.renew(self.created_at);
+            }
+            None => buckets.escrow.release(),
+        }
         for ((key, request), reply) in self.keys.drain(..).zip(&reply.keys) {
             let wait = reply.debt.saturating_add(quota.interval).saturating_sub(quota.burst);
             let debt = if reply.is_allowed { Ok(reply.debt) } else { Err(wait) };
             let mut shard = lock(&buckets.shards[shard_index(key)]);
-            let is_abandoned = request
-                .is_some_and(|request| request.send(Decision { debt, quota, has_evicted: false }).is_err());
+            let sent = request.map(|request| request.send(Decision { debt, quota, has_evicted: false }));
+            if matches!(sent, Some(Ok(()))) {
+                shard.remove_undecided(key);
+            }
+            let is_abandoned = matches!(sent, Some(Err(_)));
             let (bucket, _) = shard.table.bucket(key, now);
             // A request that has stopped waiting was counted again if this proxy allowed it, so its permit is returned.
             let is_new = is_abandoned && reply.is_allowed && bucket.extra.add(-1);
