@@ -18,6 +18,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::{app_group::GroupConfig, config::CacheConfig, runtime::clock::millis};
 
+pub(crate) mod complete_body;
 pub(crate) mod conditional;
 mod directives;
 pub(crate) mod fetch;

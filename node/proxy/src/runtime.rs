@@ -4,6 +4,7 @@ pub(crate) mod buffers;
 pub(crate) mod client;
 pub(crate) mod clock;
 pub(crate) mod epoll_set;
+pub(crate) mod mapping;
 pub(crate) mod pipe;
 pub(crate) mod read_buf;
 pub(crate) mod sweep;

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use flotilla_http::head::Head;
 use tokio::sync::watch;
 
 use super::{
     CachePolicy,
+    complete_body::CompleteBody,
     fill::FillWriter,
     freshness::{Credentials, Freshness},
     partition::{Key, Partition},
@@ -229,7 +229,7 @@ impl Fetch {
 
     /// Stores a response and its complete body in the cache, unless a matching purge has happened since the upstream
     /// request began.
-    pub(crate) fn store(self, response: &CachedResponse, body: Bytes) {
+    pub(crate) fn store(self, response: &CachedResponse, body: CompleteBody) {
         let mut stored = CachedResponse::new(&response.head, Body::Complete(body), response.metadata.clone());
         stored.memory = Some(self.partition.budget.reserve(stored.overhead()));
         let fetches = self.partition.fetches();

@@ -16,7 +16,8 @@ use bytes::{Buf as _, Bytes};
 use flotilla_http::h1::BodyError;
 use slab::Slab;
 
-use super::{memory::Reservation, response::Body};
+use super::{complete_body::CompleteBody, memory::Reservation, response::Body};
+use crate::runtime::mapping::{MappedBytes, Mapping};
 
 /// For a response body that is too large to cache, how many bytes may be received from the target ahead of the slowest
 /// client that is reading it.
@@ -66,13 +67,6 @@ pub(crate) enum Demand {
     None,
 }
 
-/// A complete response body in the cache. It counts against the cache's memory budget for as long as anything refers to
-/// it.
-struct StoredBody {
-    bytes: Vec<u8>,
-    _memory: Reservation,
-}
-
 /// A reader for a byte range of a cached response's body, which may still be arriving from the upstream.
 #[derive(Default)]
 pub(crate) struct BodyCursor {
@@ -81,6 +75,8 @@ pub(crate) struct BodyCursor {
     /// The reader for the rest of the cached response's body; `None` if no more data follows `bytes`.
     rest: Option<FillReader>,
     trailers: Bytes,
+    /// The memory mapping that holds the body; `None` if the body is on the heap or is still arriving.
+    mapping: Option<Arc<Mapping>>,
 }
 
 struct FillReader {
@@ -194,23 +190,20 @@ impl FillWriter {
     /// Concatenates the chunks of a fully received response body, ending with `last`, and returns the body if it can be
     /// stored in the cache. Clients reading the body see its end only after [`FillWriter::finish`], so that their next
     /// request finds the response in the cache.
-    pub(crate) fn join(&self, last: &[u8]) -> Option<Bytes> {
+    pub(crate) fn join(&self, last: &[u8]) -> Option<CompleteBody> {
         let state = &mut *self.0.state();
         let length = state.received + last.len() as u64;
         state.bytes_max.filter(|max| length <= *max && state.memory.grow_to(length))?;
-        let mut bytes = Vec::with_capacity(usize::try_from(length).ok()?);
-        state.chunks.iter().for_each(|(_, chunk)| bytes.extend_from_slice(chunk));
-        bytes.extend_from_slice(last);
-        state.memory.resize(length);
-        Some(Bytes::from_owner(StoredBody { bytes, _memory: state.memory.take() }))
+        let parts = state.chunks.iter().map(|(_, chunk)| &chunk[..]).chain([last]);
+        Some(CompleteBody::new(parts, state.memory.take()))
     }
 
     /// Marks the response body as complete. `whole`, if given, is the contiguous body returned by [`FillWriter::join`],
     /// and replaces the chunks received so far.
-    pub(crate) fn finish(self, whole: Option<Bytes>, trailers: &[u8]) {
+    pub(crate) fn finish(self, whole: Option<CompleteBody>, trailers: &[u8]) {
         let mut state = self.0.state();
         if let Some(whole) = whole {
-            (state.received, state.chunks) = (whole.len() as u64, [(0, whole)].into());
+            (state.received, state.chunks) = (whole.length(), [(0, whole.bytes)].into());
         }
         state.end = Some(Ok(Bytes::copy_from_slice(trailers)));
     }
@@ -224,12 +217,6 @@ impl Drop for FillWriter {
     }
 }
 
-impl AsRef<[u8]> for StoredBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl BodyCursor {
     /// Starts reading the bytes of a cached `body` in `range`, which may extend beyond the body's end. Returns `None`
     /// if receiving the body has failed, or if the body cannot be stored, in which case its first bytes may already
@@ -237,7 +224,11 @@ impl BodyCursor {
     pub(crate) fn new(body: &Body, range: Range<u64>) -> Option<BodyCursor> {
         match body {
             _ if range.is_empty() => Some(BodyCursor::default()),
-            Body::Complete(bytes) => Some(BodyCursor { bytes: slice(bytes, range), ..BodyCursor::default() }),
+            Body::Complete(CompleteBody { bytes, mapping }) => Some(BodyCursor {
+                bytes: slice(bytes, range),
+                mapping: mapping.clone(),
+                ..BodyCursor::default()
+            }),
             Body::Streaming(fill) => {
                 let mut state = fill.state();
                 state.bytes_max.filter(|_| !matches!(state.end, Some(Err(_))))?;
@@ -292,6 +283,11 @@ impl BodyCursor {
 
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
+    }
+
+    /// Returns the unread rest of the body if it lies in a memory mapping, from which it can be sent without a copy.
+    pub(crate) fn mapped_bytes(&self) -> Option<MappedBytes<'_>> {
+        self.mapping.as_ref()?.subslice(&self.bytes)
     }
 
     pub(crate) fn consume(&mut self, n: usize) {

@@ -97,7 +97,7 @@ impl Resource {
     }
 
     fn memory(&self) -> u64 {
-        self.variants.iter().map(|response| response.overhead() + response.length().unwrap_or(0)).sum()
+        self.variants.iter().map(|response| response.total_memory()).sum()
     }
 }
 

@@ -5,11 +5,11 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use bytes::Bytes;
 use flotilla_http::head::{Head, HeaderField, KnownHeader};
 
 use super::{
     CachePolicy,
+    complete_body::CompleteBody,
     fill::Fill,
     freshness::{Credentials, Freshness},
     memory::Reservation,
@@ -42,7 +42,7 @@ pub(crate) struct CachedResponse {
 
 #[derive(Clone)]
 pub(crate) enum Body {
-    Complete(Bytes),
+    Complete(CompleteBody),
     /// The body of the cached response is still being received from the upstream target.
     Streaming(Arc<Fill>),
 }
@@ -66,8 +66,8 @@ impl CachedResponse {
     pub(super) fn new(head: &Head, body: Body, metadata: Metadata) -> CachedResponse {
         let mut stored = head.clone();
         stored.retain(|header| !is_one_of(&header, &UNSTORED_HEADERS));
-        if let (Body::Complete(bytes), false) = (&body, stored.status() == 204) {
-            stored.set_content_length(bytes.len() as u64);
+        if let (Body::Complete(body), false) = (&body, stored.status() == 204) {
+            stored.set_content_length(body.length());
         }
         CachedResponse {
             head: compact(&stored),
@@ -105,7 +105,7 @@ impl CachedResponse {
     /// The length of the cached response's body in bytes, if it is known.
     pub(crate) fn length(&self) -> Option<u64> {
         match &self.body {
-            Body::Complete(bytes) => Some(bytes.len() as u64),
+            Body::Complete(body) => Some(body.length()),
             Body::Streaming(_) => self.head.framing().content_length,
         }
     }
@@ -131,6 +131,15 @@ impl CachedResponse {
         head.retain(|header| updates().all(|update| !update.name.eq_ignore_ascii_case(header.name)));
         updates().for_each(|header| head.add(&String::from_utf8_lossy(header.name), &[header.value]));
         head
+    }
+
+    /// Estimates the memory that this cached response uses, including its body, in bytes.
+    pub(super) fn total_memory(&self) -> u64 {
+        let body = match &self.body {
+            Body::Complete(body) => body.memory(),
+            Body::Streaming(_) => self.length().unwrap_or(0),
+        };
+        self.overhead() + body
     }
 
     /// Estimates the memory that this cached response uses, excluding its body, in bytes.

@@ -379,6 +379,18 @@ impl MessageWriter {
         self.written += n;
     }
 
+    /// Returns the unwritten rest of the message head if the caller may write it and the body directly to the socket;
+    /// `None` if the body needs framing, or if this writer has already queued a part of it.
+    pub(super) fn head_before_raw_body(&self) -> Option<&[u8]> {
+        (self.is_head_only && self.encoding == BodyEncoding::Plain).then(|| &self.prefix[self.prefix_sent..])
+    }
+
+    /// Records that the caller has written `n` bytes of [`MessageWriter::head_before_raw_body`] to the socket.
+    pub(super) fn record_head_written(&mut self, n: usize) {
+        self.prefix_sent += n;
+        self.written += n as u64;
+    }
+
     /// Writes as much of the HTTP message as possible. Ready once all of it is written, or when `splice(2)` should
     /// transfer the next part of the body.
     pub(crate) fn poll_write_message<S: BodySource, W: BodyIo>(

@@ -39,8 +39,19 @@ pub(crate) fn poll_read(
 
 /// Like `AsyncWrite::poll_write` on a `TcpStream`, but writes before it checks readiness: the send buffer is rarely full.
 pub(crate) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    poll_write_with(to, cx, || send(to, bytes))
+}
+
+/// Calls `write`, a non-blocking write to the socket `to`, and waits for the socket to become writable if that would
+/// block.
+#[inline]
+pub(crate) fn poll_write_with(
+    to: &TcpStream,
+    cx: &mut Context<'_>,
+    mut write: impl FnMut() -> io::Result<usize>,
+) -> Poll<io::Result<usize>> {
     loop {
-        match send(to, bytes) {
+        match write() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 clear_readiness(to, Interest::WRITABLE)
             }
@@ -62,6 +73,19 @@ pub(crate) fn receive(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> 
 pub(crate) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     #[cfg(target_os = "linux")]
     return Ok(rustix::net::send(to, bytes, rustix::net::SendFlags::NOSIGNAL)?);
+    #[cfg(not(target_os = "linux"))]
+    to.try_write(bytes)
+}
+
+/// Performs one non-blocking write to a TCP socket, whose bytes may share a packet with those of the next write
+/// (`MSG_MORE`). The caller keeps track of readiness.
+pub(crate) fn send_more(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
+    #[cfg(target_os = "linux")]
+    return Ok(rustix::net::send(
+        to,
+        bytes,
+        rustix::net::SendFlags::NOSIGNAL | rustix::net::SendFlags::MORE,
+    )?);
     #[cfg(not(target_os = "linux"))]
     to.try_write(bytes)
 }

@@ -1,4 +1,4 @@
-//! Pipes that carry bulk data from one socket to another inside the kernel (splice(2)).
+//! Pipes that carry bulk data from a socket or a memory mapping to a socket inside the kernel (splice(2)).
 //!
 //! One direction of a session takes a pipe from the pool during a bulk transfer, and returns it as soon as it is idle.
 //! So a worker needs about as many pipes as it has busy bulk streams. If no pipe is available, the session copies
@@ -10,6 +10,8 @@ use std::{
     os::fd::BorrowedFd,
     rc::Rc,
 };
+
+use super::mapping::MappedBytes;
 
 /// Requested size of a `splice(2)` pipe in bytes: the maximum for an unprivileged user (`fs.pipe-max-size`). With 16
 /// streams, forwarding a GiB costs 0.29 CPU-seconds with 1 MiB pipes and 0.55 with 256 KiB pipes.
@@ -63,6 +65,17 @@ impl PipePool {
         }
     }
 
+    /// Takes a pipe and fills it with references to the start of `bytes`; `None` if no pipe is available, or if the
+    /// kernel rejects `vmsplice(2)`, as some seccomp profiles make it do.
+    pub(crate) fn take_filled(&self, bytes: MappedBytes<'_>) -> Option<Pipe> {
+        let mut pipe = self.take()?;
+        if pipe.fill_from_mapping(bytes).is_ok_and(|n| n > 0) {
+            return Some(pipe);
+        }
+        self.release(pipe);
+        None
+    }
+
     /// Returns a pipe to the pool. A non-empty pipe is closed instead, so that its bytes cannot leak to another session.
     pub(crate) fn release(&self, pipe: Pipe) {
         if pipe.buffered == 0 {
@@ -100,6 +113,14 @@ impl Pipe {
         Ok(n)
     }
 
+    /// Puts references to the pages of `bytes` into the pipe, which must be empty, with `vmsplice(2)`. The pipe may
+    /// not take all of them.
+    fn fill_from_mapping(&mut self, bytes: MappedBytes<'_>) -> io::Result<usize> {
+        debug_assert_eq!(self.buffered, 0, "the bytes would follow those of an earlier transfer");
+        self.buffered = kernel::fill_from_mapping(&self.ends, bytes)?;
+        Ok(self.buffered)
+    }
+
     /// Moves data from the pipe into the socket with `splice(2)`. The socket may not take all of it.
     pub(crate) fn drain(&mut self, to: BorrowedFd<'_>) -> io::Result<usize> {
         let n = kernel::drain(&self.ends, to, self.buffered)?;
@@ -121,7 +142,12 @@ mod kernel {
         os::fd::{BorrowedFd, OwnedFd},
     };
 
-    use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice};
+    use rustix::pipe::{
+        IoSliceRaw, PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice,
+        vmsplice,
+    };
+
+    use super::MappedBytes;
 
     pub(crate) struct Ends {
         read: OwnedFd,
@@ -141,6 +167,15 @@ mod kernel {
         Ok(splice(from, None, &ends.write, None, len, SpliceFlags::MOVE | SpliceFlags::NONBLOCK)?)
     }
 
+    pub(crate) fn fill_from_mapping(ends: &Ends, bytes: MappedBytes<'_>) -> io::Result<usize> {
+        let slices = [IoSliceRaw::from_slice(bytes.as_slice())];
+        // SAFETY: through the write end of a pipe, the kernel only reads the memory. It may do so after this call has
+        // returned, but the pages of a mapping never change.
+        #[expect(unsafe_code, reason = "vmsplice has no safe wrapper")]
+        let n = unsafe { vmsplice(&ends.write, &slices, SpliceFlags::NONBLOCK) }?;
+        Ok(n)
+    }
+
     pub(crate) fn drain(ends: &Ends, to: BorrowedFd<'_>, len: usize) -> io::Result<usize> {
         Ok(splice(&ends.read, None, to, None, len, SpliceFlags::MOVE | SpliceFlags::NONBLOCK)?)
     }
@@ -158,6 +193,10 @@ mod kernel {
     }
 
     pub(crate) fn fill(ends: &Ends, _: BorrowedFd<'_>, _: usize) -> io::Result<usize> {
+        match *ends {}
+    }
+
+    pub(crate) fn fill_from_mapping(ends: &Ends, _: super::MappedBytes<'_>) -> io::Result<usize> {
         match *ends {}
     }
 

@@ -539,3 +539,118 @@ async fn a_scan_stays_within_the_memory_and_evicts_neither_the_hot_set_nor_anoth
     }
     assert!(other.is_hit("/", "").await);
 }
+
+/// Returns a body of `length` bytes in which every line has `label` and its own number.
+fn numbered_lines(label: &str, length: usize) -> String {
+    let mut body: String = (0..length / 8).map(|line| format!("{label}{line:06}\n")).collect();
+    body.truncate(length);
+    body
+}
+
+impl Cached {
+    /// Stores a fresh response with this body for `path`.
+    async fn store(&self, path: &str, body: &str) {
+        let respond = self.target.respond("200 OK\r\ncache-control: max-age=600", body);
+        assert!(tokio::join!(self.get(path, MANUAL), respond).0 == body.trim());
+    }
+
+    /// Requests a stored response with a small receive buffer, and reads only its head.
+    async fn begin_slow_hit(&self, path: &str) -> TcpStream {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(32 << 10).unwrap();
+        let mut client = socket.connect(self.listen).await.unwrap();
+        send(&mut client, format!("GET {path} HTTP/1.1\r\nhost: web.test\r\n\r\n")).await;
+        assert!(cache_status(&read_head(&mut client).await.unwrap()).starts_with("Flotilla; hit"));
+        client
+    }
+}
+
+#[tokio::test]
+async fn a_large_stored_body_and_its_ranges_reach_clients_of_all_versions() {
+    let target = Target::new().await;
+    let site = Site::new(&[target.origin.address], |app| app.cache = Some(CacheConfig::default())).await;
+    let (body, first) = (numbered_lines("a", (1 << 20) + 5_001), site.client(VERSIONS[0]).await);
+    let respond = target.respond("200 OK\r\ncache-control: max-age=600", &body);
+    tokio::join!(first.get("/", &[("x-manual", "1")]), respond);
+    for version in VERSIONS {
+        let client = site.client(version).await;
+        assert!(client.get("/", &[]).await.body == body, "{version:?}");
+        assert!(client.get("/", &[("range", "bytes=4099-99999")]).await.body == body[4099..100_000]);
+    }
+}
+
+#[tokio::test]
+async fn pipelined_hits_of_large_bodies_keep_their_order_and_their_bounds() {
+    let site = Cached::new(|_| ()).await;
+    let (a, b) = (numbered_lines("a", (1 << 20) + 5_001), numbered_lines("b", 100 << 10));
+    site.store("/a", &a).await;
+    site.store("/b", &b).await;
+    let requests = [
+        ("/a", "", &a[..]),
+        ("/b", "range: bytes=4099-99999\r\n", &b[4099..100_000]),
+        ("/a", "range: bytes=9-10\r\n", &a[9..11]),
+        ("/b", "connection: close\r\n", &b[..]),
+    ];
+    let mut client = site.begin("HEAD /a", "").await;
+    for (path, headers, _) in requests {
+        send(&mut client, format!("GET {path} HTTP/1.1\r\nhost: web.test\r\n{headers}\r\n")).await;
+    }
+    read_head(&mut client).await.unwrap();
+    for (path, headers, expected) in requests {
+        let (head, body) = read_response(&mut client).await;
+        assert!(head.starts_with("HTTP/1.1 20") && body == expected, "{path} {headers}");
+    }
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
+}
+
+#[tokio::test]
+async fn a_slow_client_gets_its_own_body_after_the_response_is_purged_or_evicted() {
+    const CAPACITY: u64 = 2 << 20;
+    const LENGTH: usize = 200 << 10;
+    for is_purged in [true, false] {
+        let site = Cached::on(proxy_with(|config| config.cache_bytes = Some(CAPACITY)), |_| ()).await;
+        let (body, other) = (numbered_lines("a", LENGTH), numbered_lines("b", LENGTH));
+        // These fill the part of the cache that is protected from eviction.
+        for number in 0..8 {
+            site.store(&format!("/early/{number}"), &other).await;
+        }
+        site.store("/", &body).await;
+        let mut slow = site.begin_slow_hit("/").await;
+        if is_purged {
+            site.proxy.purge_cache("web", Purge::default());
+        }
+        // These bodies would reuse the memory of the first one, to which the client's socket still refers.
+        for number in 0..40 {
+            let path = format!("/other/{number}");
+            for _ in 0..3 {
+                site.get(&path, &format!("{FRESH}x-length: {LENGTH}\r\n")).await;
+            }
+            assert!(site.proxy.caches().used_bytes() <= CAPACITY);
+        }
+        assert!(!site.is_hit("/", "").await, "purged: {is_purged}");
+        assert!(receive(&mut slow, LENGTH).await == body.as_bytes(), "purged: {is_purged}");
+    }
+}
+
+#[tokio::test]
+async fn stalled_clients_keep_a_purged_body_accounted_for_and_leave_no_bytes_to_others() {
+    const LENGTH: usize = 6 << 20;
+    let site = Cached::on(proxy_with(|config| config.workers = 1), |_| ()).await;
+    let (body, other) = (numbered_lines("a", LENGTH), numbered_lines("b", 100 << 10));
+    site.store("/", &body).await;
+    // There are more clients than a worker has pipes, so the last ones get a copy.
+    let mut stalled = Vec::new();
+    for _ in 0..70 {
+        stalled.push(site.begin_slow_hit("/").await);
+    }
+    site.proxy.purge_cache("web", Purge::default());
+    assert!(site.proxy.caches().used_bytes() >= LENGTH as u64);
+    for mut client in [stalled.remove(0), stalled.pop().unwrap()] {
+        assert!(receive(&mut client, LENGTH).await == body.as_bytes());
+    }
+    stalled.into_iter().for_each(reset);
+    site.wait_for_requests(0).await;
+    assert!(site.proxy.caches().used_bytes() < LENGTH as u64);
+    site.store("/", &other).await;
+    assert!(read_response(&mut site.begin("GET /", "").await).await.1 == other);
+}

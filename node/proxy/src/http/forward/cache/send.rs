@@ -2,8 +2,10 @@
 
 use std::{
     future::poll_fn,
+    io,
+    os::fd::AsFd as _,
     rc::Rc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use flotilla_http::h1::BodyError;
@@ -11,24 +13,72 @@ use flotilla_http::h1::BodyError;
 use crate::{
     cache::fill::BodyCursor,
     http::{
-        body::{BodyReader, BodySource, TransferError},
+        body::{BodyReader, BodySource, MessageWriter, TransferError},
         body_copy::poll_transformed,
         compress::Compressor,
         connection::{CloseAction, Connection, Downstream},
         deadline::TimeoutKind,
+        filter::Direction,
         forward::{
             Exchange, KeepAlive, RequestBuffers,
             respond::{ResponsePlan, log_reason},
         },
+        splice,
     },
-    net::close::CloseReason,
-    runtime::clock::Expiry,
+    metrics::LocalCounter,
+    net::{body_io::BodyIo, close::CloseReason, raw_io},
+    runtime::{
+        clock::Expiry,
+        pipe::{Pipe, PipePool},
+    },
 };
 
 /// A reader of a cached response body that counts the bytes read.
 struct CountedBody {
     cursor: BodyCursor,
     bytes: u64,
+    /// A pipe that refers to the next bytes of the body, while the client's socket has no room for them.
+    pipe: Option<Pipe>,
+}
+
+impl CountedBody {
+    /// Sends the response head and a large body without copying the body, with `vmsplice(2)` and `splice(2)`. Ready
+    /// once no more can be sent that way, at once for a body on the heap or a connection with TLS or frames. The
+    /// caller then completes the message with `writer`.
+    fn poll_splice(
+        &mut self,
+        cx: &mut Context<'_>,
+        pipes: &PipePool,
+        writer: &mut MessageWriter,
+        to: &impl BodyIo,
+        sent: &LocalCounter,
+    ) -> Poll<io::Result<()>> {
+        while let (Some(bytes), Some(head)) = (self.cursor.mapped_bytes(), writer.head_before_raw_body()) {
+            let is_worthwhile = self.pipe.is_some() || bytes.as_slice().len() as u64 >= splice::BYTES_MIN;
+            let Some(socket) = is_worthwhile.then(|| to.plain_tcp()).flatten() else { break };
+            if self.pipe.is_none() {
+                self.pipe = pipes.take_filled(bytes);
+            }
+            let Some(pipe) = &mut self.pipe else { break };
+            let is_head = !head.is_empty();
+            let write = || if is_head { raw_io::send_more(socket, head) } else { pipe.drain(socket.as_fd()) };
+            let n = match ready!(raw_io::poll_write_with(socket, cx, write))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                n => n,
+            };
+            sent.add(n as u64);
+            if is_head {
+                writer.record_head_written(n);
+                continue;
+            }
+            writer.record_spliced(n as u64);
+            self.consume(n);
+            if let Some(empty) = self.pipe.take_if(|pipe| pipe.buffered() == 0) {
+                pipes.release(empty);
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
 }
 
 impl BodySource for CountedBody {
@@ -68,17 +118,28 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     let Connection { io, read_buf, worker, deadline, .. } = connection;
     let cursor =
         exchange.cache.as_mut().filter(|_| !plan.end_stream).map(|cache| std::mem::take(&mut cache.body));
-    let mut body = CountedBody { cursor: cursor.unwrap_or_default(), bytes: 0 };
+    let mut body = CountedBody { cursor: cursor.unwrap_or_default(), bytes: 0, pipe: None };
     let coding = policy.compression.as_ref().zip(plan.content_coding);
     let mut compressor =
         coding.map(|(config, coding)| Box::new(Compressor::new(coding, config).with_time_slices()));
+    let is_filtered =
+        exchange.filter_chain.as_ref().is_some_and(|chain| chain.filters_body(Direction::Response));
+    let may_splice = !is_filtered && compressor.is_none();
     writer.is_last = exchange.close_requested;
     deadline.start(&worker.clock, TimeoutKind::Body, policy.timeouts.stream_idle);
     let (mut is_truncated, mut has_waited) = (false, false);
     let disconnected = || Some(CloseAction::Reset(CloseReason::ClientReset));
     let abort = poll_fn(|cx| {
         let (before, sent) = (writer.bytes_written(), &metrics.sent_client);
-        if !is_truncated {
+        let spliced = if may_splice {
+            body.poll_splice(cx, &worker.pipes, writer, &*io, sent)
+        } else {
+            Poll::Ready(Ok(()))
+        };
+        if matches!(spliced, Poll::Ready(Err(_))) {
+            return Poll::Ready(disconnected());
+        }
+        if spliced.is_ready() && !is_truncated {
             let transforms = (exchange.filter_chain.as_deref_mut(), compressor.as_deref_mut());
             match poll_transformed(cx, writer, &mut body, transforms, io, sent) {
                 Poll::Ready(Ok(())) => return Poll::Ready(None),
