@@ -29,6 +29,17 @@ pub fn python_with(name: &str) -> Option<PathBuf> {
     None
 }
 
+/// Returns the path of Node.js, and the directory of the npm package `name`, which `.ci/run` installs below `/opt/NAME`.
+/// If either is missing, the test is skipped as with [`program`].
+pub fn node_with(name: &str) -> Option<(PathBuf, PathBuf)> {
+    let (node, package) = (program("node")?, PathBuf::from(format!("/opt/{name}/node_modules/{name}")));
+    if package.is_dir() {
+        return Some((node, package));
+    }
+    skip(name);
+    None
+}
+
 /// Whether the test runs as root. If not, the test is reported as skipped, as [`program`] does when an external program
 /// is missing.
 pub fn is_root() -> bool {

@@ -44,6 +44,7 @@ mod machines;
 mod metrics_gc;
 mod node_config;
 mod observability;
+mod oidc;
 mod operator_commands;
 mod otlp;
 mod partitions;

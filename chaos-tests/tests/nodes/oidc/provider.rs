@@ -1,0 +1,207 @@
+//! Runs a real OpenID provider, npm's `oidc-provider`, through the script `testdata/oidc-provider.mjs`.
+//!
+//! The provider requires PKCE, rotates refresh tokens, and revokes the grant of one that is used twice. Its login form has
+//! the input `#user` and the button `#login`, and its logout form the button `#logout`.
+//!
+//! | scope | claims |
+//! |---|---|
+//! | `email` | `email`, which is `NAME@example.com` |
+//! | `groups` | `groups` |
+//! | `profile` | `nickname`, which is the account's name; only at the UserInfo endpoint |
+//!
+//! | account | groups |
+//! |---|---|
+//! | `ann` | `staff`, `admins` |
+//! | `bob` | `staff` |
+//! | `eve` | none |
+//! | `max` | `staff`, and more than 8 KB of random ones |
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    net::SocketAddr,
+    process::Stdio,
+};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use flotilla_chaos_tests::{peers, process::SOON};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
+    process::{Child, ChildStdin, ChildStdout, Command},
+    sync::Mutex,
+    time::timeout,
+};
+
+/// The client secret of every client that is registered at the test's OpenID provider.
+pub(crate) const CLIENT_SECRET: &str = "secret-of-the-test-client";
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/oidc-provider.mjs");
+
+/// A running OpenID provider, which is killed when this is dropped.
+pub(crate) struct Provider {
+    /// The provider's issuer URL, without a trailing slash.
+    pub(crate) issuer: String,
+    pipes: Mutex<(ChildStdin, Lines<BufReader<ChildStdout>>)>,
+    _process: Child,
+}
+
+/// The registration of a confidential client at the test's OpenID provider.
+#[derive(Clone, Default)]
+pub(crate) struct Client {
+    pub(crate) id: String,
+    pub(crate) redirect_uris: Vec<String>,
+    pub(crate) post_logout_redirect_uris: Vec<String>,
+    /// The URL to which the provider posts logout tokens. Its host must be an IP address of the test.
+    pub(crate) backchannel_logout_uri: Option<String>,
+    /// Whether the provider issues no refresh tokens to this client.
+    pub(crate) lacks_refresh_tokens: bool,
+}
+
+/// How the test's OpenID provider responds to requests. It keeps its sessions and tokens in every mode.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Mode {
+    Up,
+    /// The provider refuses connections.
+    Down,
+    /// The provider responds to every request with 503.
+    Failing,
+    /// The provider accepts requests, and neither processes them nor responds.
+    Hanging,
+    /// The provider delays the responses of its token endpoint, so that concurrent refreshes overlap.
+    SlowTokens,
+    /// The provider processes token requests, but does not respond to them.
+    LosingTokens,
+}
+
+/// The numbers of requests that the test's OpenID provider has handled since its start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Counters {
+    /// The number of authorization codes that were exchanged for tokens.
+    pub(crate) logins: u64,
+    /// The number of refresh tokens that were exchanged for new tokens.
+    pub(crate) refreshes: u64,
+    /// The number of token requests that were rejected, for example for a reused refresh token.
+    pub(crate) rejected: u64,
+    /// The number of logout tokens that a client has accepted.
+    pub(crate) backchannel_logouts: u64,
+    /// The number of requests that got no response because of [`Mode::Hanging`] or [`Mode::LosingTokens`].
+    pub(crate) stalled: u64,
+}
+
+impl Client {
+    /// Returns the registration of a client with one redirect URI.
+    pub(crate) fn new(id: &str, redirect_uri: &str) -> Self {
+        Self { id: id.to_owned(), redirect_uris: vec![redirect_uri.to_owned()], ..Self::default() }
+    }
+
+    fn metadata(&self) -> Value {
+        let refresh = (!self.lacks_refresh_tokens).then_some("refresh_token");
+        let mut metadata = json!({
+            "client_id": self.id,
+            "client_secret": CLIENT_SECRET,
+            "grant_types": refresh.into_iter().chain(["authorization_code"]).collect::<Vec<_>>(),
+            "redirect_uris": self.redirect_uris,
+            "post_logout_redirect_uris": self.post_logout_redirect_uris,
+        });
+        if let Some(uri) = &self.backchannel_logout_uri {
+            metadata["backchannel_logout_uri"] = json!(uri);
+            metadata["backchannel_logout_session_required"] = json!(true);
+        }
+        metadata
+    }
+}
+
+impl Provider {
+    /// Starts a provider with the issuer `http://ADDRESS`. The address must belong to the test, such as a spare address
+    /// of its fleet. Returns `None` if the test is skipped because Node.js or the package is not installed.
+    pub(crate) async fn start(address: SocketAddr, clients: &[Client]) -> Option<Self> {
+        Self::spawn(address, format!("http://{address}"), None, clients).await
+    }
+
+    /// Starts a provider like [`Provider::start`], but with HTTPS. `pem` holds its certificate and its key.
+    pub(crate) async fn start_with_tls(
+        address: SocketAddr,
+        issuer: &str,
+        pem: &str,
+        clients: &[Client],
+    ) -> Option<Self> {
+        Self::spawn(address, issuer.to_owned(), Some(pem), clients).await
+    }
+
+    pub(crate) async fn set_mode(&self, mode: Mode) {
+        self.call(json!(["setMode", format!("{mode:?}")])).await;
+    }
+
+    /// Sets the lifetime of the access tokens that the provider issues from now on. It is an hour at first.
+    pub(crate) async fn set_token_lifetime(&self, seconds: u32) {
+        self.call(json!(["setTokenLifetime", seconds])).await;
+    }
+
+    /// Creates an account, or replaces its groups.
+    pub(crate) async fn set_account(&self, name: &str, groups: &[&str]) {
+        self.call(json!(["setAccount", name, groups])).await;
+    }
+
+    /// Creates an account in the group `staff`, and in random groups whose names have at least `bytes` bytes together.
+    pub(crate) async fn set_large_account(&self, name: &str, bytes: usize) {
+        let random = RandomState::new();
+        let group = |index| {
+            let parts = [0, 1, 2].map(|part| random.hash_one((index, part)).to_be_bytes());
+            URL_SAFE_NO_PAD.encode(parts.concat())
+        };
+        let groups: Vec<String> = (0..bytes.div_ceil(32)).map(group).collect();
+        self.set_account(name, &groups.iter().map(String::as_str).chain(["staff"]).collect::<Vec<_>>()).await;
+    }
+
+    /// Deletes an account, so that the provider rejects its refresh tokens.
+    pub(crate) async fn delete_account(&self, name: &str) {
+        self.call(json!(["deleteAccount", name])).await;
+    }
+
+    /// Returns a signed logout token that ends all sessions of an account at one client. The provider does not send it.
+    pub(crate) async fn logout_token(&self, client_id: &str, account: &str) -> String {
+        self.call(json!(["logoutToken", client_id, account])).await.as_str().unwrap().to_owned()
+    }
+
+    pub(crate) async fn counters(&self) -> Counters {
+        let counters = self.call(json!(["counters"])).await;
+        let [logins, refreshes, rejected, backchannel_logouts, stalled] =
+            ["logins", "refreshes", "rejected", "backchannelLogouts", "stalled"]
+                .map(|name| counters[name].as_u64().unwrap());
+        Counters { logins, refreshes, rejected, backchannel_logouts, stalled }
+    }
+
+    async fn spawn(
+        address: SocketAddr,
+        issuer: String,
+        pem: Option<&str>,
+        clients: &[Client],
+    ) -> Option<Self> {
+        let (node, package) = peers::node_with("oidc-provider")?;
+        let mut command = Command::new(node);
+        command.arg(SCRIPT).arg(package).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut process = command.spawn().unwrap();
+        let pipes = (process.stdin.take().unwrap(), BufReader::new(process.stdout.take().unwrap()).lines());
+        let settings = json!({
+            "issuer": issuer,
+            "host": address.ip().to_string(),
+            "port": address.port(),
+            "pem": pem,
+            "clients": clients.iter().map(Client::metadata).collect::<Vec<_>>(),
+        });
+        let provider = Self { issuer, pipes: pipes.into(), _process: process };
+        provider.call(json!(["start", settings])).await;
+        for (name, groups) in [("ann", &["staff", "admins"][..]), ("bob", &["staff"]), ("eve", &[])] {
+            provider.set_account(name, groups).await;
+        }
+        provider.set_large_account("max", 9_000).await;
+        Some(provider)
+    }
+
+    /// Sends a command to the provider's script, and returns its reply.
+    async fn call(&self, command: Value) -> Value {
+        let (stdin, stdout) = &mut *self.pipes.lock().await;
+        stdin.write_all(format!("{command}\n").as_bytes()).await.unwrap();
+        let reply = timeout(2 * SOON, stdout.next_line()).await.expect("the provider replies in time");
+        serde_json::from_str(&reply.unwrap().expect("the provider has not exited")).unwrap()
+    }
+}
