@@ -330,6 +330,15 @@ format = "text"
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
+    /// Waits until the node's log contains `text`. Panics with the log if that takes longer than [`SOON`].
+    pub async fn wait_for_log(&self, text: &str) {
+        eventually(&format!("{} logs {text:?}", self.name), SOON, async || {
+            let log = self.log();
+            if log.contains(text) { Ok(()) } else { Err(log) }
+        })
+        .await;
+    }
+
     pub(super) fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();

@@ -37,14 +37,6 @@ async fn wait_for_hit(fleet: &TestFleet, target: &Http, node: usize, path: &str)
         .await;
 }
 
-async fn wait_for_log(fleet: &TestFleet, node: usize, message: &str) {
-    eventually(message, SOON, async || {
-        let log = fleet.node(node).log();
-        if log.contains(message) { Ok(()) } else { Err(log) }
-    })
-    .await;
-}
-
 async fn purge(fleet: &TestFleet, node: usize, arguments: &str) -> Output {
     fleet.cli_at(node, ["cache", "purge"].into_iter().chain(arguments.split(' '))).await
 }
@@ -85,8 +77,8 @@ async fn a_node_without_a_quorum_validates_its_responses_until_it_has_one_again(
     })
     .await;
     // The node logs the expiry of its lease at the next failed renewal, and logs a recovery only after that.
-    wait_for_log(&fleet, 0, "cached responses are validated after 5 s").await;
+    fleet.node(0).wait_for_log("cached responses are validated after 5 s").await;
     [1, 2].into_iter().for_each(|node| fleet.node(node).resume());
-    wait_for_log(&fleet, 0, "cache purges are up to date again").await;
+    fleet.node(0).wait_for_log("cache purges are up to date again").await;
     wait_for_hit(&fleet, &target, 0, "/b").await;
 }

@@ -96,10 +96,7 @@ async fn a_truncated_snapshot_is_detected_and_no_state_is_lost() {
     fleet.node_mut(2).kill();
     truncate(&snapshots(&data_dir).pop().unwrap());
     fleet.node_mut(2).start().await;
-    eventually("the corrupt snapshot is detected", SOON, async || {
-        fleet.node(2).log().contains("snapshot damaged").then_some(()).ok_or("not in the log")
-    })
-    .await;
+    fleet.node(2).wait_for_log("snapshot damaged").await;
     fleet.wait_until_settled().await;
     assert_eq!(version_and_digest(&fleet, 2).await, before);
 }

@@ -170,11 +170,7 @@ async fn a_dry_run_only_logs_and_an_enforced_limit_bans_on_every_node() {
     };
     apply(&fleet, "http:8080", origin.address(), &rate(", dry_run = true")).await;
     assert_eq!(allowed_of(&fleet, "ann", 12).await, 12);
-    eventually("the node logs the excess", SOON, async || {
-        let log = fleet.node(2).log();
-        if log.contains("rate limit exceeded (dry run)") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    fleet.node(2).wait_for_log("rate limit exceeded (dry run)").await;
 
     apply(&fleet, "http:8080", origin.address(), &rate("")).await;
     get(fleet.node(0).port(8080), "ann").await;

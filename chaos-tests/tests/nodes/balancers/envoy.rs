@@ -164,9 +164,8 @@ async fn check_drain(delta: bool, with_admin: bool) {
     let drain = ["node", "drain", "n2", "--deadline", "2h", "--quiet-for", "1s"];
     fleet.cli(drain).await.assert_exit(0).assert_contains("phase=empty");
     load.stop().await.assert_clean();
-    let confirmed =
-        |node: &flotilla_chaos_tests::process::Node| node.log().contains("the balancers have confirmed");
-    assert!(fleet.nodes().iter().any(confirmed));
+    // The event of the drain's quiet phase gives the reason, which would differ after a timeout.
+    fleet.cli(["events"]).await.assert_contains("the balancers have confirmed");
 }
 
 #[tokio::test]

@@ -189,11 +189,7 @@ async fn requests_held_by_a_drained_node_go_to_the_new_target() {
         wait_for_metric(&fleet, 1, "flotilla_requests_held{app=\"web\"} 1").await;
         run(&fleet, 0, "node drain n2 --no-wait").await.assert_exit(0);
         fleet.apply(&app(&new)).await.assert_exit(0);
-        eventually("n2 loads the new version", SOON, async || {
-            let log = fleet.node(1).log();
-            if log.contains("held requests will use the new generation") { Ok(()) } else { Err(log) }
-        })
-        .await;
+        fleet.node(1).wait_for_log("held requests will use the new generation").await;
         run(&fleet, 0, "app resume web").await.assert_exit(0);
     };
     let response = tokio::join!(request_from(CLIENT, fleet.node(1).port(8080), "/"), operate).0;

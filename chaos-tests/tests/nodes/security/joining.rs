@@ -66,11 +66,7 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
     // The fourth node is not invited, and is rejected until an authorized user joins it.
     let settings = NodeSettings { join: vec![(address(2), 7400).into()], ..NodeSettings::default() };
     let fourth = add_node(&mut fleet, 4, settings).await;
-    eventually("the fourth node logs why it is rejected", SOON, async || {
-        let log = fleet.node(fourth).log();
-        log.contains("node n4 at 198.18.0.4 has no invitation").then_some(()).ok_or(log)
-    })
-    .await;
+    fleet.node(fourth).wait_for_log("node n4 at 198.18.0.4 has no invitation").await;
     fleet.cli_at(fourth, ["cluster", "join", "198.18.0.1"]).await.assert_exit(0);
     wait_for_members(&fleet, 4).await;
 
@@ -124,11 +120,7 @@ async fn no_node_joins_uninvited_after_the_join_window() {
     }
     let fleet = start_nodes(2).await;
     fleet.cli_at(0, ["cluster", "init", "--join-window", "0s"]).await.assert_exit(0);
-    eventually("the second node logs why it is rejected", SOON, async || {
-        let log = fleet.node(1).log();
-        log.contains("and node n2 at").then_some(()).ok_or(log)
-    })
-    .await;
+    fleet.node(1).wait_for_log("and node n2 at").await;
     fleet.cli_at(1, ["cluster", "join", "198.18.0.1"]).await.assert_exit(0);
     wait_for_members(&fleet, 2).await;
 }
@@ -159,11 +151,7 @@ async fn a_join_token_has_a_use_limit_and_is_sent_only_to_its_own_cluster() {
     wait_for_members_at(&fleet, 0, 2).await;
     assert!(!fleet.node(second).log().contains("joined cluster other"));
     let third = add_node(&mut fleet, 3, third).await;
-    eventually("the token is used up", SOON, async || {
-        let log = fleet.node(third).log();
-        log.contains("the token has expired, was used or was revoked").then_some(()).ok_or(log)
-    })
-    .await;
+    fleet.node(third).wait_for_log("the token has expired, was used or was revoked").await;
 
     // A revoked token is rejected, even if it has never been used.
     let token = fleet.cli_at(0, ["cluster", "token", "create", "--uses", "5"]).await.assert_exit(0).stdout;
@@ -216,11 +204,7 @@ async fn nodes_rejoin_by_their_keys_with_an_old_disk_and_after_a_recovery() {
     std::fs::remove_dir_all(&data).unwrap();
     copy(&old, &data);
     fleet.node_mut(2).start().await;
-    eventually("the third node is a new member", SOON, async || {
-        let log = fleet.node(2).log();
-        if log.contains("rejoined as a new member") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    fleet.node(2).wait_for_log("rejoined as a new member").await;
     wait_for_members(&fleet, 3).await;
 
     // A majority of the voters is lost, and returns after the third node has recovered the cluster.
