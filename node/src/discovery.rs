@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 
 use self::{
     cache::Cache,
-    consul::ConsulWatcher,
+    consul::{ConsulAgent, ConsulWatcher},
     docker::DockerWatcher,
     follow::{Watcher, follow},
     kubernetes::KubernetesWatcher,
@@ -40,7 +40,8 @@ pub(crate) fn register(sources: &mut Sources, config: Option<&Config>) {
         sources.register(DOCKER, BuiltIn::<DockerWatcher> { settings: (), cache: cache.clone() });
     }
     sources.register("k8s:", BuiltIn::<KubernetesWatcher> { settings: kubernetes, cache: cache.clone() });
-    sources.register("consul:", BuiltIn::<ConsulWatcher> { settings: consul, cache });
+    let agent = Arc::new(ConsulAgent::new(consul));
+    sources.register("consul:", BuiltIn::<ConsulWatcher> { settings: agent, cache });
 }
 
 /// A built-in service discovery source, such as Docker, that runs one [`Watcher`] for each upstream target.

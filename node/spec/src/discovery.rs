@@ -30,6 +30,9 @@ pub struct ConsulService {
     pub datacenter: Option<String>,
     /// Whether Consul service instances with a health check in the state `warning` are excluded.
     pub is_passing_only: bool,
+    /// Whether to connect to the WAN addresses of the Consul instances instead of their LAN addresses; `None` = only if
+    /// they are in another datacenter than the agent.
+    pub uses_wan_address: Option<bool>,
 }
 
 impl KubernetesService {
@@ -80,7 +83,16 @@ impl ConsulService {
                     (service.is_passing_only, has_health) = (state == "passing", true);
                 }
                 Some(("health", _)) => return Err("`health` must be `passing` or `warning`"),
-                _ => return Err("the options are `tag=`, `dc=` and `health=`; a token belongs in node.toml"),
+                Some(("address", _)) if service.uses_wan_address.is_some() => {
+                    return Err("`address` is given twice");
+                }
+                Some(("address", kind @ ("lan" | "wan"))) => service.uses_wan_address = Some(kind == "wan"),
+                Some(("address", _)) => return Err("`address` must be `lan` or `wan`"),
+                _ => {
+                    return Err(
+                        "the options are `tag=`, `dc=`, `health=` and `address=`; a token belongs in node.toml",
+                    );
+                }
             }
         }
         Ok(service)
@@ -139,8 +151,12 @@ mod tests {
             tags: vec!["v2".to_owned(), "env=prod".to_owned()],
             datacenter: Some("fra".to_owned()),
             is_passing_only: true,
+            uses_wan_address: Some(false),
         };
-        assert_eq!(ConsulService::parse("web?tag=v2&dc=fra&tag=env=prod&health=passing"), Ok(expected));
+        assert_eq!(
+            ConsulService::parse("web?tag=v2&dc=fra&tag=env=prod&health=passing&address=lan"),
+            Ok(expected)
+        );
         for (query, reason) in [
             ("", "must start"),
             ("..", "must start"),
@@ -150,6 +166,8 @@ mod tests {
             ("web?token=a", "node.toml"),
             ("web?tag=", "a tag is empty"),
             ("web?dc=a&dc=b", "twice"),
+            ("web?address=public", "`lan` or `wan`"),
+            ("web?address=lan&address=wan", "twice"),
             ("web?health=any", "`passing` or `warning`"),
         ] {
             assert!(ConsulService::parse(query).unwrap_err().contains(reason), "{query}");

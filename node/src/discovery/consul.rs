@@ -6,6 +6,7 @@ use std::{
     env, fs,
     net::IpAddr,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -13,9 +14,19 @@ use anyhow::{Context as _, bail, ensure};
 use flotilla_proxy::upstream::resolve_host;
 use flotilla_spec::ConsulService;
 use futures_util::{StreamExt as _, stream};
-use tokio::{task::spawn_blocking, time::timeout};
+use serde::{Deserialize, de::DeserializeOwned};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
+use tracing::{info, warn};
 
-use self::instances::Instance;
+pub(super) use self::connections::ConsulAgent;
+use self::{
+    connections::Subscription,
+    instances::{Instance, Node},
+    recent::RecentInstances,
+};
 use super::{
     Transport,
     client::{Client, TlsSettings, percent_encode, read_file, read_text},
@@ -23,13 +34,15 @@ use super::{
 };
 use crate::config::ConsulSection;
 
+mod connections;
 mod instances;
+mod recent;
 
 /// How long Consul may hold a blocking query. This bounds the time to detect a dead connection.
 const WAIT: Duration = Duration::from_secs(30);
 /// How long Consul may hold a blocking query when the result can change although Consul's index does not. That happens
-/// if instances have host names, which are resolved after each query, or if the list of instances is empty, which may
-/// be due to the token's ACL policy.
+/// if instances have host names, which are resolved after each query; if the list of instances is empty, which may be
+/// due to the token's ACL policy; or if instances of unknown health are in use for a limited time.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
 /// Minimum interval between two Consul queries, which limits the load when a service changes constantly.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(250);
@@ -39,69 +52,146 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 const LOOKUPS_MAX: usize = 64;
 
 pub(super) struct ConsulWatcher {
-    settings: ConsulSection,
+    agent: Arc<ConsulAgent>,
     service: ConsulService,
-    /// The `index` parameter of the next Consul blocking query; 0 = the query does not block.
+    subscription: Subscription,
+    /// The Consul index of the last response that was used; 0 = none yet.
     index: u64,
-    /// Whether the last Consul query returned any instance of the service.
-    has_instances: bool,
+    /// How long the next Consul query waits for a change of the service; zero at the start and after a failure.
+    wait: Duration,
+    /// Whether the WAN addresses of the Consul instances are used; `None` until the agent's datacenter is known.
+    uses_wan_address: Option<bool>,
+    recent: RecentInstances,
+    /// Whether Consul instances of unknown health are in use, because the service has no healthy one.
+    uses_fallback: bool,
+    /// The reasons why healthy Consul instances have no endpoint, as last logged.
+    skipped: Vec<String>,
     /// The last resolved IP addresses of the Consul service instances that are registered with a host name.
     host_names: BTreeMap<String, Vec<IpAddr>>,
     rate_limit: RateLimit,
 }
 
+/// A response to a Consul query that supports blocking, with the metadata from its headers.
+struct QueryResponse<T> {
+    body: T,
+    /// The Consul index of the result. It is at least 1, because a query with the index 0 would not block.
+    index: u64,
+    /// Whether the Consul server that responded has a Raft leader.
+    has_leader: bool,
+    /// Whether Consul has omitted results that the ACL token may not read.
+    is_filtered: bool,
+}
+
+/// The response of Consul's `/v1/catalog/node` for a node that exists.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct CatalogNode {
+    node: Option<Node>,
+}
+
 impl Watcher for ConsulWatcher {
     const SOURCE: &'static str = "consul";
-    type Settings = ConsulSection;
+    type Settings = Arc<ConsulAgent>;
 
-    fn new(settings: &ConsulSection, query: &str, _: Transport) -> Result<Self, String> {
+    fn new(agent: &Arc<ConsulAgent>, query: &str, _: Transport) -> Result<Self, String> {
+        let service = ConsulService::parse(query)?;
         Ok(Self {
-            settings: settings.clone(),
-            service: ConsulService::parse(query)?,
+            agent: agent.clone(),
+            subscription: agent.subscribe(service.datacenter.as_deref()),
             index: 0,
-            has_instances: false,
+            wait: Duration::ZERO,
+            uses_wan_address: service.uses_wan_address,
+            service,
+            recent: RecentInstances::default(),
+            uses_fallback: false,
+            skipped: Vec::new(),
             host_names: BTreeMap::new(),
             rate_limit: RateLimit::default(),
         })
     }
 
     async fn next(&mut self) -> anyhow::Result<Snapshot> {
-        // The index stays 0 after a failure, so that the next query returns immediately.
-        let index = std::mem::take(&mut self.index);
-        self.rate_limit.acquire(QUERY_INTERVAL_MIN).await;
-        let settings = self.settings.clone();
-        let client = spawn_blocking(move || client(settings)).await??;
-        let instances = self
-            .query(&client, index)
+        // The wait stays zero after a failure, so that the next query returns immediately.
+        let wait = std::mem::take(&mut self.wait);
+        let permit = self.subscription.ready(wait, &mut self.rate_limit).await;
+        let client = load_client(&self.agent.settings).await?;
+        let mut instances = self
+            .fetch(&client, wait)
             .await
+            .inspect_err(|_| self.recent.record_outage(Instant::now()))
             .with_context(|| format!("failed to query Consul at {client}"))?;
+        drop(permit);
+        let fallback = self.recent.fallback();
+        self.log_fallback(fallback.len());
+        if !fallback.is_empty() {
+            instances = fallback;
+        }
         self.resolve_host_names(&instances).await;
-        Ok(instances::endpoints(&instances, &self.service, &self.host_names))
+        let is_stable = !instances.is_empty() && self.host_names.is_empty() && !self.uses_fallback;
+        self.wait = if is_stable { WAIT } else { SHORT_WAIT };
+        let (snapshot, skipped) = instances::endpoints(&instances, &self.service, &self.host_names);
+        for reason in skipped.iter().filter(|reason| !self.skipped.contains(reason)) {
+            warn!(%reason, "skipping a Consul instance");
+        }
+        self.skipped = skipped;
+        Ok(snapshot)
     }
 }
 
 impl ConsulWatcher {
-    /// Returns the instances of the Consul service once they have changed since `index`, or when the blocking query
-    /// times out.
-    async fn query(&mut self, client: &Client, index: u64) -> anyhow::Result<Vec<Instance>> {
-        let wait = if self.has_instances && self.host_names.is_empty() { WAIT } else { SHORT_WAIT };
-        let ConsulService { name, tags, datacenter, is_passing_only: _ } = &self.service;
-        let filters = tags.iter().map(|tag| ("tag", tag)).chain(datacenter.iter().map(|name| ("dc", name)));
-        let filters: String =
-            filters.map(|(key, value)| format!("{key}={}&", percent_encode(value))).collect();
-        let path = format!("/v1/health/service/{name}?{filters}wait={}s&index={index}", wait.as_secs());
-        // Consul adds up to a sixteenth of the wait time as jitter.
-        let wait = if index == 0 { Duration::ZERO } else { wait + wait / 16 };
-        let (head, instances) = client.get::<Vec<Instance>>(&path, wait).await?.into_parts();
-        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+    /// Returns the instances of the Consul service with the addresses to connect to, and updates the record of recent
+    /// instances. A blocking query waits up to `wait` for a change.
+    async fn fetch(&mut self, client: &Client, wait: Duration) -> anyhow::Result<Vec<Instance>> {
+        let mut instances = self.query(client, wait).await?;
+        let uses_wan_address = match self.uses_wan_address {
+            Some(known) => known,
+            None => is_remote(client, self.service.datacenter.as_deref()).await?,
+        };
+        self.uses_wan_address = Some(uses_wan_address);
+        if uses_wan_address {
+            instances.iter_mut().for_each(Instance::use_wan_address);
+        }
+        self.recent.update(&instances, &self.service, Instant::now());
+        let datacenter = datacenter_parameter(self.service.datacenter.as_deref());
+        for node in self.recent.nodes_of_unlisted() {
+            let path = format!("/v1/catalog/node/{}?{datacenter}", percent_encode(&node.name));
+            let found = client.get::<Option<CatalogNode>>(&path, Duration::ZERO).await?.into_body();
+            if let Some(node) = found.and_then(|found| found.node) {
+                self.recent.remove_unlisted_of(&node);
+            }
+        }
+        Ok(instances)
+    }
+
+    /// Queries the instances of the Consul service. Any Consul server may respond (`stale`), which spreads the load and
+    /// needs no leader. The query is repeated on the leader if that server may be behind.
+    async fn query(&mut self, client: &Client, wait: Duration) -> anyhow::Result<Vec<Instance>> {
+        let ConsulService { name, tags, datacenter, .. } = &self.service;
+        let tags: String = tags.iter().map(|tag| format!("tag={}&", percent_encode(tag))).collect();
+        let path = format!("/v1/health/service/{name}?{tags}{}", datacenter_parameter(datacenter.as_deref()));
+        let index = if self.subscription.may_block() && !wait.is_zero() { self.index } else { 0 };
+        let mut response = get::<Vec<Instance>>(client, &format!("{path}stale&"), index, wait).await?;
+        if response.index < self.index || response.body.is_empty() && !response.has_leader {
+            response = get(client, &path, 0, Duration::ZERO).await?;
+        }
         ensure!(
-            !instances.is_empty() || header("x-consul-results-filtered-by-acls") != Some("true"),
+            !response.body.is_empty() || !response.is_filtered,
             "the token may not read the service: it needs `service:read` and `node:read`"
         );
-        let returned = header("x-consul-index").and_then(|index| index.parse().ok());
-        self.index = next_index(index, returned.context("the response has no valid X-Consul-Index header")?);
-        self.has_instances = !instances.is_empty();
-        Ok(instances)
+        self.index = response.index;
+        Ok(response.body)
+    }
+
+    /// Logs when the watcher starts or stops using Consul instances of unknown health. `count` is their number.
+    fn log_fallback(&mut self, count: usize) {
+        let service = &self.service.name;
+        match (std::mem::replace(&mut self.uses_fallback, count > 0), count > 0) {
+            (false, true) => {
+                warn!(%service, kept = count, "the health of all Consul instances is unknown; keeping them in use");
+            }
+            (true, false) => info!(%service, "no longer using Consul instances of unknown health"),
+            (false, false) | (true, true) => {}
+        }
     }
 
     async fn resolve_host_names(&mut self, instances: &[Instance]) {
@@ -121,11 +211,48 @@ impl ConsulWatcher {
     }
 }
 
-/// Returns the index for the next blocking query, by the rules in Consul's "Blocking Queries" page: start over if the
-/// index went backwards, and never wait with an index of 0, which would not block.
-fn next_index(sent: u64, returned: u64) -> u64 {
-    let returned = returned.max(1);
-    if returned < sent { 0 } else { returned }
+/// Sends a Consul query that blocks for up to `wait` until the result's index exceeds `index`; 0 = it does not block.
+/// `path` must end with `?` or `&`.
+async fn get<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    index: u64,
+    wait: Duration,
+) -> anyhow::Result<QueryResponse<T>> {
+    let (path, wait) = match index {
+        0 => (path.trim_end_matches(['?', '&']).to_owned(), Duration::ZERO),
+        // Consul adds up to a sixteenth of the wait time as jitter.
+        _ => (format!("{path}wait={}s&index={index}", wait.as_secs()), wait + wait / 16),
+    };
+    let (head, body) = client.get(&path, wait).await?.into_parts();
+    let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+    let index = header("x-consul-index").and_then(|index| index.parse::<u64>().ok());
+    Ok(QueryResponse {
+        body,
+        index: index.context("the response has no valid X-Consul-Index header")?.max(1),
+        has_leader: header("x-consul-knownleader") != Some("false"),
+        is_filtered: header("x-consul-results-filtered-by-acls") == Some("true"),
+    })
+}
+
+/// Returns the query parameter that selects a Consul datacenter, followed by `&`; empty for that of the agent.
+fn datacenter_parameter(datacenter: Option<&str>) -> String {
+    datacenter.map(|name| format!("dc={}&", percent_encode(name))).unwrap_or_default()
+}
+
+/// Whether `datacenter` differs from that of the Consul agent. Consul lists datacenters by their distance, so the
+/// agent's own is the first. Unlike `/v1/agent/self`, that list needs no ACL permission.
+async fn is_remote(client: &Client, datacenter: Option<&str>) -> anyhow::Result<bool> {
+    let Some(datacenter) = datacenter else { return Ok(false) };
+    let all = client.get::<Vec<String>>("/v1/catalog/datacenters", Duration::ZERO).await?.into_body();
+    Ok(all.first().is_some_and(|local| !local.eq_ignore_ascii_case(datacenter)))
+}
+
+/// Creates a client for the Consul agent on the blocking pool. The credentials are read each time, so that they can be
+/// rotated.
+async fn load_client(settings: &ConsulSection) -> anyhow::Result<Client> {
+    let settings = settings.clone();
+    spawn_blocking(move || client(settings)).await?
 }
 
 /// Creates a client for the Consul agent configured in the node's settings, or else in the `CONSUL_*` environment
@@ -201,28 +328,91 @@ mod tests {
         assert_eq!(read_cas(directory.path()).unwrap(), b"ca\nca");
     }
 
-    #[tokio::test]
-    async fn the_index_is_reset_when_it_decreases_or_a_query_fails_and_is_otherwise_at_least_one() {
-        let server = MockServer::start().await;
+    fn watcher(server: &MockServer, query: &str) -> ConsulWatcher {
         let settings = ConsulSection { address: Some(server.url()), ..ConsulSection::default() };
-        let mut watcher = ConsulWatcher::new(&settings, "web?tag=a b&dc=fra", Transport::Tcp).unwrap();
-        for (sent, headers, expected) in [
-            (0, "X-Consul-Index: 7", ""),
-            (7, "X-Consul-Index: 7", ""),
-            (7, "X-Consul-Index: 3", ""),
-            (0, "X-Consul-Index: 0", ""),
-            (1, "X-Consul-Index: 0", ""),
-            (1, "X-Consul-Index: 9\r\nX-Consul-Results-Filtered-By-ACLs: true", "the token may not read"),
-            (0, "Server: other", "no valid X-Consul-Index"),
+        ConsulWatcher::new(&Arc::new(ConsulAgent::new(settings)), query, Transport::Tcp).unwrap()
+    }
+
+    /// Returns the watcher's next result as text, while the server responds to each expected request target with the
+    /// given headers and body.
+    async fn next(
+        watcher: &mut ConsulWatcher,
+        server: &MockServer,
+        exchanges: &[(&str, &str, &str)],
+    ) -> String {
+        let respond = async {
+            for (target, headers, body) in exchanges {
+                server.respond(target, &format!("200 OK\r\n{headers}\r\n\r\n{body}")).await;
+            }
+        };
+        match join!(watcher.next(), respond).0 {
+            Ok(Ok(found)) => found[0].address.to_string(),
+            Ok(Err(reason)) => reason,
+            Err(error) => format!("{error:#}"),
+        }
+    }
+
+    /// A response from Consul with one instance, on a node that has a WAN address.
+    const INSTANCE: &str = r#"[{"Service": {"Port": 80},
+        "Node": {"Node": "a", "CreateIndex": 2, "Address": "10.0.0.1", "TaggedAddresses": {"wan": "192.0.2.1"}}}]"#;
+    const INDEX_7: &str = "X-Consul-Index: 7";
+
+    #[tokio::test]
+    async fn queries_are_stale_and_repeated_on_the_leader_if_the_server_may_be_behind() {
+        let server = MockServer::start().await;
+        let watcher = &mut watcher(&server, "web?tag=a b");
+        let (stale, leader) = ("/v1/health/service/web?tag=a%20b&stale", "/v1/health/service/web?tag=a%20b");
+        let (no_leader, zero) = ("X-Consul-Index: 9\r\nX-Consul-KnownLeader: false", "X-Consul-Index: 0");
+        let filtered = "X-Consul-Index: 9\r\nX-Consul-Results-Filtered-By-ACLs: true";
+        let cases: [(&[(&str, &str, &str)], &str); 8] = [
+            (&[(stale, no_leader, "[]"), (leader, INDEX_7, "[]")], "no matching instance"),
+            (&[("&stale&wait=5s&index=7", INDEX_7, INSTANCE)], "10.0.0.1:80"),
+            (
+                &[("&stale&wait=30s&index=7", "X-Consul-Index: 3", "[]"), (leader, INDEX_7, INSTANCE)],
+                "10.0.0.1",
+            ),
+            // Consul has been restored from a snapshot.
+            (&[("index=7", zero, INSTANCE), (leader, zero, INSTANCE)], "10.0.0.1"),
+            (&[("index=1", no_leader, INSTANCE)], "10.0.0.1"),
+            (&[("index=9", filtered, "[]")], "the token may not read the service"),
+            (&[(stale, "Server: other", "[]")], "no valid X-Consul-Index"),
+            (&[(stale, INDEX_7, "[]"), (leader, INDEX_7, INSTANCE)], "10.0.0.1"),
+        ];
+        for (exchanges, expected) in cases {
+            let found = next(watcher, &server, exchanges).await;
+            assert!(found.contains(expected), "{exchanges:?}: {found}");
+        }
+    }
+
+    #[tokio::test]
+    async fn wan_addresses_are_the_default_only_in_another_datacenter() {
+        let server = MockServer::start().await;
+        let exchanges =
+            [("stale", INDEX_7, INSTANCE), ("/v1/catalog/datacenters", INDEX_7, r#"["fra", "ams"]"#)];
+        for (query, requests, expected) in [
+            ("web", 1, "10.0.0.1:80"),
+            ("web?dc=fra", 2, "10.0.0.1:80"),
+            ("web?dc=ams", 2, "192.0.2.1:80"),
+            ("web?dc=ams&address=lan", 1, "10.0.0.1:80"),
+            ("web?address=wan", 1, "192.0.2.1:80"),
         ] {
-            let target = format!("/v1/health/service/web?tag=a%20b&dc=fra&wait=5s&index={sent}");
-            let response = format!("200 OK\r\nContent-Length: 2\r\n{headers}\r\n\r\n[]");
-            let (result, _connection) = join!(watcher.next(), server.respond(&target, &response));
-            let error = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
-            assert!(
-                error.contains(expected) && error.is_empty() == expected.is_empty(),
-                "{headers}: {error}"
-            );
+            assert_eq!(next(&mut watcher(&server, query), &server, &exchanges[..requests]).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_last_instance_stays_if_its_agent_has_left_but_not_if_it_was_deregistered() {
+        let server = MockServer::start().await;
+        for (node, expected) in [
+            ("null", "10.0.0.1:80"),
+            (r#"{"Node": {"Node": "a", "CreateIndex": 8}}"#, "10.0.0.1:80"),
+            (r#"{"Node": {"Node": "a", "CreateIndex": 2}}"#, "no matching instance"),
+        ] {
+            let watcher = &mut watcher(&server, "web");
+            next(watcher, &server, &[("stale", INDEX_7, INSTANCE)]).await;
+            let exchanges = [("index=7", "X-Consul-Index: 9", "[]"), ("/v1/catalog/node/a?", INDEX_7, node)];
+            let found = next(watcher, &server, &exchanges).await;
+            assert!(found.contains(expected), "{node}: {found}");
         }
     }
 }

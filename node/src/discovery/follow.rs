@@ -40,6 +40,11 @@ pub(super) trait Watcher: Sized + Send + 'static {
     /// Returns the current endpoints: without waiting for a change on the first call and after an error, and otherwise
     /// when they may have changed. An error means that the source is unavailable, and says nothing about the endpoints.
     fn next(&mut self) -> impl Future<Output = anyhow::Result<Snapshot>> + Send;
+
+    /// Returns the endpoints that the last call of [`Watcher::next`] found before it failed, if any.
+    fn take_partial(&mut self) -> Option<Snapshot> {
+        None
+    }
 }
 
 /// Publishes the discovered endpoints of `target` to the proxy and writes them to the disk cache, until the future is
@@ -72,27 +77,27 @@ async fn publish<W: Watcher>(
     let mut known = stored.len();
     let mut result = first_result(&mut watcher, endpoints, stored).await;
     loop {
-        match result {
-            Ok(snapshot) => {
-                if outage.end() {
-                    info!(name = target, "discovery source is available again");
-                }
-                match &snapshot {
-                    Ok(found) => endpoints.set_discovered(found.iter().cloned()),
-                    Err(reason) => endpoints.clear(reason),
-                }
-                let found = snapshot.unwrap_or_default();
-                known = found.len();
-                latest.send_replace(found);
+        let (snapshot, error) = match result {
+            Ok(snapshot) => (Some(snapshot), None),
+            Err(error) => (watcher.take_partial(), Some(format!("{error:#}"))),
+        };
+        if let Some(snapshot) = snapshot {
+            match &snapshot {
+                Ok(found) => endpoints.set_discovered(found.iter().cloned()),
+                Err(reason) => endpoints.clear(reason),
             }
-            Err(error) => {
-                let error = format!("{error:#}");
-                if outage.record(&error) {
-                    warn!(name = target, error, kept = known, "discovery source is unavailable");
-                }
-                endpoints.set_error(if known == 0 { error } else { with_last_known(&error) });
-                sleep(backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0))).await;
+            let found = snapshot.unwrap_or_default();
+            known = found.len();
+            latest.send_replace(found);
+        }
+        if let Some(error) = error {
+            if outage.record(&error) {
+                warn!(name = target, error, kept = known, "discovery source is unavailable");
             }
+            endpoints.set_error(if known == 0 { error } else { with_last_known(&error) });
+            sleep(backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0))).await;
+        } else if outage.end() {
+            info!(name = target, "discovery source is available again");
         }
         result = watcher.next().await;
     }

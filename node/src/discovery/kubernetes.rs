@@ -41,6 +41,8 @@ pub(super) struct KubernetesWatcher {
     /// The Kubernetes resource version from which the next watch resumes; `None` if the `EndpointSlices` must be listed
     /// first.
     version: Option<String>,
+    /// Whether the `EndpointSlices` have been listed since endpoints were last returned from them.
+    has_new_list: bool,
     watch: Option<Watch>,
     rate_limit: RateLimit,
 }
@@ -92,6 +94,7 @@ impl Watcher for KubernetesWatcher {
             transport,
             slices: BTreeMap::new(),
             version: None,
+            has_new_list: false,
             watch: None,
             rate_limit: RateLimit::default(),
         })
@@ -101,7 +104,15 @@ impl Watcher for KubernetesWatcher {
         // After a failure the slices are listed again: the API server may have been restored from a backup, and a watch
         // from a version that it has not reached yet would report nothing.
         self.wait_for_change().await.inspect_err(|_| self.version = None)?;
+        self.has_new_list = false;
         Ok(slices::endpoints(self.slices.values(), &self.service, self.transport))
+    }
+
+    /// Returns the endpoints of a list whose watch failed to start. Without the permission to watch, the retries thus
+    /// poll the Service.
+    fn take_partial(&mut self) -> Option<Snapshot> {
+        std::mem::take(&mut self.has_new_list)
+            .then(|| slices::endpoints(self.slices.values(), &self.service, self.transport))
     }
 }
 
@@ -173,6 +184,7 @@ impl KubernetesWatcher {
     async fn list(&mut self, client: &Client, path: &str) -> anyhow::Result<String> {
         let SliceList { metadata, items } = client.get(path, Duration::ZERO).await?.into_body();
         self.slices = items.into_iter().flatten().map(|slice| (slice.metadata.name.clone(), slice)).collect();
+        self.has_new_list = true;
         Ok(metadata.resource_version)
     }
 

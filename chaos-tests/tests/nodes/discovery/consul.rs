@@ -3,6 +3,7 @@
 use std::{fs, net::Ipv4Addr};
 
 use flotilla_chaos_tests::{
+    client::get,
     load::Load,
     network, peers,
     poll::eventually,
@@ -99,12 +100,103 @@ async fn consul_instances_are_targets_through_updates_an_outage_and_a_restart() 
     consul.register(instance(1, &[])).await;
     wait_for_targets(web, &[1, 6]).await;
     wait_for_stale_targets(&fleet, "consul", 0).await;
-    eventually("the recovery is logged", SOON, async || {
-        let log = fleet.node(0).log();
-        if log.contains("discovery source is available again") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    fleet.node(0).wait_for_log("discovery source is available again").await;
     assert_token_is_not_exposed(&fleet, READ_TOKEN).await;
+}
+
+/// Starts a cluster of one node that uses the Consul agent at 10.0.1.1.
+async fn start_fleet() -> TestFleet {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    let token_file = fleet.file("consul.token", READ_TOKEN);
+    let extra_config = format!("[consul]\naddress = \"http://10.0.1.1:8500\"\ntoken_file = {token_file:?}");
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    fleet
+}
+
+#[tokio::test]
+async fn no_request_fails_while_the_agent_of_all_instances_restarts() {
+    if ["consul", "curl"].map(peers::program).contains(&None) || !network::enter_namespace(NETWORK) {
+        return;
+    }
+    let mut consul = ConsulAgent::start(Ipv4Addr::new(10, 0, 1, 1)).await;
+    let _targets = [2, 3].map(start_target);
+    // The check of the instance is not due before the test ends.
+    let mut checked = instance(2, &[]);
+    checked["Check"] =
+        json!({ "TCP": format!("10.0.1.2:{TARGET_PORT}"), "Interval": "1000h", "Status": "passing" });
+    checked["TaggedAddresses"] = json!({ "wan": { "Address": "10.0.1.3", "Port": TARGET_PORT } });
+    consul.register(checked).await;
+    consul.register(json!({ "Name": "web", "ID": "no-port", "Tags": ["other"] })).await;
+    let fleet = start_fleet().await;
+    let apps = [app("web", 8080, "consul:web", ""), app("wan", 8081, "consul:web?address=wan", "")];
+    fleet.apply(&apps.concat()).await.assert_exit(0);
+    let [web, wan] = [8080, 8081].map(|port| fleet.node(0).port(port));
+    wait_for_targets(web, &[2]).await;
+    wait_for_targets(wan, &[3]).await;
+    fleet.node(0).wait_for_log("is registered without a port").await;
+    consul.deregister("no-port").await;
+
+    let load = Load::http_keep_alive([web], "/").clients(2).per_second(100).start();
+    consul.kill().await;
+    consul.restart().await;
+    fleet.node(0).wait_for_log("the health of all Consul instances is unknown").await;
+    wait_for_targets(web, &[2]).await;
+    load.stop().await.assert_clean();
+
+    // Maintenance mode, a failed TTL check and a deregistration remove even the last instance.
+    consul.put("agent/service/maintenance/2?enable=true", &json!({})).await;
+    wait_for_status(&fleet, "web", "is healthy").await;
+    consul.deregister("2").await;
+    consul.register(instance(3, &["ttl"])).await;
+    fleet.apply(&app("ttl", 8082, "consul:web?tag=ttl", "")).await.assert_exit(0);
+    consul.put("agent/check/fail/service:3", &json!({})).await;
+    wait_for_status(&fleet, "ttl", "is healthy").await;
+    consul.put("agent/check/pass/service:3", &json!({})).await;
+    wait_for_targets(fleet.node(0).port(8082), &[3]).await;
+    consul.deregister("3").await;
+    wait_for_status(&fleet, "ttl", "no matching instance").await;
+}
+
+#[tokio::test]
+async fn more_targets_than_the_agent_accepts_connections_follow_their_services() {
+    const APPS: u16 = 210;
+    if ["consul", "curl"].map(peers::program).contains(&None) || !network::enter_namespace(NETWORK) {
+        return;
+    }
+    let consul = ConsulAgent::start(Ipv4Addr::new(10, 0, 1, 1)).await;
+    let _targets = [2, 3].map(start_target);
+    // Each tag is a separate query, like a separate service.
+    let tags: Vec<_> = (0..APPS).map(|number| format!("t{number}")).collect();
+    let tags: Vec<_> = tags.iter().map(String::as_str).collect();
+    consul.register(instance(2, &tags)).await;
+    let fleet = start_fleet().await;
+    let apps = (8000..).zip(&tags).map(|(port, tag)| app(tag, port, &format!("consul:web?tag={tag}"), ""));
+    let apps = apps.collect::<String>().replace("deadline = \"10s\"", "deadline = \"60s\"");
+    fleet.apply(&apps).await.assert_exit(0);
+    // The time limit is below the interval at which targets query Consul without a change.
+    let wait_for_all = async |expected: &str| {
+        eventually("all apps use the new instance", SOON / 2, async || {
+            for port in 8000..8000 + APPS {
+                let (_, body) = get(fleet.node(0).port(port), "/").await?;
+                if body.trim() != expected {
+                    return Err(format!("port {port}: {body}"));
+                }
+            }
+            Ok(())
+        })
+        .await;
+    };
+    let mut unchecked = instance(3, &tags);
+    unchecked["Check"] = Value::Null;
+    consul.register(unchecked).await;
+    consul.put("agent/check/fail/service:2", &json!({})).await;
+    wait_for_all("3").await;
+    consul.put("agent/check/pass/service:2", &json!({})).await;
+    consul.deregister("3").await;
+    wait_for_all("2").await;
+    let log = fleet.node(0).log();
+    assert!(!log.contains("discovery source is unavailable"), "{log}");
 }
 
 #[tokio::test]

@@ -88,11 +88,31 @@ async fn pods_are_targets_through_a_rolling_update_an_outage_and_a_restart() {
         app("other", 8082, "k8s:kube-system/dns", "").replace("deadline = \"10s\"", "deadline = \"3s\"");
     fleet.apply(&forbidden).await.assert_contains("cannot list resource \"endpointslices\"");
 
+    // A user who may list but not watch gets the endpoints by polling.
+    let role = json!({
+        "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": { "name": "list" },
+        "rules": [{ "apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list"] }],
+    });
+    let binding = json!({
+        "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "metadata": { "name": "list" },
+        "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "list" },
+        "subjects": [{ "kind": "ServiceAccount", "name": "list", "namespace": "default" }],
+    });
+    let service_account =
+        json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": { "name": "list" } });
+    for object in [role, binding, service_account] {
+        server.apply(&object.to_string()).await;
+    }
+    let user = format!("token: {}", server.create_token("list").await);
+    let (_polling_proxy, polling) = start_with_kubeconfig(&server, 9004, &user);
+    wait_for_targets(polling, &[1, 2]).await;
+
     let load = Load::http_keep_alive([shop], "/").clients(4).per_second(400).start();
     let terminating = |number| with_conditions(pod(number, "z1"), false, true);
     server.request("DELETE", &format!("{SLICES}/b"), "").await.unwrap();
     server.put_slice("shop", "a", &[terminating(1), pod(2, "z2"), pod(3, "z1")]).await;
     wait_for_targets(shop, &[2, 3]).await;
+    wait_for_targets(polling, &[2, 3]).await;
     server.put_slice("shop", "a", &[terminating(2), terminating(3)]).await;
     wait_for_targets(local, &[2, 3]).await;
     // Requests in progress complete, and none fails before the first health check of a pod that replaces all others.

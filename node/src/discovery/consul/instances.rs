@@ -13,25 +13,64 @@ use crate::discovery::follow::Snapshot;
 
 /// The key in the metadata of a Consul service or node that holds its zone.
 const ZONE_KEY: &str = "zone";
+/// The id of the Consul node check that fails while the node's agent is down or unreachable.
+const AGENT_CHECK: &str = "serfHealth";
+/// The prefixes of the ids of the critical checks with which Consul implements maintenance mode.
+const MAINTENANCE_CHECKS: [&str; 2] = ["_node_maintenance", "_service_maintenance:"];
 
 /// The fields of an entry of Consul's `/v1/health/service` response that discovery uses.
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Instance {
-    node: Registration,
-    service: Registration,
+    pub(super) node: Node,
+    service: Service,
     /// The Consul health checks of the service instance and of its node.
     checks: Option<Vec<Check>>,
 }
 
-/// A node or a service instance in the Consul catalog. Nodes have no port and no weights.
-#[derive(Debug, Default, Deserialize)]
+/// Identifies a Consul instance across responses, by the name of its node, its address and its port.
+pub(super) type InstanceKey = (String, String, i64);
+
+/// A node in the Consul catalog.
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Registration {
+pub(super) struct Node {
+    #[serde(rename = "Node")]
+    pub(super) name: String,
+    #[serde(rename = "ID")]
+    id: String,
+    /// The Raft index at which the node was added to the Consul catalog.
+    create_index: u64,
+    address: String,
+    tagged_addresses: Option<TaggedAddresses<String>>,
+    meta: Option<BTreeMap<String, String>>,
+}
+
+/// The registration of a service instance in the Consul catalog.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Service {
+    #[serde(rename = "ID")]
+    id: String,
     address: String,
     port: i64,
+    tagged_addresses: Option<TaggedAddresses<ServiceAddress>>,
     meta: Option<BTreeMap<String, String>>,
     weights: Option<Weights>,
+}
+
+/// The additional addresses of a Consul node or service instance.
+#[derive(Clone, Debug, Deserialize)]
+struct TaggedAddresses<T> {
+    /// The address for clients in other Consul datacenters.
+    wan: Option<T>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ServiceAddress {
+    address: String,
+    port: i64,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -41,41 +80,46 @@ struct Weights {
     warning: u32,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
 struct Check {
+    #[serde(rename = "CheckID")]
+    id: String,
+    #[serde(rename = "Type")]
+    kind: String,
     status: String,
+    /// The output of the last run of the Consul check; empty if it has not run since its agent started.
+    output: String,
 }
 
-/// Returns the endpoints of the healthy Consul service instances. `host_names` has the IP addresses of those registered
-/// with a host name.
+/// Returns the endpoints of the healthy Consul service instances, and the reason for each healthy instance that has no
+/// endpoint. `host_names` has the IP addresses of those registered with a host name.
 pub(super) fn endpoints(
     instances: &[Instance],
     service: &ConsulService,
     host_names: &BTreeMap<String, Vec<IpAddr>>,
-) -> Snapshot {
+) -> (Snapshot, Vec<String>) {
     let name = &service.name;
-    let mut problem = match instances.len() {
-        0 => format!("Consul has no matching instance of the service `{name}`, or the token may not read it"),
-        _ => format!("no instance of the Consul service `{name}` is healthy"),
-    };
-    let mut found = Vec::new();
+    let (mut found, mut skipped) = (Vec::new(), Vec::new());
     for instance in instances {
         let Some(weight) = instance.weight(service) else { continue };
         let host = instance.host();
+        let describe = || {
+            let (id, node) = (&instance.service.id, &instance.node.name);
+            format!("instance {id:?} of the Consul service `{name}` on node {node:?}")
+        };
         let Ok(port @ 1..) = u16::try_from(instance.service.port) else {
-            problem = format!("the Consul service `{name}` is registered without a port");
+            skipped.push(format!("{} is registered without a port", describe()));
             continue;
         };
         let ips =
             host.parse().map_or_else(|_| host_names.get(host).cloned().unwrap_or_default(), |ip| vec![ip]);
         if ips.is_empty() {
-            problem = format!(
-                "failed to resolve {host:?}, the address of an instance of the Consul service `{name}`"
-            );
+            skipped.push(format!("failed to resolve {host:?}, the address of {}", describe()));
         }
-        let zone =
-            [&instance.service, &instance.node].into_iter().find_map(|of| of.meta.as_ref()?.get(ZONE_KEY));
+        let zone = [&instance.service.meta, &instance.node.meta]
+            .into_iter()
+            .find_map(|meta| meta.as_ref()?.get(ZONE_KEY));
         found.extend(ips.into_iter().map(|ip| {
             let mut endpoint = DiscoveredEndpoint::new(SocketAddr::new(ip, port));
             (endpoint.weight, endpoint.zone, endpoint.host) =
@@ -85,10 +129,64 @@ pub(super) fn endpoints(
     }
     // DNS servers rotate their answers, which must not look like a change.
     found.sort_by_key(|endpoint| endpoint.address);
-    if found.is_empty() { Err(problem) } else { Ok(found) }
+    let snapshot = match skipped.first() {
+        _ if !found.is_empty() => Ok(found),
+        Some(reason) => Err(reason.clone()),
+        None if instances.is_empty() => Err(format!(
+            "Consul has no matching instance of the service `{name}`, or the token may not read it"
+        )),
+        None => Err(format!("no instance of the Consul service `{name}` is healthy")),
+    };
+    (snapshot, skipped)
+}
+
+impl Node {
+    /// Whether both are the same Consul node, and it has not left and rejoined the catalog in between.
+    pub(super) fn is_same_registration(&self, other: &Self) -> bool {
+        (&self.name, &self.id, self.create_index) == (&other.name, &other.id, other.create_index)
+    }
 }
 
 impl Instance {
+    pub(super) fn key(&self) -> InstanceKey {
+        (self.node.name.clone(), self.host().to_owned(), self.service.port)
+    }
+
+    /// Replaces the addresses of the Consul instance and of its node with their WAN addresses, where they have one.
+    pub(super) fn use_wan_address(&mut self) {
+        let Self { node, service, checks: _ } = self;
+        if let Some(wan) = node.tagged_addresses.take().and_then(|all| all.wan).filter(|wan| !wan.is_empty())
+        {
+            node.address = wan;
+        }
+        let ServiceAddress { address, port } =
+            service.tagged_addresses.take().and_then(|all| all.wan).unwrap_or_default();
+        if !address.is_empty() {
+            service.address = address;
+        }
+        if port != 0 {
+            service.port = port;
+        }
+    }
+
+    /// Whether the Consul instance is critical only because its agent is down or has not run its checks yet.
+    pub(super) fn is_health_unknown(&self) -> bool {
+        let is_unknown = |check: &Check| {
+            let is_maintenance = MAINTENANCE_CHECKS.iter().any(|prefix| check.id.starts_with(prefix));
+            check.id == AGENT_CHECK || check.output.is_empty() && !is_maintenance
+        };
+        self.critical_checks().next().is_some() && self.critical_checks().all(is_unknown)
+    }
+
+    /// Whether the Consul instance has a critical TTL check, whose status the application sets itself.
+    pub(super) fn fails_ttl_check(&self) -> bool {
+        self.critical_checks().any(|check| check.kind == "ttl")
+    }
+
+    fn critical_checks(&self) -> impl Iterator<Item = &Check> {
+        self.checks.iter().flatten().filter(|check| check.status == "critical")
+    }
+
     /// Returns the IP address or host name of the Consul instance: that of the service, or else that of its node.
     pub(super) fn host(&self) -> &str {
         let host = if self.service.address.is_empty() { &self.node.address } else { &self.service.address };
@@ -142,7 +240,7 @@ mod tests {
             let instance =
                 serde_json::from_value(json!({ "Node": node, "Service": service, "Checks": checks }));
             let text =
-                match endpoints(&[instance.unwrap()], &ConsulService::parse(query).unwrap(), &host_names) {
+                match endpoints(&[instance.unwrap()], &ConsulService::parse(query).unwrap(), &host_names).0 {
                     Ok(found) => format!(
                         "{} {} {}",
                         found[0].address,
@@ -152,6 +250,46 @@ mod tests {
                     Err(reason) => reason,
                 };
             assert!(text.contains(expected), "{service}: {text}");
+        }
+    }
+
+    fn instance(node: &Value, service: &Value) -> Instance {
+        serde_json::from_value(json!({ "Node": node, "Service": service })).unwrap()
+    }
+
+    #[test]
+    fn an_instance_without_a_port_is_reported_while_others_serve() {
+        let node = json!({ "Node": "a", "Address": "10.0.0.1" });
+        let instances = [0, 80].map(|port| instance(&node, &json!({ "ID": "web-1", "Port": port })));
+        let (found, skipped) = endpoints(&instances, &ConsulService::parse("web").unwrap(), &BTreeMap::new());
+        assert_eq!(found.unwrap().len(), 1);
+        assert_eq!(
+            skipped,
+            [r#"instance "web-1" of the Consul service `web` on node "a" is registered without a port"#]
+        );
+    }
+
+    #[test]
+    fn the_wan_address_of_the_service_precedes_its_lan_address_and_that_of_the_node() {
+        for (node_tags, address, service_tags, expected) in [
+            (json!(null), "", json!(null), ("node-lan", 80)),
+            (json!({ "wan": "" }), "", json!({}), ("node-lan", 80)),
+            (json!({ "lan": "node-lan", "wan": "node-wan" }), "", json!(null), ("node-wan", 80)),
+            (json!({ "wan": "node-wan" }), "lan", json!(null), ("lan", 80)),
+            (
+                json!({ "wan": "node-wan" }),
+                "lan",
+                json!({ "wan": { "Address": "wan", "Port": 81 } }),
+                ("wan", 81),
+            ),
+            (json!(null), "lan", json!({ "wan": { "Address": "wan", "Port": 0 } }), ("wan", 80)),
+        ] {
+            let mut instance = instance(
+                &json!({ "Address": "node-lan", "TaggedAddresses": node_tags }),
+                &json!({ "Address": address, "Port": 80, "TaggedAddresses": service_tags }),
+            );
+            instance.use_wan_address();
+            assert_eq!((instance.host(), instance.service.port), expected);
         }
     }
 }

@@ -81,4 +81,15 @@ async fn a_watch_resumes_from_bookmarks_and_lists_again_after_410_and_after_sile
     tokio::time::resume();
     // The server has been restored from a backup, so its version is lower.
     assert_eq!(join!(next(watcher), list_and_watch("2", "10.0.0.5")).0, "10.0.0.5");
+    assert_eq!(watcher.take_partial(), None);
+
+    // Without the permission to watch, the list is still used.
+    let watcher = &mut KubernetesWatcher::new(&settings, "shop/web", Transport::Tcp).unwrap();
+    let (error, ()) = join!(next(watcher), async {
+        server.respond(LIST, &list("3", "10.0.0.6")).await;
+        server.respond("resourceVersion=3", "403 Forbidden\r\n\r\n").await;
+    });
+    assert!(error.contains("failed to watch") && error.contains("403"), "{error}");
+    assert_eq!(watcher.take_partial().unwrap().unwrap()[0].address.to_string(), "10.0.0.6:80");
+    assert_eq!(watcher.take_partial(), None);
 }

@@ -1,0 +1,135 @@
+//! Bounds the number of connections to the Consul agent.
+//!
+//! A blocking query occupies one connection, and the agent rejects all clients of an IP address that has
+//! `http_max_conns_per_client` of them, 200 by default. So only a fixed number of targets have their own blocking query.
+//! The others share two per datacenter, which report any change of a service or a health check, and then read their
+//! service without blocking.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError, Weak},
+    time::Duration,
+};
+
+use serde::de::IgnoredAny;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{QUERY_INTERVAL_MIN, WAIT, datacenter_parameter, get, load_client};
+use crate::{config::ConsulSection, discovery::follow::RateLimit};
+
+/// Maximum number of Consul targets that have their own blocking query. Further targets share a [`ChangeFeed`].
+const DEDICATED_MAX: usize = 32;
+/// Maximum number of concurrent queries by the Consul targets that share a [`ChangeFeed`]. Further queries wait.
+const SHARED_QUERIES_MAX: usize = 4;
+/// Minimum interval between two queries by a Consul target that shares a [`ChangeFeed`]. It bounds the load on Consul
+/// while unrelated services change constantly.
+const SHARED_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The Consul API paths whose index advances when any service or any health check changes. Only the index is used, so
+/// the filter excludes all checks from the response.
+const CHANGE_PATHS: [&str; 2] =
+    ["/v1/catalog/services?", "/v1/health/state/any?filter=CheckID%3D%3D%22-%22&"];
+
+/// The settings for the Consul agent, and the connections to it that all `consul:` targets of a process share.
+pub(in crate::discovery) struct ConsulAgent {
+    pub(super) settings: ConsulSection,
+    /// One permit for each Consul target that may have its own blocking query.
+    dedicated: Arc<Semaphore>,
+    /// The change feed of each Consul datacenter; the key `None` is the datacenter of the agent.
+    feeds: Mutex<HashMap<Option<String>, Weak<ChangeFeed>>>,
+}
+
+/// How the watcher of one Consul target waits for a change of its service.
+pub(super) enum Subscription {
+    /// The watcher sends its own blocking queries.
+    Dedicated { _permit: OwnedSemaphorePermit },
+    /// The watcher sends a query that does not block whenever any service in the datacenter has changed.
+    Shared { feed: Arc<ChangeFeed>, changes: watch::Receiver<()> },
+}
+
+/// Notifies its subscribers when any service or health check in one Consul datacenter may have changed.
+pub(super) struct ChangeFeed {
+    changed: watch::Sender<()>,
+    /// One permit for each query that the subscribers of the change feed may have in flight.
+    queries: Arc<Semaphore>,
+    /// The tasks that run the feed's blocking queries. A query is never cancelled while the feed is in use, because
+    /// Consul counts its connection until the wait time has ended.
+    _tasks: JoinSet<()>,
+}
+
+impl ConsulAgent {
+    pub(in crate::discovery) fn new(settings: ConsulSection) -> Self {
+        Self { settings, dedicated: Arc::new(Semaphore::new(DEDICATED_MAX)), feeds: Mutex::default() }
+    }
+
+    /// Subscribes a target to changes in a Consul datacenter; `None` = that of the agent. May spawn tasks, which end
+    /// with the last subscription.
+    pub(super) fn subscribe(&self, datacenter: Option<&str>) -> Subscription {
+        if let Ok(permit) = self.dedicated.clone().try_acquire_owned() {
+            return Subscription::Dedicated { _permit: permit };
+        }
+        let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
+        feeds.retain(|_, feed| feed.strong_count() > 0);
+        let entry = feeds.entry(datacenter.map(str::to_owned)).or_default();
+        let feed = entry.upgrade().unwrap_or_else(|| Arc::new(ChangeFeed::start(&self.settings, datacenter)));
+        *entry = Arc::downgrade(&feed);
+        Subscription::Shared { changes: feed.changed.subscribe(), feed }
+    }
+}
+
+impl Subscription {
+    /// Whether the queries of the Consul target may block until its service changes.
+    pub(super) fn may_block(&self) -> bool {
+        matches!(self, Self::Dedicated { .. })
+    }
+
+    /// Waits until a Consul target may send its next query. A target that shares a change feed first waits up to `wait`
+    /// for a change, and must hold the returned permit until its queries are complete.
+    pub(super) async fn ready(
+        &mut self,
+        wait: Duration,
+        rate_limit: &mut RateLimit,
+    ) -> Option<OwnedSemaphorePermit> {
+        let Self::Shared { feed, changes } = self else {
+            rate_limit.acquire(QUERY_INTERVAL_MIN).await;
+            return None;
+        };
+        let _changed_or_elapsed = timeout(wait, changes.changed()).await;
+        rate_limit.acquire(SHARED_INTERVAL_MIN).await;
+        let permit = feed.queries.clone().acquire_owned().await.ok();
+        changes.mark_unchanged();
+        permit
+    }
+}
+
+impl ChangeFeed {
+    fn start(settings: &ConsulSection, datacenter: Option<&str>) -> Self {
+        let (changed, mut tasks) = (watch::Sender::new(()), JoinSet::new());
+        for path in CHANGE_PATHS {
+            let path = format!("{path}{}stale&", datacenter_parameter(datacenter));
+            tasks.spawn(watch_index(settings.clone(), path, changed.clone()));
+        }
+        Self { changed, queries: Arc::new(Semaphore::new(SHARED_QUERIES_MAX)), _tasks: tasks }
+    }
+}
+
+/// Repeats a Consul blocking query of `path`, and notifies `changed` when its index changes or the query fails. After a
+/// failure the subscribers query Consul themselves, and report their own errors.
+async fn watch_index(settings: ConsulSection, path: String, changed: watch::Sender<()>) {
+    let (mut index, mut rate_limit) = (0, RateLimit::default());
+    loop {
+        rate_limit.acquire(QUERY_INTERVAL_MIN).await;
+        let query = async { get::<IgnoredAny>(&load_client(&settings).await?, &path, index, WAIT).await };
+        let returned = query.await.map_or(0, |response| response.index);
+        if returned != index || returned == 0 {
+            changed.send_replace(());
+        }
+        if returned == 0 {
+            sleep(SHARED_INTERVAL_MIN).await;
+        }
+        index = if returned < index { 0 } else { returned };
+    }
+}

@@ -1,0 +1,149 @@
+//! Keeps a Consul service available while the agent of its instances restarts. Performs no I/O.
+//!
+//! Consul reports the instances of an agent as critical while that agent is down, and after its restart until their
+//! checks have run. An agent that leaves the cluster takes its instances out of the catalog. None of this means that
+//! the instances have failed, so they stay in use for a limited time if the service has no healthy instance.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use flotilla_spec::ConsulService;
+use tokio::time::Instant;
+
+use super::instances::{Instance, InstanceKey, Node};
+
+/// How long a Consul instance that was healthy may stay in use while its health is unknown. It covers the restart of an
+/// agent and the first run of its checks, which Consul delays by up to one check interval.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// The instances of a Consul service that are healthy, or that were healthy until their health became unknown.
+#[derive(Default)]
+pub(super) struct RecentInstances {
+    entries: BTreeMap<InstanceKey, Entry>,
+    /// When a query to the Consul agent last failed.
+    outage_at: Option<Instant>,
+}
+
+struct Entry {
+    /// The instance as Consul last reported it while it was healthy.
+    instance: Instance,
+    /// Since when the health of the Consul instance has been unknown; `None` while it is healthy.
+    unknown_since: Option<Instant>,
+    /// Whether the latest response from Consul contains the instance.
+    is_listed: bool,
+}
+
+impl RecentInstances {
+    /// Records that a query to Consul has failed. This restarts the grace periods, because the last known endpoints stay
+    /// in use during an outage of any length.
+    pub(super) fn record_outage(&mut self, now: Instant) {
+        self.outage_at = Some(now);
+        for since in self.entries.values_mut().filter_map(|entry| entry.unknown_since.as_mut()) {
+            *since = now;
+        }
+    }
+
+    /// Records the instances in a response from Consul.
+    pub(super) fn update(&mut self, instances: &[Instance], service: &ConsulService, now: Instant) {
+        let listed: BTreeMap<_, _> = instances.iter().map(|instance| (instance.key(), instance)).collect();
+        let healthy = || instances.iter().filter(|instance| instance.weight(service).is_some());
+        let has_healthy = healthy().next().is_some();
+        let follows_outage = self.outage_at.is_some_and(|at| now - at < GRACE_PERIOD);
+        self.entries.retain(|key, entry| {
+            entry.is_listed = listed.contains_key(key);
+            let is_unknown = listed.get(key).map_or(!has_healthy, |instance| {
+                // An application may fail a TTL check without any output, which looks like a check that has not run.
+                let may_have_restarted = follows_outage || entry.unknown_since.is_some();
+                instance.is_health_unknown() && (may_have_restarted || !instance.fails_ttl_check())
+            });
+            is_unknown && now - *entry.unknown_since.get_or_insert(now) < GRACE_PERIOD
+        });
+        self.entries.extend(healthy().map(|instance| {
+            (instance.key(), Entry { instance: instance.clone(), unknown_since: None, is_listed: true })
+        }));
+    }
+
+    /// Returns the Consul nodes of the recent instances that are missing from the latest response.
+    pub(super) fn nodes_of_unlisted(&self) -> Vec<Node> {
+        let unlisted = self.entries.values().filter(|entry| !entry.is_listed);
+        let mut nodes: Vec<_> = unlisted.map(|entry| entry.instance.node.clone()).collect();
+        nodes.dedup_by(|one, other| one.is_same_registration(other));
+        nodes
+    }
+
+    /// Removes the missing instances of a Consul node that is still in the catalog. Its agent has not left the cluster,
+    /// so these instances were deregistered on purpose.
+    pub(super) fn remove_unlisted_of(&mut self, node: &Node) {
+        self.entries.retain(|_, entry| entry.is_listed || !entry.instance.node.is_same_registration(node));
+    }
+
+    /// Returns the Consul instances to use although their health is unknown; none while another instance is healthy.
+    pub(super) fn fallback(&self) -> Vec<Instance> {
+        if self.entries.values().any(|entry| entry.unknown_since.is_none()) {
+            return Vec::new();
+        }
+        self.entries.values().map(|entry| entry.instance.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Parses a Consul instance written as `ADDRESS=STATE`, where the state names the result of its only check.
+    fn instance(text: &str) -> Instance {
+        let (address, state) = text.split_once('=').unwrap();
+        let check = match state {
+            "passing" => json!({ "Status": "passing" }),
+            "unchecked" => json!({ "Status": "critical", "Type": "http" }),
+            "failed" => json!({ "Status": "critical", "Type": "http", "Output": "refused" }),
+            "ttl" => json!({ "Status": "critical", "Type": "ttl" }),
+            "maintenance" => json!({ "Status": "critical", "CheckID": "_service_maintenance:web" }),
+            "agent-down" => json!({ "Status": "critical", "CheckID": "serfHealth", "Output": "not live" }),
+            other => panic!("unknown state {other}"),
+        };
+        let service = json!({ "Address": address, "Port": 80 });
+        serde_json::from_value(json!({ "Node": { "Node": "n" }, "Service": service, "Checks": [check] }))
+            .unwrap()
+    }
+
+    #[test]
+    fn instances_of_unknown_health_are_a_fallback_for_a_limited_time() {
+        // Each step is a time in seconds, and a response or an event. The instances `a` and `b` start healthy.
+        let cases: [(&[(u64, &str)], &str); 16] = [
+            (&[(1, "a=unchecked b=unchecked")], "a b"),
+            (&[(1, "a=unchecked b=passing")], ""),
+            (&[(1, "a=unchecked b=passing"), (2, "a=unchecked b=unchecked")], "a b"),
+            (&[(1, "a=unchecked b=failed c=unchecked")], "a"),
+            (&[(1, "a=failed b=failed"), (2, "a=unchecked b=unchecked")], ""),
+            (&[(1, "a=maintenance b=agent-down")], "b"),
+            (&[(1, "a=agent-down"), (60, "a=unchecked")], "a"),
+            (&[(1, "a=agent-down"), (61, "a=unchecked")], ""),
+            (&[(1, "a=agent-down"), (300, "outage"), (301, "a=unchecked")], "a"),
+            (&[(1, "a=ttl b=ttl")], ""),
+            (&[(1, "outage"), (2, "a=ttl b=ttl")], "a b"),
+            (&[(1, "a=agent-down b=agent-down"), (2, "a=ttl b=ttl")], "a b"),
+            (&[(1, ""), (2, "a=unchecked")], "a b"),
+            (&[(1, ""), (1, "node is registered")], ""),
+            (&[(1, "a=unchecked"), (1, "node is registered")], "a"),
+            (&[(1, "a=passing"), (2, "")], "a"),
+        ];
+        let (service, start) = (ConsulService::default(), Instant::now());
+        for (steps, expected) in cases {
+            let mut recent = RecentInstances::default();
+            for (seconds, step) in [(0, "a=passing b=passing")].iter().chain(steps) {
+                let now = start + Duration::from_secs(*seconds);
+                match *step {
+                    "outage" => recent.record_outage(now),
+                    "node is registered" => {
+                        recent.nodes_of_unlisted().iter().for_each(|node| recent.remove_unlisted_of(node));
+                    }
+                    _ => recent.update(&Vec::from_iter(step.split_whitespace().map(instance)), &service, now),
+                }
+            }
+            let fallback = recent.fallback();
+            assert_eq!(Vec::from_iter(fallback.iter().map(Instance::host)).join(" "), expected, "{steps:?}");
+        }
+    }
+}
