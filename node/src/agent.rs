@@ -32,6 +32,7 @@ use crate::{
     certificates,
     cluster::observed::{GenerationReport, Generations, Readiness},
     config::Config,
+    host::clock,
     security::{self, DecryptedSecrets, teams},
     telemetry::metrics,
 };
@@ -739,6 +740,7 @@ impl Agent {
         let warnings: BTreeMap<GenerationKey, String> = running.keys().filter_map(warning).collect();
         self.missing_certificates.retain(|app| !apps.contains(app));
         self.missing_certificates.extend(warnings.keys().map(|(app, _)| app.clone()));
+        let (previous, now) = (self.running.borrow().clone(), clock::now());
         let build_report = |key: &GenerationKey| {
             let (record, rejection) = (self.records.get(key), self.records.rejection(key));
             let known = record.map(|record| record.runtime).unwrap_or_default();
@@ -769,9 +771,11 @@ impl Agent {
             }
             report.warnings.extend(warnings.get(key).cloned());
             report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
+            let reported = previous.generations.range(app_range(&key.0));
+            let reported: Vec<_> = reported.flat_map(|(_, report)| &report.targets).collect();
+            plan::set_failure_times(&mut report.targets, &reported, now.0);
             Some(report)
         };
-        let previous = self.running.borrow().clone();
         let mut generations = previous.generations.clone();
         let current: BTreeSet<&GenerationKey> = assigned.keys().chain(running.keys()).collect();
         let known =

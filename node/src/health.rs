@@ -37,6 +37,8 @@ pub(crate) struct HealthInput<'a> {
     pub(crate) me: NodeId,
     /// How long the node that computes the health has been without a Raft leader; zero while it has one.
     pub(crate) without_leader_for: Duration,
+    /// Whether the node that computes the health is the Raft leader, with or without a quorum.
+    pub(crate) is_leader: bool,
     pub(crate) voters: &'a BTreeSet<NodeId>,
     /// The current time on the fleet's monotonic clock, which the timestamps of rollouts use.
     pub(crate) now: Timestamp,
@@ -89,8 +91,9 @@ pub(crate) fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
 fn no_leader(input: &HealthInput<'_>) -> HealthProblem {
     let name = input.fleet.node_name(input.me);
     let elapsed = humantime::format_duration(Duration::from_secs(input.without_leader_for.as_secs()));
+    let missing = if input.is_leader { "quorum" } else { "leader" };
     let message = format!(
-        "node {name} has had no leader for {elapsed}: traffic continues, but changes are blocked and health is unknown"
+        "node {name} has had no {missing} for {elapsed}: traffic continues, but changes are blocked and health is unknown"
     );
     HealthProblem {
         hint: "start the nodes that are down, or check the network between the nodes".to_owned(),

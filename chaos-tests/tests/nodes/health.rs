@@ -86,6 +86,7 @@ async fn all_views_agree_as_a_node_a_shared_target_and_then_the_quorum_fail() {
         (&status["problems"][0]["subject"], &status["problems"][0]["apps"]),
         (&json!(address), &json!(["a", "b"]))
     );
+    assert!(status["problems"][0]["since"].is_string(), "{status}");
     run(&fleet, follower, "cluster status").await.assert_contains("critical");
     run(&fleet, follower, "check").await.assert_exit(1).assert_contains("no healthy target is left");
     eventually("both nodes serve the same document", SOON, async || {
@@ -113,6 +114,21 @@ async fn all_views_agree_as_a_node_a_shared_target_and_then_the_quorum_fail() {
     run(&fleet, leader, "status").await.assert_exit(4).assert_contains("Apps: 3 unknown");
     assert_eq!(row(&run(&fleet, leader, "app list").await, "c")[2], "unknown");
     assert_eq!(row(&run(&fleet, leader, "target list c").await, "c")[4], "unknown");
+}
+
+#[tokio::test]
+async fn a_leader_has_no_quorum_with_a_voter_that_was_down_before_its_election() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let first = fleet.leader().await;
+    fleet.node_mut(first).kill();
+    wait_for_status(&fleet, (first + 1) % 3, "degraded", &["node_down"]).await;
+    let leader = fleet.leader().await;
+    fleet.node_mut(3 - first - leader).kill();
+    wait_for_status(&fleet, leader, "unknown", &["no_leader"]).await;
+    let headline = format!("{} has no quorum", fleet.node(leader).name());
+    run(&fleet, leader, "status").await.assert_exit(4).assert_contains(&headline);
+    let output = run(&fleet, leader, "cluster status").await.assert_exit(4).assert_contains(&headline);
+    assert!(!output.stdout.contains("tolerates"), "{output}");
 }
 
 #[tokio::test]

@@ -374,7 +374,23 @@ fn target_report(target: &TargetStatus) -> TargetReport {
         available: count(target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)).count()),
         ejected: count(target.endpoints.iter().filter(|endpoint| endpoint.ejected).count()),
         failing: count(target.endpoints.iter().filter(|endpoint| endpoint.is_failing()).count()),
+        failing_since_ms: 0,
         detail: reason.or(error).unwrap_or_default().to_owned(),
+    }
+}
+
+/// Sets the start time of the failure of each failing target: the earliest one in `previous`, which holds the app's
+/// targets in the node's previous status report, or else `now_ms`.
+pub(crate) fn set_failure_times(targets: &mut [TargetReport], previous: &[&TargetReport], now_ms: u64) {
+    let is_failing = |target: &&mut TargetReport| {
+        let has_no_address = target.endpoints == 0 && target.resolution != Resolution::Pending;
+        let fails_checks = target.available < target.endpoints && !target.detail.is_empty();
+        has_no_address || fails_checks || target.ejected + target.failing > 0
+    };
+    for target in targets.iter_mut().filter(is_failing) {
+        let same = previous.iter().filter(|old| old.target == target.target && old.pool == target.pool);
+        let since_ms = same.map(|old| old.failing_since_ms).filter(|since_ms| *since_ms > 0).min();
+        target.failing_since_ms = since_ms.unwrap_or(now_ms);
     }
 }
 
@@ -391,6 +407,29 @@ mod tests {
 
     fn key(app: &str, generation: u64) -> GenerationKey {
         (AppName::parse(app).unwrap(), GenerationId(generation))
+    }
+
+    #[test]
+    fn a_failure_keeps_its_start_time_until_the_target_recovers() {
+        let target = |(available, ejected, detail): (u32, u32, &str), failing_since_ms| TargetReport {
+            target: "a:80".to_owned(),
+            pool: "default".to_owned(),
+            resolution: Resolution::Resolved,
+            endpoints: 1,
+            available,
+            ejected,
+            failing: 0,
+            failing_since_ms,
+            detail: detail.to_owned(),
+        };
+        let (up, unchecked, down, ejected) = ((1, 0, ""), (0, 0, ""), (0, 0, "refused"), (1, 1, ""));
+        for (previous, state, expected) in
+            [(0, up, 0), (0, unchecked, 0), (0, down, 9), (0, ejected, 9), (5, down, 5), (5, up, 0)]
+        {
+            let mut targets = [target(state, 0)];
+            set_failure_times(&mut targets, &[&target(up, 0), &target(down, previous)], 9);
+            assert_eq!(targets[0].failing_since_ms, expected, "{previous} {state:?}");
+        }
     }
 
     #[test]

@@ -76,6 +76,7 @@ pub(crate) fn compute(
         observed: observed.as_ref(),
         me: replica.me(),
         without_leader_for: if leader.leader.is_some() { Duration::ZERO } else { leader.since.elapsed() },
+        is_leader: replica.leader_term().is_some(),
         voters: &voters,
         now: replica.now(),
         waiting: &waiting,

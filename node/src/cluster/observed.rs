@@ -203,6 +203,9 @@ pub(crate) struct TargetReport {
     pub(crate) ejected: u32,
     /// Number of endpoints that are not ejected, but fail every request or have an open circuit breaker.
     pub(crate) failing: u32,
+    /// When the node first observed the target's current failure, in milliseconds since the Unix epoch; 0 if the target
+    /// does not fail or the node is older than version 0.3.
+    pub(crate) failing_since_ms: u64,
     pub(crate) detail: String,
 }
 

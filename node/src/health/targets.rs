@@ -37,6 +37,9 @@ struct Impact<'a> {
     empty_pools: BTreeSet<&'a str>,
     /// Whether an upstream pool is without a healthy target on every node.
     is_outage: bool,
+    /// The earliest time at which a node observed the target's failure, in milliseconds since the Unix epoch; `None` if
+    /// no node reports one.
+    since_ms: Option<u64>,
 }
 
 pub(super) fn problems(apps: &[AppAssessment<'_>]) -> Vec<HealthProblem> {
@@ -81,6 +84,8 @@ impl<'a> Impact<'a> {
             self.detail = fault.detail();
         }
         self.nodes.insert(instance.node);
+        let since_ms = Some(fault.report.failing_since_ms).filter(|since_ms| *since_ms > 0);
+        self.since_ms = self.since_ms.into_iter().chain(since_ms).min();
         self.is_down |= fault.state == TargetState::Down;
         if let Some(pool) = fault.empty_pool {
             self.empty_pools.insert(pool);
@@ -116,6 +121,7 @@ impl<'a> Impact<'a> {
             hint: format!("flotilla target list {first_app}"),
             apps: to_names(&self.apps),
             nodes: to_names(&self.nodes),
+            since_ms: self.since_ms.unwrap_or(0),
             ..HealthProblem::new(kind, severity, subject, message)
         }
     }
@@ -158,6 +164,7 @@ fn connectivity_problem(node: &str, targets: &[(&str, Impact<'_>)]) -> HealthPro
     let (count, example) = (targets.len(), example.unwrap_or_default());
     let message =
         format!("node {node} fails to reach {count} targets that other nodes reach, such as {example}");
-    let impact = Impact { apps, nodes: [node].into(), ..Impact::default() };
+    let since_ms = targets.iter().filter_map(|(_, impact)| impact.since_ms).min();
+    let impact = Impact { apps, nodes: [node].into(), since_ms, ..Impact::default() };
     impact.problem(ProblemKind::NodeConnectivity, Severity::Warning, node, message)
 }

@@ -79,6 +79,7 @@ impl Scenario {
             available: 1,
             ejected: 0,
             failing: 0,
+            failing_since_ms: 0,
             detail: String::new(),
         });
         let key = (app(name), generation);
@@ -130,6 +131,7 @@ impl Scenario {
             observed,
             me: NODES[0],
             without_leader_for: std::time::Duration::from_millis(61_500),
+            is_leader: true,
             voters: &NODES.into(),
             now: self.log.now,
             waiting: &self.waiting,
@@ -197,6 +199,7 @@ fn a_new_leader_knows_only_the_recorded_absences_and_no_leader_knows_nothing() {
     let health = scenario.evaluate(None);
     assert_eq!(states_of(&health), "unknown | unknown unknown unknown | unknown unknown");
     assert!(health.problems.iter().map(|problem| &problem.kind).eq(["no_leader"]));
+    assert!(health.summary.starts_with("node n1 has had no quorum for 1m 1s"), "{}", health.summary);
     assert_eq!((&*health.source, health.apps[0].nodes_serving), ("local", 0));
 }
 
@@ -403,4 +406,14 @@ fn the_problem_of_a_target_names_the_pool_that_has_no_other() {
         health.problems[0].message,
         "target 10.0.0.2:80 of app b is down: refused; no healthy target is left in pool api"
     );
+}
+
+#[test]
+fn the_problem_of_a_target_starts_when_the_first_node_observed_the_failure() {
+    // The first node runs version 0.2, which reports no time.
+    let scenario = Scenario::new()
+        .refuse(&NODES, SHARED)
+        .edit_targets(&NODES[1..2], SHARED, |target| target.failing_since_ms = 9)
+        .edit_targets(&NODES[2..], SHARED, |target| target.failing_since_ms = 7);
+    assert_eq!(scenario.evaluate(Some(&scenario.observed)).problems[0].since_ms, 7);
 }

@@ -28,6 +28,8 @@ pub(crate) struct Liveness {
     /// How long a node may go without sending a status report to the leader before it counts as down.
     pub(crate) timeout: Duration,
     last: Mutex<BTreeMap<NodeId, Heartbeat>>,
+    /// The latest Raft term in which this node has been the leader, and when that was first observed.
+    leader_since: Mutex<Option<(u64, Instant)>>,
     changed: watch::Sender<()>,
 }
 
@@ -36,6 +38,7 @@ impl Liveness {
         Self {
             timeout: heartbeat_interval * MISSED_HEARTBEATS_MAX,
             last: Mutex::default(),
+            leader_since: Mutex::default(),
             changed: watch::Sender::new(()),
         }
     }
@@ -86,7 +89,38 @@ impl Liveness {
         leader_for >= self.timeout
     }
 
+    /// Whether `node` cannot be part of the quorum of this node, the leader of `term`: its disk is not writable, or it
+    /// has sent no heartbeat for `timeout`. For a node that has never sent one, that time starts with the first call in
+    /// the term.
+    pub(crate) fn is_unavailable(&self, node: NodeId, term: u64, timeout: Duration) -> bool {
+        let leader_since = {
+            let mut since = self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+            since.take_if(|(known, _)| *known != term);
+            since.get_or_insert_with(|| (term, Instant::now())).1
+        };
+        match self.last(node) {
+            Some(last) => last.received_at.elapsed() > timeout || last.is_disk_unwritable,
+            None => leader_since.elapsed() > timeout,
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Heartbeat>> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_has_never_reported_is_unavailable_once_the_leader_has_waited_for_it() {
+        let timeout = Duration::from_secs(5);
+        let liveness = Liveness::new(timeout / 10);
+        let is_unavailable = |term| liveness.is_unavailable(NodeId(2), term, timeout);
+        assert!(!is_unavailable(1));
+        tokio::time::sleep(timeout * 2).await;
+        assert!(is_unavailable(1));
+        assert!(!is_unavailable(2), "a new term restarts the wait");
     }
 }

@@ -28,7 +28,7 @@ use crate::{
         disk::{self, DiskStatus},
         elections::LeadershipState,
         leader_status::LeaderStatus,
-        liveness::{Heartbeat, Liveness},
+        liveness::Liveness,
         peer::{Connector, Peers, network::Network},
     },
     security::{Credentials, caller::Clocks},
@@ -276,10 +276,9 @@ impl Replica {
         let voters: Vec<NodeId> = voters.membership().voter_ids().collect();
         // A voter that has not reported to a new leader yet may be up, and a busy one may miss a few heartbeats.
         let timeout = self.heartbeat * QUORUM_TIMEOUT_HEARTBEATS;
-        let is_unavailable = |node: &&NodeId| {
-            let is_down = |last: Heartbeat| last.received_at.elapsed() > timeout || last.is_disk_unwritable;
-            **node != self.me() && self.liveness.last(**node).is_some_and(is_down)
-        };
+        let term = self.raft.metrics().borrow().current_term;
+        let is_unavailable =
+            |node: &&NodeId| **node != self.me() && self.liveness.is_unavailable(**node, term, timeout);
         voters.iter().filter(is_unavailable).count() * 2 < voters.len()
     }
 

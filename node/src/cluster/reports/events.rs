@@ -177,6 +177,7 @@ mod tests {
             available,
             ejected: 0,
             failing: 0,
+            failing_since_ms: 0,
             detail: detail.to_owned(),
         };
         let passing = report(ProbeState::Passing, 0);
