@@ -1,6 +1,6 @@
 //! `flotilla check`: health checks for a fleet, and preflight checks for a machine that is to join one.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use flotilla_api::v1::{Finding, HealthReply, ListTargetsRequest, NodeSurvey, SurveyRequest, Target};
 use serde_json::{Value, json};
@@ -19,6 +19,8 @@ mod rules;
 
 /// Interval at which `flotilla check --wait` repeats its diagnostic checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The start of the name of a node's section in the report of `flotilla check`. The name of the node follows.
+const MACHINE_SECTION: &str = "machine of ";
 
 /// Check the cluster, its data plane and the machines of its nodes
 ///
@@ -115,7 +117,10 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         let is_last = Instant::now() + POLL_INTERVAL > deadline;
         match snapshot {
             Ok(snapshot) => {
-                let sections = rules::evaluate(&snapshot);
+                let mut sections = rules::evaluate(&snapshot);
+                for check in sections.iter_mut().flat_map(|section| &mut section.checks) {
+                    check.help = globals.hint_with_context(&check.help);
+                }
                 if is_last || count(&sections, Verdict::Problem) == 0 {
                     return print_report(&sections, globals);
                 }
@@ -175,21 +180,25 @@ fn document(sections: &[Section]) -> Value {
 }
 
 /// Renders the results of the diagnostic checks. With `is_short`, includes only warnings, problems and the final status
-/// line.
+/// line, and lists a result that several machines share once.
 fn render(sections: &[Section], style: Style, is_short: bool) -> String {
-    let mut text = String::new();
+    let (mut text, mut listed) = (String::new(), BTreeSet::new());
     for Section { name, checks } in sections {
         if !is_short {
             text += &format!("{}\n{}\n", style.bold(name), "-".repeat(name.chars().count()));
         }
-        for Check { verdict, code, message, help } in checks {
+        for check @ Check { verdict, code, message, help } in checks {
+            if is_short && !listed.insert((code, message)) {
+                continue;
+            }
             let mark = match verdict {
                 Verdict::Pass if is_short => continue,
                 Verdict::Pass => style.green("√"),
                 Verdict::Warning => style.yellow("‼"),
                 Verdict::Problem => style.red("×"),
             };
-            text += &format!("{mark} {message}\n");
+            let location = if is_short { machines_with(check, sections) } else { String::new() };
+            text += &format!("{mark} {location}{message}\n");
             if !help.is_empty() && !is_short {
                 text += &format!("    {help} → flotilla explain {code}\n");
             }
@@ -205,6 +214,15 @@ fn render(sections: &[Section], style: Style, is_short: bool) -> String {
         }
     };
     format!("{text}Status: {status}\n")
+}
+
+/// Returns the names of the nodes whose machines have this result of a diagnostic check, as `n1, n2: `; empty if the
+/// check is not about a node's machine.
+fn machines_with(check: &Check, sections: &[Section]) -> String {
+    let is_same = |other: &Check| other.code == check.code && other.message == check.message;
+    let sections = sections.iter().filter(|section| section.checks.iter().any(is_same));
+    let nodes: Vec<_> = sections.filter_map(|section| section.name.strip_prefix(MACHINE_SECTION)).collect();
+    if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) }
 }
 
 #[cfg(test)]
@@ -236,5 +254,17 @@ Status: 1 problem, 1 warning
         assert_eq!(render(&sections, Style::PLAIN, true), short);
         let document = document(&sections);
         assert_eq!((&document["ok"], &document["problems"]), (&json!(false), &json!(1)));
+    }
+
+    #[test]
+    fn short_output_lists_a_warning_once_with_the_nodes_that_have_it() {
+        let sections = [("n1", "a small backlog"), ("n2", "few files"), ("n3", "a small backlog")].map(
+            |(node, message)| Section {
+                name: format!("{MACHINE_SECTION}{node}"),
+                checks: vec![Check::warning("W0703", message, "sysctl")],
+            },
+        );
+        let expected = "‼ n1, n3: a small backlog\n‼ n2: few files\nStatus: 3 warnings\n";
+        assert_eq!(render(&sections, Style::PLAIN, true), expected);
     }
 }

@@ -148,17 +148,25 @@ fn add(name: &str, file: &str, globals: &GlobalArgs) -> Result<(), Failure> {
 }
 
 async fn enrol(name: String, token: Token, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let (saved_name, reply) =
-        redeem_token(&token, Some(&name), globals.addresses(), globals.request_timeout()).await?;
+    let (addresses, timeout) = (globals.addresses(), globals.request_timeout());
+    let (saved_name, user, cluster_name) = match redeem_token(&token, Some(&name), addresses, timeout).await {
+        Ok((saved_name, reply)) => (saved_name, reply.user, reply.cluster_name),
+        Err(failure) if failure.exit == Exit::Unreachable => return Err(failure),
+        // An earlier command may have used up the token, for example because it was in the environment.
+        Err(failure) => {
+            let (context, cluster_name) = token::saved_credentials(&token, globals).await.ok_or(failure)?;
+            let saved_name = Contexts::load().save(&name, &context)?;
+            token::record_use(&token, &saved_name, &context.user);
+            (saved_name, context.user, cluster_name)
+        }
+    };
     globals.output.emit(
         "ContextAdded",
-        || json!({ "name": saved_name, "user": reply.user }),
+        || json!({ "name": saved_name, "user": user }),
         |style| {
             format!(
-                "{} you are {} of cluster {}, saved as context {saved_name}",
-                style.green("✓"),
-                reply.user,
-                reply.cluster_name
+                "{} you are {user} of cluster {cluster_name}, saved as context {saved_name}",
+                style.green("✓")
             )
         },
     )?;

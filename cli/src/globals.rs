@@ -22,8 +22,8 @@ pub(crate) struct RawGlobalArgs {
     #[arg(long, global = true, env = "FLOTILLA_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
     addr: Option<Vec<String>>,
     /// Context to use, as shown by `flotilla context list` [default: the one set by `context use`, else the only one];
-    /// `app apply`, `plan`, `rollback` and `list`, `node list`, `cluster status` and `top` also accept a comma-separated
-    /// list or `all`
+    /// `app apply`, `plan`, `rollback` and `list`, `node list`, `status`, `cluster status` and `top` also accept a
+    /// comma-separated list or `all`
     #[arg(long, global = true, env = "FLOTILLA_CONTEXT", value_name = "NAME")]
     context: Option<String>,
     /// Output format; `wide` is a table with more columns, `yaml` and `toml` are for `app get` only, `short` is for `check`
@@ -186,6 +186,16 @@ impl GlobalArgs {
         self.context().map_or_else(|| "flotilla".to_owned(), |name| format!("flotilla --context {name}"))
     }
 
+    /// Adds the `--context` of the current command to the command that a hint suggests, at its start or after a colon.
+    pub(crate) fn hint_with_context(&self, hint: &str) -> String {
+        match hint.split_once("flotilla ") {
+            Some((before, command)) if before.is_empty() || before.ends_with(": ") => {
+                format!("{before}{} {command}", self.invocation())
+            }
+            Some(_) | None => hint.to_owned(),
+        }
+    }
+
     /// Whether the CLI command runs against several clusters.
     pub(crate) fn has_regions(&self) -> bool {
         !self.regions.is_empty()
@@ -343,6 +353,25 @@ mod tests {
             ("http://n1.example:7400/", "n1.example:7400"),
         ] {
             assert_eq!(normalize_address(input), expected);
+        }
+    }
+
+    #[test]
+    fn a_suggested_command_has_the_context_of_the_current_one() {
+        let output = Output::new(OutputArg::Table.format(), false, true, ColorChoice::Never);
+        let globals = GlobalArgs::for_tests(output);
+        assert_eq!(globals.hint_with_context("flotilla node list"), "flotilla node list");
+        let globals = globals.with_context("fra".to_owned());
+        for (hint, expected) in [
+            ("flotilla node list", "flotilla --context fra node list"),
+            (
+                "finish the upgrade: flotilla node list",
+                "finish the upgrade: flotilla --context fra node list",
+            ),
+            ("restart the flotilla service", "restart the flotilla service"),
+            ("", ""),
+        ] {
+            assert_eq!(globals.hint_with_context(hint), expected);
         }
     }
 }

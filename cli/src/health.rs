@@ -14,6 +14,7 @@ use tonic::{Response, Status, transport::Channel};
 use crate::{
     client::{Client, fleet},
     exit::Failure,
+    globals::GlobalArgs,
     humanize::{plural, printable, rfc3339},
     json,
     output::{Format, Output, Style},
@@ -59,6 +60,13 @@ pub(crate) async fn add_if_missing(client: &Client, apps: &mut [App]) -> Vec<Str
         app.health = found.ok().map(|index| health.apps[index].clone());
     }
     health.nodes.into_iter().filter(|node| node.state == "down").map(|node| node.name).collect()
+}
+
+/// Adds the `--context` of the current command to the commands that the hints of health problems suggest.
+pub(crate) fn add_context_to_hints(problems: &mut [HealthProblem], globals: &GlobalArgs) {
+    for problem in problems {
+        problem.hint = globals.hint_with_context(&problem.hint);
+    }
 }
 
 /// Renders problems, one line each, followed by a line for the hint.
@@ -126,7 +134,10 @@ pub(crate) fn node_state(node: &Node) -> &str {
         (_, "unknown", _) => "unknown",
         ("unreachable", "drained", _) => "drained, not running",
         ("ready", "degraded", _) => "degraded",
-        (state @ "unreachable", _, _) | (state, _, None) => state,
+        // The first word is the state in `flotilla status`. Scripts written for earlier versions match the second.
+        ("unreachable", "stopped", _) => "stopped (unreachable)",
+        ("unreachable", _, _) => "down (unreachable)",
+        (state, _, None) => state,
         (_, _, Some(drain)) => &drain.phase,
     }
 }
@@ -197,6 +208,23 @@ mod tests {
             let health = health.map(|state| AppHealth { state: state.into(), ..AppHealth::default() });
             assert_eq!(
                 app_state(&App { state: state.into(), health, unreported, ..App::default() }),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn a_node_that_does_not_report_has_the_same_state_in_every_table() {
+        for (health, expected) in [
+            (Some("down"), "down (unreachable)"),
+            (Some("stopped"), "stopped (unreachable)"),
+            (Some("drained"), "drained, not running"),
+            (Some("unknown"), "unknown"),
+            (None, "down (unreachable)"),
+        ] {
+            let health = health.map(|state| NodeHealth { state: state.into(), ..NodeHealth::default() });
+            assert_eq!(
+                node_state(&Node { state: "unreachable".into(), health, ..Node::default() }),
                 expected
             );
         }

@@ -96,10 +96,12 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
         client.read(async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await),
     );
     let mut rollouts = rollouts?.rollouts;
+    let mut health = health?;
+    health::add_context_to_hints(&mut health.problems, globals);
     rollouts.retain(|rollout| !rollout.finished || rollout.state == "paused");
     Ok(FleetStatus {
         cluster,
-        health: health?,
+        health,
         rollouts,
         certificates: certificates.ok().map(|reply| reply.certificates),
         balancers: balancers.ok().map(|reply| reply.balancers),

@@ -22,8 +22,8 @@ pub(crate) fn number(text: impl Into<String>) -> TableCell {
 
 /// Returns a cell for the state of an app, node or rollout, coloured by severity.
 pub(crate) fn state(state: &str) -> TableCell {
-    // "unreachable for 3m12s" gets the same colour as "unreachable".
-    let base_state = state.split_once(" for ").map_or(state, |(base_state, _)| base_state);
+    // "down (unreachable for 3m12s)" gets the same colour as "down".
+    let base_state = state.split_once(" (").map_or(state, |(base_state, _)| base_state);
     // In "rolled back, down" the last part is the current health.
     let base_state = base_state.rsplit(", ").next().unwrap_or(base_state);
     TableCell { text: or_dash(state), color: state_color(base_state), is_numeric: false }

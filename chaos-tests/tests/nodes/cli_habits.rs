@@ -97,6 +97,17 @@ async fn a_token_may_be_a_variable_or_utf_16_and_is_not_spent_without_a_writable
     assert_output(shell(&with_token), 1, "the certificate of user piped is no longer valid");
     assert_output(shell(&format!("FLOTILLA_TOKEN={} {script}", other.trim())), 1, "failed to use the token");
 
+    // A token that a command has used up still creates a context, whether it was the first in its home or not.
+    for name in ["first", "second"] {
+        let token = add(name).await;
+        let variable = ("FLOTILLA_TOKEN", Path::new(&token));
+        assert_output(as_user_with_env(&fleet, "job", [variable], "whoami"), 0, name);
+        let added = as_user_with_env(&fleet, "job", [variable], &format!("context add {name}"));
+        assert_output(added, 0, &format!("you are {name} of cluster"));
+        assert_output(as_user(&fleet, "job", &format!("--context {name} whoami")), 0, name);
+    }
+    assert_output(as_user_with_env(&fleet, "ci", [other_variable], "context add removed"), 1, "token");
+
     let file = fleet.directory().join("ann.token");
     let text = format!("\u{feff}{}\r\n", add("ann").await.trim());
     fs::write(&file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).unwrap();

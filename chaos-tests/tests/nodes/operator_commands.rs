@@ -280,6 +280,8 @@ async fn regions_are_shown_side_by_side_and_changed_one_after_the_other() {
         "{text}"
     );
     regions[1].cli(["app", "describe", "web"]).await.assert_exit(0).assert_contains("version  1\n");
+    let (_, text) = run(&["--context", "all", "status"]).await;
+    assert!(text.contains("flotilla --context ams rollout status web"), "{text}");
 
     let next = regions[0]
         .file("next.toml", &spec::app("web", "8080", &[origin.address()], "labels = { a = \"b\" }"));
@@ -291,6 +293,11 @@ async fn regions_are_shown_side_by_side_and_changed_one_after_the_other() {
     for region in &regions {
         region.cli(["app", "history", "web"]).await.assert_contains("rolled back to 1");
     }
+
+    // Only the first region has version 4, so no region is rolled back.
+    let (code, text) = run(&["--context", "all", "app", "rollback", "web", "--to", "4"]).await;
+    assert!(code == Some(6) && text.contains("region fra: app web has no version 4"), "{text}");
+    regions[0].cli(["app", "describe", "web"]).await.assert_contains("version  4\n");
 
     // An unreachable region does not hide the other one, but determines the exit code.
     regions[1].node_mut(0).kill();

@@ -1,9 +1,10 @@
 //! `flotilla app rollback`: rolls an app back to an earlier version.
 
-use flotilla_api::v1::RollbackAppRequest;
+use flotilla_api::v1::{AppDescription, RollbackAppRequest};
+use futures_util::future::join_all;
 use serde_json::json;
 
-use super::with_suggestion;
+use super::{describe, with_suggestion};
 use crate::{
     client::fleet,
     exit::{Exit, Failure},
@@ -39,12 +40,47 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     if !globals.has_regions() {
         return roll_back(&args, globals).await;
     }
+    check_regions(&args, globals).await?;
     let to = args.to.map(|to| format!(" --to {to}")).unwrap_or_default();
     let resume_command = format!("app rollback {}{to}", args.app);
     regions::run_sequentially(globals, &resume_command, async |region| {
         roll_back(&args, &region.globals).await
     })
     .await
+}
+
+/// Checks that the app can be rolled back in every region, so that a predictable failure does not leave the regions on
+/// different versions.
+async fn check_regions(args: &Args, globals: &GlobalArgs) -> Result<(), Failure> {
+    let regions = globals.regions();
+    let checks =
+        regions.iter().map(async |region| check(args, &describe(&region.globals.client(), &args.app).await?));
+    for (region, result) in regions.iter().zip(join_all(checks).await) {
+        result.map_err(|failure| {
+            let message = format!("region {}: {}; no region was changed", region.name, failure.message);
+            Failure { message, ..failure }
+                .help("to roll back the other regions, list only those in --context")
+        })?;
+    }
+    Ok(())
+}
+
+/// Checks that an app has the expected version, and a version to roll back to. The leader checks this again.
+fn check(args: &Args, description: &AppDescription) -> Result<(), Failure> {
+    let (app, history) = (&args.app, &description.history);
+    let current = description.app.as_ref().map_or(0, |app| app.version);
+    if let Some(expected) = args.if_version.filter(|expected| *expected != current) {
+        let message = format!("version conflict: expected {app} at version {expected}, found {current}");
+        return Err(Failure::new(Exit::Conflict, message).code("E0302"));
+    }
+    let mut earlier = history.iter().filter(|entry| entry.version < current);
+    let message = match args.to {
+        Some(to) if history.iter().any(|entry| entry.version == to) => return Ok(()),
+        Some(to) => format!("app {app} has no version {to}"),
+        None if earlier.any(|entry| matches!(&*entry.outcome, "completed" | "superseded")) => return Ok(()),
+        None => format!("app {app} has no earlier version that completed its rollout"),
+    };
+    Err(Failure::new(Exit::NotFound, message).code("E0303"))
 }
 
 /// Rolls an app back to an earlier version in one cluster.
@@ -76,4 +112,34 @@ async fn roll_back(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
         object
     })?;
     Ok(watched.exit)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_api::v1::{App, HistoryEntry};
+
+    use super::*;
+
+    #[test]
+    fn a_rollback_needs_the_expected_version_and_an_earlier_one() {
+        for (first_outcome, to, if_version, expected) in [
+            ("completed", None, Some(2), None),
+            ("superseded", None, None, None),
+            ("failed", None, None, Some("E0303")),
+            ("failed", Some(1), None, None),
+            ("completed", Some(3), None, Some("E0303")),
+            ("completed", None, Some(1), Some("E0302")),
+        ] {
+            let history = [(1, first_outcome), (2, "completed")].map(|(version, outcome)| HistoryEntry {
+                version,
+                outcome: outcome.to_owned(),
+                ..HistoryEntry::default()
+            });
+            let app = Some(App { version: 2, ..App::default() });
+            let description = AppDescription { app, history: history.into(), ..AppDescription::default() };
+            let args = Args { app: "web".to_owned(), to, if_version, no_wait: false };
+            let code = check(&args, &description).err().and_then(|failure| failure.code);
+            assert_eq!(code.as_deref(), expected, "{first_outcome} {args:?}");
+        }
+    }
 }

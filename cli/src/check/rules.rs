@@ -7,7 +7,7 @@ use flotilla_api::{
     v1::{Finding, HealthProblem, NodeSurvey, Target, TargetSetting},
 };
 
-use super::{Check, FleetSnapshot, Section};
+use super::{Check, FleetSnapshot, MACHINE_SECTION, Section};
 use crate::humanize::{age, plural, printable};
 
 /// Maximum clock skew between two nodes, in milliseconds. Beyond it, their logs and events appear out of order.
@@ -38,7 +38,7 @@ pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
         if checks.is_empty() {
             checks.push(Check::pass("open file limit, disk, kernel settings and certificates are OK"));
         }
-        sections.push(Section { name: format!("machine of {}", survey.node), checks });
+        sections.push(Section { name: format!("{MACHINE_SECTION}{}", survey.node), checks });
     }
     sections
 }

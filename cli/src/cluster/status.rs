@@ -32,6 +32,8 @@ pub(crate) struct Args {
 const COLUMNS: [&str; 9] =
     ["NODE", "ZONE", "ROLE", "STATE", "VERSION", "APPLIED", "BEHIND", "STORE", "CONNS"];
 
+/// Replaces the failure tolerance in the summary of `cluster status` if less than a majority of the voters is left.
+const BLOCKED: &str = "changes are blocked";
 const INSECURE_WARNING: &str = "this cluster is insecure: anyone who can reach port 7400 of its nodes can change everything; \
                     enable mTLS with `flotilla cluster secure`";
 const SECURING_WARNING: &str = "this cluster is still insecure: run `flotilla cluster secure` to finish enabling mTLS, or add --undo to cancel";
@@ -39,7 +41,7 @@ const SECURING_WARNING: &str = "this cluster is still insecure: run `flotilla cl
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if globals.has_regions() {
         return regions::show(globals, "ClusterStatus", args.watch, async |region| {
-            let (reply, health) = fetch(&region.globals.client()).await?;
+            let (reply, health) = fetch(&region.globals, &region.globals.client()).await?;
             let exit = exit_of(&reply);
             Ok(RegionOutput {
                 header: format!("{}\n", render_summary(&reply, health.as_ref(), globals.output.stdout)),
@@ -59,19 +61,25 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         text: render(reply, health.as_ref(), &globals.output),
     };
     if args.watch {
-        return watch(&globals.output, async || Ok(to_output(&fetch(&client).await?))).await;
+        return watch(&globals.output, async || Ok(to_output(&fetch(globals, &client).await?))).await;
     }
-    let fetched = fetch(&client).await?;
+    let fetched = fetch(globals, &client).await?;
     to_output(&fetched).print(&globals.output)?;
     Ok(exit_of(&fetched.0))
 }
 
 /// Returns the status of the cluster, with its nodes sorted by name, and the health of the fleet if a leader provides it.
-async fn fetch(client: &Client) -> Result<(ClusterStatusReply, Option<HealthReply>), Failure> {
+async fn fetch(
+    globals: &GlobalArgs,
+    client: &Client,
+) -> Result<(ClusterStatusReply, Option<HealthReply>), Failure> {
     let mut reply =
         client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await?;
     reply.nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    let health = if is_from_leader(&reply) { health::fetch(client).await.ok() } else { None };
+    let mut health = if is_from_leader(&reply) { health::fetch(client).await.ok() } else { None };
+    if let Some(health) = &mut health {
+        health::add_context_to_hints(&mut health.problems, globals);
+    }
     Ok((reply, health))
 }
 
@@ -124,9 +132,19 @@ fn render_summary(reply: &ClusterStatusReply, health: Option<&HealthReply>, styl
         };
         return format!("{name}   {leader} (term {term})   {} voters   commit {commit}", reply.voters);
     }
+    if reply.health == "no quorum" {
+        let state = style.red(&format!("{answered_by} has no quorum"));
+        return format!(
+            "{name}   {state} (term {term})   {}/{} voters   commit {commit}   {}",
+            reply.voters_live,
+            reply.voters,
+            style.red(BLOCKED)
+        );
+    }
     let fleet_state = health.filter(|health| health.source == "leader").map(|health| &health.state);
     let health = health::render_state(fleet_state.unwrap_or(&reply.health), style);
     let tolerates = match reply.tolerates {
+        0 if reply.voters_live <= reply.voters / 2 => style.red(BLOCKED),
         0 => style.yellow("tolerates no failure"),
         1 => "tolerates 1 more failure".to_owned(),
         more => format!("tolerates {more} more failures"),
@@ -147,7 +165,9 @@ fn row(node: &Node, commit: u64) -> Vec<table::TableCell> {
     let has_reported = node.report_age_ms.is_some();
     let if_reported = |value: String| if has_reported { value } else { "-".to_owned() };
     let shown_state = match (health::node_state(node), node.report_age_ms) {
-        ("unreachable", Some(ms)) => format!("unreachable for {}", age(ms)),
+        (state, Some(ms)) if state.ends_with("(unreachable)") => {
+            format!("{} for {})", state.trim_end_matches(')'), age(ms))
+        }
         _ if node.state == "draining" => node.state.clone(),
         (state, _) => state.to_owned(),
     };
@@ -219,13 +239,33 @@ mod tests {
             render(&reply, None, &output()),
             "\
 fra   degraded   2/3 voters   leader n2 (term 7)   commit 18442   tolerates no failure
-NODE  ZONE   ROLE      STATE                  VERSION  APPLIED  BEHIND    STORE  CONNS
-n1    fra-1  follower  ready                  0.1.0      18440       2  11.2MiB     61
-n2    fra-1  leader    ready                  0.1.0      18442       0  11.2MiB     61
-n3    fra-1  follower  unreachable for 3m12s  0.1.0      18000     442        -      -
-n4    fra-1  learner   unreachable            0.1.0          -       -        -      -
+NODE  ZONE   ROLE      STATE                         VERSION  APPLIED  BEHIND    STORE  CONNS
+n1    fra-1  follower  ready                         0.1.0      18440       2  11.2MiB     61
+n2    fra-1  leader    ready                         0.1.0      18442       0  11.2MiB     61
+n3    fra-1  follower  down (unreachable for 3m12s)  0.1.0      18000     442        -      -
+n4    fra-1  learner   down (unreachable)            0.1.0          -       -        -      -
 ! app web: 2 of 3 nodes serve it: n3: it has not reported for 192 s
 "
         );
+    }
+
+    #[test]
+    fn a_leader_without_a_majority_does_not_report_a_failure_tolerance() {
+        for (health, expected) in [
+            ("no quorum", "fra   n1 has no quorum (term 0)   1/3 voters   commit 0   changes are blocked"),
+            ("degraded", "fra   degraded   1/3 voters   leader n1 (term 0)   commit 0   changes are blocked"),
+        ] {
+            let reply = ClusterStatusReply {
+                name: "fra".to_owned(),
+                leader: 1,
+                leader_name: "n1".to_owned(),
+                answered_by: "n1".to_owned(),
+                voters: 3,
+                voters_live: 1,
+                health: health.to_owned(),
+                ..ClusterStatusReply::default()
+            };
+            assert_eq!(render_summary(&reply, None, Style::PLAIN), expected);
+        }
     }
 }

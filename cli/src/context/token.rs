@@ -111,6 +111,17 @@ async fn authenticate(token: &Token, globals: GlobalArgs) -> Result<GlobalArgs, 
     }
 }
 
+/// Returns the credentials that an earlier command obtained with `token` and the name of their cluster, if a node still
+/// accepts them. A single-use token cannot be exchanged again.
+pub(super) async fn saved_credentials(token: &Token, globals: &GlobalArgs) -> Option<(Context, String)> {
+    let context =
+        store::load_for_token(token).or_else(|| recorded_context(token).map(|(_, context)| context))?;
+    let client = globals.clone().with_token_context(context.clone()).client();
+    let identity =
+        client.read(async |channel| cluster(channel).who_am_i(WhoAmIRequest {}).await).await.ok()?;
+    (identity.name == context.user).then_some((context, identity.cluster_name))
+}
+
 fn has_context_for(globals: &GlobalArgs) -> bool {
     let contexts = Contexts::load();
     globals.addresses().iter().any(|address| contexts.contains_address(address))

@@ -39,6 +39,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         .iter_mut()
         .filter(|problem| problem.hint.starts_with("flotilla node describe"))
         .for_each(|problem| problem.hint.clear());
+    health::add_context_to_hints(&mut problems, globals);
     globals.output.emit(
         "NodeDescription",
         || json!({ "node": json::node(node), "ports": json::list(&ports, json::port), "problems": json::list(&problems, health::problem_json) }),

@@ -53,6 +53,9 @@ fn headline(status: &FleetStatus, output: &Output) -> String {
     let (cluster, style) = (&status.cluster, output.stdout);
     let leader = match status.has_leader() {
         true => format!("leader {}   {}/{} voters", cluster.leader_name, cluster.voters_live, cluster.voters),
+        false if cluster.leader_name == status.health.answered_by => {
+            format!("{} has no quorum", cluster.leader_name)
+        }
         false => format!("{} has no leader", status.health.answered_by),
     };
     let state = health::render_state(&status.health.state, style);
