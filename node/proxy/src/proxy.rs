@@ -308,7 +308,7 @@ impl Proxy {
     pub fn purge_cache(&self, app: &str, mut purge: Purge) {
         for url in purge.urls.iter_mut().chain(&mut purge.prefixes) {
             let [path, query] = url.path_and_query();
-            url.path = [&crate::http::path::normalize(path), query].concat();
+            url.path = [crate::http::path::normalize(path), crate::cache::key::encode_query(query)].concat();
         }
         self.0.caches.purge(app, &purge);
     }

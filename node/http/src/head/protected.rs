@@ -163,7 +163,7 @@ fn may_be_reserved_alias(name: &[u8]) -> bool {
 
 /// Whether two header names are equal if case is ignored and all punctuation counts as the same character, as with
 /// `X-User` and `x_user`.
-fn is_same_variable(one: &[u8], other: &[u8]) -> bool {
+pub fn is_same_variable(one: &[u8], other: &[u8]) -> bool {
     let fold = |byte: &u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'_' };
     one.len() == other.len() && one.iter().map(fold).eq(other.iter().map(fold))
 }

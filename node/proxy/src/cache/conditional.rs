@@ -70,8 +70,14 @@ impl Conditions {
         range.zip(length).and_then(|(range, length)| select_range(range, length)).unwrap_or(Selection::Whole)
     }
 
+    /// Whether the target would have responded with 304 instead of `response`, had it received the client's conditional
+    /// headers. Unlike for a stored response, `Date` does not stand in for `Last-Modified`.
+    pub(crate) fn matches_validators(&self, response: &Head) -> bool {
+        let can_compare = self.if_none_match.is_some() || first_date(response, b"last-modified").is_some();
+        matches!(response.status(), 200..300) && can_compare && self.is_not_modified(response)
+    }
+
     fn is_not_modified(&self, response: &Head) -> bool {
-        let opaque = |tag: &[u8]| tag.strip_prefix(b"W/").unwrap_or(tag).to_vec();
         match (&self.if_none_match, self.if_modified_since) {
             (Some(tags), _) => {
                 let stored = response.get_all_named(b"etag").next().map(opaque);
@@ -133,6 +139,11 @@ impl Selection {
             }
         }
     }
+}
+
+/// Returns an entity tag without the prefix that marks it as weak, for the weak comparison of RFC 9110 §8.8.3.2.
+pub(super) fn opaque(tag: &[u8]) -> &[u8] {
+    tag.strip_prefix(b"W/").unwrap_or(tag)
 }
 
 /// Parses a `Range` header with a single byte range, for a body of `length` bytes. Returns `None` if it has several

@@ -5,6 +5,8 @@ use flotilla_http::head::Head;
 /// The value used in place of a `delta-seconds` value, such as `max-age`, that is too large to represent (RFC 9111
 /// §1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;
+/// The cache directives that keep a shared cache from reusing a response without contacting the target.
+const RESTRICTIONS: [&[u8]; 3] = [b"private", b"no-store", b"no-cache"];
 
 /// The cache directives of a response that apply to a shared cache. Durations are in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,10 +34,33 @@ impl Directives {
         let targeted = || list(response, b"cdn-cache-control");
         // RFC 9213 §2.2: an invalid header is ignored as a whole.
         let is_targeted = targeted().next().is_some() && targeted().all(is_structured_member);
-        let mut directives = Directives { is_targeted, ..Directives::default() };
-        let header: &[u8] = if is_targeted { b"cdn-cache-control" } else { b"cache-control" };
-        list(response, header).map(split_directive).for_each(|(name, value)| directives.add(name, value));
+        let general = Directives::default().with(list(response, b"cache-control"));
+        if !is_targeted {
+            return general;
+        }
+        let mut directives = Directives { is_targeted, ..Directives::default() }.with(targeted());
+        // Only an explicit lifetime lifts the restrictions of `Cache-Control`. Otherwise a header such as
+        // `CDN-Cache-Control: stale-if-error=60` would give a private page the default lifetime.
+        if directives.max_age.or(directives.s_maxage).is_none() {
+            directives.private |= general.private || general.no_store;
+            directives.no_cache |= general.no_cache;
+        }
         directives
+    }
+
+    /// Adds the directives in the comma-separated `members` of a cache header.
+    fn with<'a>(mut self, members: impl Iterator<Item = &'a [u8]>) -> Directives {
+        for member in members {
+            let (name, value) = split_directive(member);
+            self.add(name, value);
+            // `max-age=600; private` is a common mistake, and ignoring its restriction would share a private page.
+            for (name, value) in split_unquoted(member, b';').map(split_directive) {
+                if RESTRICTIONS.iter().any(|known| name.eq_ignore_ascii_case(known)) {
+                    self.add(name, value);
+                }
+            }
+        }
+        self
     }
 
     fn add(&mut self, name: &[u8], value: &[u8]) {
@@ -69,6 +94,11 @@ pub(super) fn list<'a>(head: &'a Head, name: &'a [u8]) -> impl Iterator<Item = &
 }
 
 pub(super) fn split_list(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    split_unquoted(line, b',')
+}
+
+/// Splits a header value at each `separator` that is not inside a quoted string. Empty parts are skipped.
+fn split_unquoted(line: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let (mut is_quoted, mut is_escaped) = (false, false);
     let is_separator = move |byte: &u8| {
         match (*byte, std::mem::take(&mut is_escaped)) {
@@ -76,7 +106,7 @@ pub(super) fn split_list(line: &[u8]) -> impl Iterator<Item = &[u8]> {
             (b'\\', false) => is_escaped = is_quoted,
             (_, _) => {}
         }
-        *byte == b',' && !is_quoted
+        *byte == separator && !is_quoted
     };
     line.split(is_separator).map(<[u8]>::trim_ascii).filter(|member| !member.is_empty())
 }

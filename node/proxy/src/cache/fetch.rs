@@ -156,6 +156,8 @@ impl Lookup<'_> {
         if let Some(fresh) = known.clone().filter(|response| self.staleness(response).is_none()) {
             return Start::Stored(fresh);
         }
+        // A 304 would store the response again after the purge has removed it.
+        known.take_if(|stale| partition.is_being_purged(self.key, stale));
         let mut others = fetches.get(self.key).filter(|_| collapse != Collapse::Never).into_iter().flatten();
         if let Some(other) = others.find(|other| other.accepts(self)) {
             return Start::Join(other.outcome.clone());
@@ -195,11 +197,17 @@ impl Fetch {
     /// Starts buffering a response body for the cache, and returns a writer and a handle to read the body. `length` is
     /// its size in bytes, if known. Returns `None` if the cache partition has no memory for it.
     pub(crate) fn start_body(&self, length: Option<u64>) -> Option<(FillWriter, Body)> {
+        self.make_room(length.unwrap_or(0));
         let mut memory = self.partition.budget.reserve(0);
         let writer =
             memory.grow_to(length.unwrap_or(1)).then(|| FillWriter::new(memory, self.body_bytes_max()))?;
         let body = writer.body();
         Some((writer, body))
+    }
+
+    /// Evicts cached responses if the cache partition has no memory for `bytes` more of this fetch's response body.
+    pub(crate) fn make_room(&self, bytes: u64) {
+        self.partition.make_room(bytes);
     }
 
     /// Builds the cache entry for the upstream response of this fetch, received at time `now`. The response head `head`
@@ -268,6 +276,14 @@ impl Fetch {
         self.partition.update(&self.partition.fetches(), &self.key, |resource| {
             resource.variants.retain(|stored| superseded.is_none_or(|old| !Arc::ptr_eq(old, stored)));
             resource.uncacheable_until[self.credentials as usize] = now + UNCACHEABLE_MILLIS;
+        });
+    }
+
+    /// Ends the fetch without storing a response, and removes the cached response that it has shown to be outdated.
+    pub(crate) fn remove_outdated(self, outdated: &Arc<CachedResponse>) {
+        self.publish(Outcome::Private);
+        self.partition.update(&self.partition.fetches(), &self.key, |resource| {
+            resource.variants.retain(|stored| !Arc::ptr_eq(outdated, stored));
         });
     }
 

@@ -4,7 +4,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_http::head::Head;
 
-use super::directives::{self, Directives};
+use super::{
+    directives::{self, Directives},
+    vary::varies_on_credentials,
+};
 use crate::{config::CacheConfig, runtime::clock::millis};
 
 /// Divisor for heuristic freshness: a response without an explicit lifetime stays fresh for the time since its last
@@ -24,6 +27,14 @@ pub(crate) enum Credentials {
     Cookie,
     /// The request has an `Authorization` header, or has passed an access check that may have identified its client.
     Authenticated,
+    /// The request is authenticated, and the proxy has removed or changed its `Authorization`, `Client-Cert` or `Cookie`
+    /// header. A `Vary` on these headers therefore no longer separates its client from others.
+    Rewritten,
+}
+
+impl Credentials {
+    /// The number of variants of [`Credentials`].
+    pub(super) const COUNT: usize = Credentials::Rewritten as usize + 1;
 }
 
 /// The properties of a request that restrict whether its response may be cached.
@@ -97,7 +108,8 @@ pub(crate) fn evaluate(
         None => implicit_lifetime(config, &directives, response, date)?,
     };
     let credentials_max = match explicit {
-        _ if is_public => Credentials::Authenticated,
+        _ if is_public && varies_on_credentials(response) => Credentials::Authenticated,
+        _ if is_public => Credentials::Rewritten,
         // Two clients' pages may have the same modification time, but not the same entity tag.
         Some(seconds) if seconds > 0 || has(response, b"etag") => Credentials::Cookie,
         // A page that depends on a cookie often has no cache headers at all.
@@ -141,6 +153,8 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
         || response.get_all_named(b"content-type").any(is_stream)
         || directives.private
         || matches!(status, ..200 | 206 | 304 | 412 | 416)
+        // These reject one client, and RFC 6585 forbids storing the last four.
+        || matches!(status, 401 | 407 | 428 | 429 | 431 | 511)
         || directives::list(response, b"vary").any(|name| name == b"*")
 }
 
@@ -165,9 +179,10 @@ fn implicit_lifetime(
     let is_cacheable_by_default =
         matches!(response.status(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 405 | 410 | 414 | 501);
     let unchanged_for = date.saturating_sub(first_date(response, b"last-modified").unwrap_or(date));
-    let lifetime = match config.default_ttl {
-        Duration::ZERO => (unchanged_for * 1000 / HEURISTIC_DIVISOR).min(millis(config.heuristic_max)),
-        ttl => millis(ttl),
+    let lifetime = if is_cacheable_by_default && config.default_ttl > Duration::ZERO {
+        millis(config.default_ttl)
+    } else {
+        (unchanged_for * 1000 / HEURISTIC_DIVISOR).min(millis(config.heuristic_max))
     };
     (directives.public || is_cacheable_by_default && lifetime > 0).then_some(lifetime)
 }
@@ -233,6 +248,7 @@ mod tests {
                 ("200|last-modified: Sat, 06 Nov 1993 08:39:37 GMT", Some(600)),
                 ("200|cache-control: no-cache, max-age=5|etag: \"a\"", Some(0)),
                 ("500|cache-control: max-age=5", Some(5)),
+                ("200|cache-control: max-age=5, x=\"a; private; b\"", Some(5)),
             ],
         );
     }
@@ -248,6 +264,12 @@ mod tests {
             "200|cache-control: max-age=5|cdn-cache-control: no-store",
             "200|cache-control: max-age=5|vary: a, *",
             "200|cache-control: max-age=5|content-type: text/event-stream; charset=utf-8",
+            "200|cache-control: max-age=5; private",
+            "200|cache-control: max-age=5;No-Store",
+            "200|cache-control: private|cdn-cache-control: stale-if-error=9|last-modified: Sat, 06 Nov 1993 08:39:37 GMT",
+            "401|cache-control: max-age=5",
+            "429|cache-control: max-age=5",
+            "431|cache-control: max-age=5",
             "206|cache-control: max-age=5",
             "302|last-modified: Sat, 06 Nov 1993 08:39:37 GMT",
             "599|cache-control: max-age=5, must-understand",

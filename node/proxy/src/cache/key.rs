@@ -2,6 +2,8 @@
 //! finds them all. They are told apart by `Vary` and by a selector: the other properties, such as the route and the
 //! upstream pool, that two requests must share to get the same response.
 
+use std::borrow::Cow;
+
 use flotilla_http::head::{Head, KnownHeader};
 
 /// Number of bytes at the start of a cache key that identify the app.
@@ -26,7 +28,19 @@ pub(crate) fn write_key(app: u64, authority: &str, [path, query]: [&str; 2], out
     // No host contains a space.
     out.push(b' ');
     out.extend_from_slice(path.as_bytes());
-    out.extend_from_slice(query.as_bytes());
+    out.extend_from_slice(encode_query(query).as_bytes());
+}
+
+/// Percent-encodes the characters of a query that browsers encode (URL Standard, "special-query percent-encode set"),
+/// so that a purge finds a URL in either spelling.
+pub(crate) fn encode_query(query: &str) -> Cow<'_, str> {
+    let needs_encoding = |byte: u8| matches!(byte, b'"' | b'\'' | b'<' | b'>' | 0x80..);
+    if !query.bytes().any(needs_encoding) {
+        return query.into();
+    }
+    let encode =
+        |byte: u8| if needs_encoding(byte) { format!("%{byte:02X}") } else { char::from(byte).into() };
+    Cow::Owned(query.bytes().map(encode).collect())
 }
 
 /// Splits a cache key into the host and the path with its query. Returns `None` if the key does not belong to the app

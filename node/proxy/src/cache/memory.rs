@@ -29,6 +29,11 @@ impl Budget {
         self.limit.load(Relaxed)
     }
 
+    /// Returns by how many bytes a further reservation of `bytes` would exceed the budget; zero if it fits.
+    pub(super) fn shortfall(&self, bytes: u64) -> u64 {
+        (self.used() + bytes).saturating_sub(self.limit())
+    }
+
     pub(super) fn set_limit(&self, bytes: u64) {
         self.limit.store(bytes, Relaxed);
     }

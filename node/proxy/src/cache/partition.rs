@@ -21,7 +21,7 @@ use super::{
     fetch::Registration,
     freshness::Credentials,
     key::{split_key, write_key},
-    memory::Budget,
+    memory::{Budget, Reservation},
     purge::{Purge, has_tag},
     response::CachedResponse,
 };
@@ -34,6 +34,14 @@ const HEADROOM_DIVISOR: u64 = 8;
 /// Bytes of memory per shard of a cache partition: a larger partition gets more shards, each with its own lock. All
 /// responses for one URL must fit into a single shard.
 const SHARD_BYTES: u64 = 64 << 20;
+/// Maximum number of shards of a cache partition. A response may take half a shard, so more shards would lower the size
+/// limit for responses below a tenth of the partition.
+const SHARDS_MAX: usize = 4;
+/// Maximum number of attempts to evict responses for one memory reservation. Each attempt evicts from one shard. If the
+/// memory is still short afterwards, the new response is not stored.
+const EVICTION_ATTEMPTS_MAX: u8 = 8;
+/// Bytes of memory that are freed for a part of a response body in addition to its length, to cover its bookkeeping.
+const EVICTION_SLACK_BYTES: u64 = 1024;
 /// The typical size of a cached response, in bytes. It is used to size the cache's history of evicted keys.
 const TYPICAL_RESPONSE_BYTES: u64 = 8 << 10;
 /// The fraction of the cache's memory that is reserved for responses requested more than once. A scan of URLs that are
@@ -50,6 +58,8 @@ pub(crate) struct Partition {
     resources: Cache<Key, Arc<Resource>, ByMemory, RandomState>,
     pub(super) budget: Arc<Budget>,
     fetches: Mutex<Fetches>,
+    /// The hard purges that are scanning this partition, each with the id of its app.
+    running_purges: Mutex<Vec<(u64, Purge)>>,
 }
 
 /// The cache's state for one URL: its stored response variants, and whether responses have recently been uncacheable.
@@ -59,7 +69,11 @@ pub(crate) struct Resource {
     pub(super) variants: Vec<Arc<CachedResponse>>,
     /// For each kind of [`Credentials`], the time until which responses for this URL are expected to be uncacheable.
     /// Until then, concurrent requests with such credentials are not collapsed into one upstream request.
-    pub(super) uncacheable_until: [u64; 3],
+    pub(super) uncacheable_until: [u64; Credentials::COUNT],
+    /// The cache memory reserved for the URL's key and for this structure; `None` until it is stored.
+    reservation: Option<Arc<Reservation>>,
+    /// The weight in bytes of the placeholder with which [`Partition::make_room`] forces evictions; zero for a URL.
+    placeholder_bytes: u64,
 }
 
 #[derive(Clone)]
@@ -67,7 +81,7 @@ struct ByMemory;
 
 impl Weighter<Key, Arc<Resource>> for ByMemory {
     fn weight(&self, key: &Key, resource: &Arc<Resource>) -> u64 {
-        RESOURCE_OVERHEAD_BYTES + key.len() as u64 + resource.memory()
+        RESOURCE_OVERHEAD_BYTES + key.len() as u64 + resource.memory() + resource.placeholder_bytes
     }
 }
 
@@ -105,7 +119,7 @@ impl Partition {
     pub(super) fn new(capacity: u64) -> Partition {
         let count = |bytes_each: u64| usize::try_from(capacity / bytes_each).unwrap_or(usize::MAX).max(1);
         let options = OptionsBuilder::new()
-            .shards(1 << count(SHARD_BYTES).ilog2())
+            .shards(1 << count(SHARD_BYTES).min(SHARDS_MAX).ilog2())
             .estimated_items_capacity(count(TYPICAL_RESPONSE_BYTES))
             .weight_capacity(capacity.max(1))
             .hot_allocation(HOT_SHARE)
@@ -113,7 +127,12 @@ impl Partition {
             .expect("all required options are set");
         let resources =
             Cache::with_options(options, ByMemory, RandomState::new(), DefaultLifecycle::default());
-        Partition { resources, budget: Arc::default(), fetches: Mutex::default() }
+        Partition {
+            resources,
+            budget: Arc::default(),
+            fetches: Mutex::default(),
+            running_purges: Mutex::default(),
+        }
     }
 
     pub(super) fn set_capacity(&self, bytes: u64) {
@@ -130,6 +149,26 @@ impl Partition {
     /// The size of the largest response body that this cache partition stores, in bytes.
     pub(super) fn body_bytes_max(&self) -> u64 {
         (self.budget.limit() / HEADROOM_DIVISOR).min(self.resources.shard_capacity() / 2)
+    }
+
+    /// Evicts responses until `bytes` more fit into the memory budget, which bodies that are being received or sent may
+    /// have used up. No shard is emptied by more than half, so that slow clients cannot flush the cache.
+    pub(super) fn make_room(&self, bytes: u64) {
+        for attempt in 0..EVICTION_ATTEMPTS_MAX {
+            let shortfall = self.budget.shortfall(bytes + EVICTION_SLACK_BYTES);
+            if shortfall == 0 {
+                return;
+            }
+            // `quick_cache` has no call that evicts, and each change of its capacity shortens its history of evicted
+            // keys. A placeholder makes it evict by its usual policy. The key of a URL is longer than one byte.
+            let (_lock, key) = (self.fetches(), Key::from([attempt]));
+            let unused = self.resources.capacity().saturating_sub(self.resources.weight());
+            let placeholder_bytes = (unused / self.resources.num_shards() as u64 + shortfall)
+                .min(self.resources.shard_capacity() / 2);
+            self.resources
+                .insert(Arc::clone(&key), Arc::new(Resource { placeholder_bytes, ..Resource::default() }));
+            self.resources.remove(&key);
+        }
     }
 
     /// Looks up the cached responses of a URL, and records the access for the eviction policy.
@@ -155,6 +194,25 @@ impl Partition {
     }
 
     pub(super) fn purge(&self, app: u64, purge: &Purge, now: u64) {
+        self.running_purges().extend((!purge.is_soft).then(|| (app, purge.clone())));
+        self.apply_purge(app, purge, now);
+        // A fetch reads a response and the running purges under this lock, so the purge must not end in between.
+        let _lock = self.fetches();
+        let mut running = self.running_purges();
+        if let Some(index) = running.iter().position(|(id, other)| *id == app && other == purge) {
+            running.swap_remove(index);
+        }
+    }
+
+    /// Whether a hard purge that has not finished its scan applies to the cached `response` with this `key`.
+    pub(super) fn is_being_purged(&self, key: &[u8], response: &CachedResponse) -> bool {
+        self.running_purges().iter().any(|(app, purge)| {
+            split_key(key, *app)
+                .is_some_and(|url| purge.matches_url(url) || has_tag(&response.head, &purge.tags))
+        })
+    }
+
+    fn apply_purge(&self, app: u64, purge: &Purge, now: u64) {
         for (key, registrations) in self.fetches().iter_mut() {
             match split_key(key, app).map(|url| purge.matches_url(url)) {
                 Some(true) => registrations.iter_mut().for_each(Registration::cancel),
@@ -202,14 +260,69 @@ impl Partition {
         while resource.variants.len() > VARIANTS_MAX || resource.memory() > bytes_max {
             resource.variants.remove(0);
         }
-        if resource.variants.is_empty() && resource.uncacheable_until == [0; 3] {
+        if resource.variants.is_empty() && resource.uncacheable_until == [0; Credentials::COUNT] {
             self.resources.remove(key);
-        } else {
-            self.resources.insert(Arc::clone(key), Arc::new(resource));
+            return;
         }
+        if resource.reservation.is_none() {
+            let bytes = RESOURCE_OVERHEAD_BYTES + key.len() as u64;
+            if resource.variants.is_empty() && self.budget.shortfall(bytes) > 0 {
+                return;
+            }
+            resource.reservation = Some(Arc::new(self.budget.reserve(bytes)));
+        }
+        self.resources.insert(Arc::clone(key), Arc::new(resource));
     }
 
     pub(super) fn fetches(&self) -> MutexGuard<'_, Fetches> {
         self.fetches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn running_purges(&self) -> MutexGuard<'_, Vec<(u64, Purge)>> {
+        self.running_purges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        cache::{
+            Caches,
+            fetch::{Collapse, Lookup, Start},
+            freshness::Freshness,
+        },
+        config::CacheConfig,
+    };
+
+    #[test]
+    fn a_response_is_not_revalidated_while_a_hard_purge_scans_for_it() {
+        let app = Caches::new(None, None).of_app(&"web".into());
+        let (policy, request, mut key) = (app.policy(&CacheConfig::default()), Head::default(), Vec::new());
+        write_key(app.id, "web.test", ["/", ""], &mut key);
+        let credentials = Credentials::None;
+        let lookup =
+            Lookup { policy: &policy, key: &key, selector: b"", request: &request, credentials, now: 0 };
+        let Start::Fetch(fetch) = lookup.start(Collapse::Never, &mut None) else {
+            panic!("the cache is not empty")
+        };
+        let (writer, body) = fetch.start_body(Some(0)).unwrap();
+        let mut head = Head::default();
+        head.set_status(200);
+        let stale = fetch.response((&request, &head), body, Freshness::default(), 0);
+        fetch.store(&stale, writer.join(b"").unwrap());
+        for (purged_app, is_revalidated) in [(app.id + 1, true), (app.id, false)] {
+            app.partition.load().running_purges().push((purged_app, Purge::default()));
+            let mut known = None;
+            lookup.start(Collapse::Never, &mut known);
+            assert_eq!(known.is_some(), is_revalidated);
+        }
+    }
+
+    #[test]
+    fn a_response_may_take_a_tenth_of_a_share_of_a_large_cache() {
+        let partition = Partition::new(1 << 30);
+        partition.set_capacity(100 << 20);
+        assert!(partition.body_bytes_max() >= 10 << 20);
     }
 }

@@ -10,6 +10,7 @@ use flotilla_http::head::{Head, HeaderField, KnownHeader};
 use super::{
     CachePolicy,
     complete_body::CompleteBody,
+    conditional::opaque,
     fill::Fill,
     freshness::{Credentials, Freshness},
     memory::Reservation,
@@ -121,6 +122,13 @@ impl CachedResponse {
         }
         validators.iter().flatten().for_each(|(condition, value)| request.add(condition, &[value]));
         validators.iter().any(Option::is_some)
+    }
+
+    /// Whether this cached response and the upstream response `newer` both have an entity tag, and the tags differ.
+    /// Weakness is ignored, because a server that compresses a response often weakens its tag, but not that of a 304.
+    pub(crate) fn has_other_etag(&self, newer: &Head) -> bool {
+        let [own, other] = [&self.head, newer].map(|head| head.get_all_named(b"etag").next().map(opaque));
+        own.zip(other).is_some_and(|(own, other)| own != other)
     }
 
     /// Returns the cached response's head, updated with the headers of the 304 response that revalidated it (RFC 9111

@@ -5,6 +5,9 @@ use flotilla_http::head::Head;
 
 use super::directives;
 
+/// The request headers that identify a client.
+const CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
+
 /// The request headers named in a response's `Vary` header, each with its value in the request that produced the
 /// response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,6 +24,13 @@ struct Selecting {
 impl Vary {
     pub(crate) fn new(response: &Head, request: &Head) -> Vary {
         Vary::with_names(directives::list(response, b"vary"), request)
+    }
+
+    /// Records those of `Authorization`, `Client-Cert` and `Cookie` that `request` has, so that [`Vary::matches`] can
+    /// detect a later change to them.
+    pub(crate) fn of_credentials(request: &Head) -> Vary {
+        let is_present = |name: &&[u8]| request.get_all_named(name).next().is_some();
+        Vary::with_names(CREDENTIAL_HEADERS.into_iter().filter(is_present), request)
     }
 
     /// Returns the values that `request` has for the headers listed in this cached response's `Vary` header.
@@ -43,6 +53,12 @@ impl Vary {
         names.dedup();
         Vary(names.into_iter().map(|name| Selecting { value: normalized(request, &name), name }).collect())
     }
+}
+
+/// Whether the `Vary` header of a response lists `Authorization`, `Client-Cert` or `Cookie`.
+pub(super) fn varies_on_credentials(response: &Head) -> bool {
+    directives::list(response, b"vary")
+        .any(|name| CREDENTIAL_HEADERS.iter().any(|known| name.eq_ignore_ascii_case(known)))
 }
 
 /// Joins all values of the request header `name` into one, for comparing requests by `Vary`. Case and whitespace are

@@ -308,11 +308,11 @@ pub(crate) async fn serve_request<C: Downstream>(
         let parsed = parse(connection, exchange, bufs)?;
         // Normalise, and match route.
         let mut destination = match_route(connection, exchange, bufs, parsed)?;
-        if exchange.worker_config.local.generation.policies.app_cache.is_some() {
-            cache::record_url(exchange, &bufs.request);
-        }
         // Access.
         client_certificate(connection, exchange, &mut bufs.request);
+        if exchange.worker_config.local.generation.policies.app_cache.is_some() {
+            cache::record_request(exchange, &bufs.request, &connection.client_info);
+        }
         // Held requests are released together, which is not a burst that their clients have caused.
         if !exchange.policy().rate_limits.is_empty()
             && !exchange.held.was_held()

@@ -14,7 +14,10 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
     AppConfig, GroupConfig, Networks, PURGE_LEASE, Proxy, Purge, UrlPattern,
-    config::{BasicConfig, CacheConfig, Protocol, StickyCookieConfig, StickyKey},
+    config::{
+        BasicConfig, CacheConfig, EditConfig, Protocol, RewriteConfig, RouteConfig, StickyCookieConfig,
+        StickyKey,
+    },
 };
 use tokio::{
     io::AsyncWriteExt as _,
@@ -25,6 +28,7 @@ use tokio::{
 
 use crate::{
     any_client::{Site, VERSIONS},
+    route::route,
     support::*,
 };
 
@@ -328,7 +332,9 @@ async fn the_default_lifetime_does_not_apply_to_requests_with_a_cookie() {
     for (headers, body) in [("cookie: id=ann\r\n", "1"), ("", "2"), ("cookie: id=ann\r\n", "3"), ("", "2")] {
         assert_eq!(site.get("/", headers).await, body);
     }
-    assert!(!site.is_hit("/", "x-original-url: /admin\r\n").await);
+    for name in ["x-original-url", "X_Original_URL"] {
+        assert!(!site.is_hit("/", &format!("{name}: /admin\r\n")).await, "{name}");
+    }
 }
 
 #[tokio::test]
@@ -653,4 +659,140 @@ async fn stalled_clients_keep_a_purged_body_accounted_for_and_leave_no_bytes_to_
     assert!(site.proxy.caches().used_bytes() < LENGTH as u64);
     site.store("/", &other).await;
     assert!(read_response(&mut site.begin("GET /", "").await).await.1 == other);
+}
+
+fn trust_loopback(app: &mut AppConfig) {
+    app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+}
+
+#[tokio::test]
+async fn credentials_that_the_proxy_removes_still_keep_clients_apart() {
+    let site = Cached::new(|app| {
+        trust_loopback(app);
+        let remove = vec!["authorization".into(), "client-cert".into(), "cookie".into()];
+        let request_headers = EditConfig { remove, ..EditConfig::default() };
+        app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
+    })
+    .await;
+    let cases = [
+        ("authorization: Bearer ", "s-maxage=600", "authorization", false),
+        ("authorization: Bearer a\r\ncookie: id=", "s-maxage=600", "Cookie", false),
+        ("client-cert: ", "s-maxage=600", "client-cert", false),
+        ("client-cert: ", "max-age=600", "accept", false),
+        ("authorization: Bearer ", "s-maxage=600", "accept", true),
+        ("cookie: id=", "max-age=600", "cookie", true),
+    ];
+    for (number, (credential, directive, vary, is_shared)) in cases.into_iter().enumerate() {
+        let path = format!("/{number}");
+        let respond = format!("x-respond: cache-control: {directive}\r\nx-respond: vary: {vary}\r\n");
+        let ann = site.get(&path, &format!("{respond}{credential}ann\r\n")).await;
+        let bob = site.get(&path, &format!("{respond}{credential}bob\r\n")).await;
+        assert_eq!(ann == bob, is_shared, "{credential}, {directive}, {vary}");
+    }
+}
+
+#[tokio::test]
+async fn restricted_responses_and_rejections_are_not_stored_despite_a_default_lifetime() {
+    let site = Cached::new(|app| app.cache.as_mut().unwrap().default_ttl = Duration::from_secs(600)).await;
+    let responses = [
+        "200 OK\r\ncache-control: max-age=600; private",
+        "200 OK\r\ncache-control: no-store\r\ncdn-cache-control: stale-if-error=60",
+        "429 Too Many Requests\r\ncache-control: max-age=600",
+        "503 Service Unavailable\r\ncache-control: public",
+    ];
+    for (number, head) in responses.into_iter().enumerate() {
+        let path = format!("/{number}");
+        tokio::join!(site.get(&path, MANUAL), site.target.respond(head, "ann"));
+        assert!(!site.is_hit(&path, "").await, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn a_conditional_request_gets_a_304_even_if_the_response_cannot_be_stored() {
+    let site = Cached::new(|_| ()).await;
+    let private =
+        "x-respond: cache-control: private\r\nx-respond: etag: \"a\"\r\nx-respond: set-cookie: id=ann\r\n";
+    let mut client = site.begin("GET /a", &format!("{private}if-none-match: \"a\"\r\n")).await;
+    let head = read_head(&mut client).await.unwrap();
+    assert_eq!((status(&head), header_value(&head, "set-cookie")), (304, Some("id=ann")), "{head}");
+    send(&mut client, format!("GET /b HTTP/1.1\r\nhost: web.test\r\n{private}if-none-match: \"b\"\r\n\r\n"))
+        .await;
+    let (head, body) = read_response(&mut client).await;
+    assert!(head.starts_with("HTTP/1.1 200") && body == "2", "{head}");
+}
+
+#[tokio::test]
+async fn a_304_or_206_with_another_entity_tag_removes_the_stale_response() {
+    for (range, head, body) in [
+        ("", "304 Not Modified\r\ncache-control: max-age=600", ""),
+        ("range: bytes=0-0\r\n", "206 Partial Content\r\ncontent-range: bytes 0-0/3", "n"),
+    ] {
+        let site = Cached::new(|_| ()).await;
+        site.store_stale("stale-if-error=600").await;
+        let (headers, head) = ([MANUAL, range].concat(), format!("{head}\r\netag: \"b\""));
+        tokio::join!(site.get("/", &headers), site.target.respond(&head, body));
+        let mut client = site.begin("GET /", MANUAL).await;
+        site.target.respond("503 Service Unavailable", "").await;
+        assert_eq!(status(&read_response(&mut client).await.0), 503, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn an_unsafe_request_invalidates_its_location_as_the_client_resolves_it() {
+    let site = Cached::new(|app| {
+        let rewrite =
+            RewriteConfig { strip_prefix: Some("/shop".into()), reverse: true, ..RewriteConfig::default() };
+        app.routes = vec![RouteConfig { rewrite, ..route("shop", "/shop") }];
+    })
+    .await;
+    for location in ["/a/b", "b", "../a/b", "//web.test/a/b"] {
+        site.get("/shop/a/b", FRESH).await;
+        read_response(
+            &mut site.begin("DELETE /shop/a/c", &format!("x-respond: location: {location}\r\n")).await,
+        )
+        .await;
+        assert!(!site.is_hit("/shop/a/b", "").await, "{location}");
+    }
+}
+
+#[tokio::test]
+async fn a_purge_matches_the_forwarded_host_and_an_encoded_query() {
+    let site = Cached::new(trust_loopback).await;
+    let (path, headers) = ("/s?q=%C3%A9", format!("{FRESH}x-forwarded-host: public.test\r\n"));
+    site.get(path, &headers).await;
+    assert!(site.is_hit(path, &headers).await);
+    site.proxy
+        .purge_cache("web", Purge { urls: patterns(&["https://public.test/s?q=é"]), ..Purge::default() });
+    assert!(!site.is_hit(path, &headers).await);
+}
+
+#[tokio::test]
+async fn a_full_cache_evicts_for_a_new_response_while_other_bodies_are_being_received() {
+    const CAPACITY: u64 = 2 << 20;
+    let site = Cached::on(proxy_with(|config| config.cache_bytes = Some(CAPACITY)), |_| ()).await;
+    let page = format!("{FRESH}x-length: 50000\r\n");
+    for number in 0..50 {
+        site.get(&format!("/old/{number}"), &page).await;
+    }
+    let mut unfinished = Vec::new();
+    for number in 0..3 {
+        let mut client = site.begin(&format!("GET /slow/{number}"), MANUAL).await;
+        let (_, mut upstream) = site.target.next_request().await;
+        send(
+            &mut upstream,
+            "HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\ncontent-length: 200000\r\n\r\n~",
+        )
+        .await;
+        assert!(cache_status(&read_head(&mut client).await.unwrap()).contains("stored"), "{number}");
+        unfinished.push((client, upstream));
+    }
+    site.get("/new", &page).await;
+    assert!(site.is_hit("/new", "").await);
+}
+
+#[tokio::test]
+async fn the_keys_of_uncacheable_urls_count_as_cache_memory() {
+    let site = Cached::new(|_| ()).await;
+    site.get(&format!("/{}", "a".repeat(2000)), "").await;
+    assert!(site.proxy.caches().used_bytes() > 2000);
 }

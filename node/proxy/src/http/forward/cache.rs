@@ -5,7 +5,7 @@ use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, task::Poll};
 
 use flotilla_http::{
     h1::Framing,
-    head::{Head, KnownHeader},
+    head::{Head, KnownHeader, protected::is_same_variable},
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -17,7 +17,7 @@ use super::{Exchange, RequestBuffers, admit::RoutedRequest};
 use crate::{
     cache::{
         CachePolicy, CacheResult,
-        conditional::Conditions,
+        conditional::{Conditions, Selection},
         fetch::{Collapse, Lookup, Outcome, Start},
         fill::BodyCursor,
         freshness::{Credentials, Freshness, RequestTraits},
@@ -31,7 +31,9 @@ use crate::{
         connection::{Connection, Downstream},
         deadline::TimeoutKind,
         error::ProxyError,
-        headers, path,
+        error_page,
+        headers::{self, ClientInfo},
+        path,
         upstream::{ConnectionOwner, UpstreamResponse},
     },
     net::address::Address,
@@ -52,7 +54,7 @@ pub(super) use send::send_cached_body;
 const WAITS_MAX: usize = 3;
 /// The request headers that make a request bypass the cache: preconditions that only the upstream target can evaluate,
 /// and headers with which some frameworks let a client override the method or the path, which would allow cache
-/// poisoning.
+/// poisoning. Spellings such as `X_Original_URL` count too, because CGI-style servers do not distinguish them.
 const BYPASS_HEADERS: [&[u8]; 7] = [
     b"if-match",
     b"if-unmodified-since",
@@ -73,6 +75,8 @@ pub(super) struct CacheExchange {
     /// Whether the request's method is not known to be safe (RFC 9110 §9.2.1).
     is_unsafe: bool,
     credentials: Credentials,
+    /// The credential headers of an authenticated request as the client sent them; empty for any other request.
+    sent_credentials: Vary,
     conditions: Conditions,
     /// The stale cached response that matches the request, if there is one.
     stale: Option<Arc<CachedResponse>>,
@@ -98,24 +102,24 @@ pub(super) enum Next {
     Wait(watch::Receiver<Outcome>),
 }
 
-/// Records the request's URL for its cache key as the client sent it, before WebAssembly filters and rewrites change
-/// it.
-pub(super) fn record_url(exchange: &mut Exchange, request: &Head) {
+/// Records the request's URL and credentials for the cache as the client sent them, before access checks, WebAssembly
+/// filters and rewrites change them. `Client-Cert` must already be set to the verified certificate.
+pub(super) fn record_request(exchange: &mut Exchange, request: &Head, client_info: &ClientInfo) {
     let generation = &exchange.worker_config.local.generation;
     let Some(app) = &generation.policies.app_cache else { return };
     let (mut identity, path) = (Vec::with_capacity(256), request.path());
     let query = &request.path_and_query()[path.len()..];
     let path = if generation.config.raw_paths { path::normalize(path) } else { path.into() };
-    key::write_key(app.id, headers::host_of(request), [&path, query], &mut identity);
+    key::write_key(app.id, headers::original_host(request, client_info), [&path, query], &mut identity);
+    let is_authenticated = exchange.checks_credentials()
+        || request.has(KnownHeader::ClientCert)
+        || request.get_all_named(b"authorization").next().is_some();
     exchange.cache = Some(Box::new(CacheExchange {
         key_len: identity.len(),
         identity,
         is_unsafe: !matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"),
-        // The headers may be gone after the access checks.
-        credentials: request
-            .get_all_named(b"authorization")
-            .next()
-            .map_or(Credentials::None, |_| Credentials::Authenticated),
+        credentials: if is_authenticated { Credentials::Authenticated } else { Credentials::None },
+        sent_credentials: if is_authenticated { Vary::of_credentials(request) } else { Vary::default() },
         ..CacheExchange::default()
     }));
 }
@@ -145,7 +149,9 @@ pub(super) fn look_up<C: Downstream>(
         cache.forward(if is_get { ForwardReason::Bypass } else { ForwardReason::Method });
         return Next::Forward;
     }
-    if is_authenticated {
+    if !cache.sent_credentials.matches(request) {
+        cache.credentials = Credentials::Rewritten;
+    } else if is_authenticated {
         cache.credentials = Credentials::Authenticated;
     }
     let selector =
@@ -250,13 +256,12 @@ pub(super) fn handle_response<C: Downstream>(
     let worker_config = Rc::clone(&exchange.worker_config);
     let policies = &worker_config.local.generation.policies;
     let Some(cache) = exchange.cache.as_deref_mut() else { return result.map(Some) };
-    if let (Some(app), true, Ok(_)) = (&policies.app_cache, cache.is_unsafe, &result) {
-        invalidate::after_unsafe_request(
-            app,
-            &cache.identity[..cache.key_len],
-            &bufs.request,
-            &bufs.response,
-        );
+    let route = exchange.route;
+    let context = || FetchContext::new(connection, &worker_config, route);
+    if let (Some(app), true, Ok(upstream)) = (&policies.app_cache, cache.is_unsafe, &result) {
+        let mut head = bufs.response.clone();
+        context().prepare(&bufs.request, &mut head, upstream);
+        invalidate::after_unsafe_request(app, &cache.identity[..cache.key_len], &bufs.request, &head);
     }
     let Some(policy) = &policies.of(exchange.route).cache else { return result.map(Some) };
     let now = policy.app.millis_at(Instant::now());
@@ -269,11 +274,15 @@ pub(super) fn handle_response<C: Downstream>(
     };
     cache.endpoint = Some(upstream.in_flight.0.address.clone());
     let status = bufs.response.status();
-    let context = FetchContext::new(connection, &worker_config, exchange.route);
+    let has_replaced_conditions = cache.fetch.as_ref().is_some_and(|fetch| fetch.has_replaced_conditions);
     let fetched = match cache.fetch.take() {
-        Some(fetch) => {
-            fetch.complete(context, (&bufs.request, &mut bufs.response), upstream, &mut exchange.permit, now)
-        }
+        Some(fetch) => fetch.complete(
+            context(),
+            (&bufs.request, &mut bufs.response),
+            upstream,
+            &mut exchange.permit,
+            now,
+        ),
         None => Fetched::Unstored(upstream),
     };
     let (response, result, keep_readable) = match fetched {
@@ -282,6 +291,20 @@ pub(super) fn handle_response<C: Downstream>(
         Fetched::Unstored(_)
             if store::is_server_error(status) && cache.serve_stale(policy, |it| it.if_error, now, bufs) =>
         {
+            return Ok(None);
+        }
+        // The target could not respond with 304, because the cache has removed the client's conditions.
+        Fetched::Unstored(upstream)
+            if has_replaced_conditions && cache.conditions.matches_validators(&bufs.response) =>
+        {
+            let RequestBuffers { request, response, download, .. } = bufs;
+            let (mut head, metrics) = (response.clone(), &worker_config.local.metrics);
+            context().prepare(request, &mut head, &upstream);
+            error_page::discard_body(upstream, response, download, false, &connection.worker, metrics);
+            response.copy_from(&head);
+            Selection::NotModified.apply(response);
+            head.get_all_named(b"set-cookie").for_each(|cookie| response.add("Set-Cookie", &[cookie]));
+            status::add_forwarded(cache.reason, status, response);
             return Ok(None);
         }
         Fetched::Unstored(upstream) => {
@@ -304,7 +327,7 @@ impl CacheExchange {
         let mut has_conditions = false;
         for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
             let is = |name: &[u8]| header.name.eq_ignore_ascii_case(name);
-            if BYPASS_HEADERS.into_iter().any(is) {
+            if BYPASS_HEADERS.iter().any(|name| is_same_variable(header.name, name)) {
                 return false;
             }
             if is(b"authorization") {

@@ -55,6 +55,8 @@ pub(super) struct OwnFetch {
     /// Whether the upstream request is a conditional request that carries the validators (`ETag`, `Last-Modified`) of
     /// the stale cached response.
     is_validating: bool,
+    /// Whether the client's `If-None-Match` and `If-Modified-Since` were removed from the upstream request.
+    pub(super) has_replaced_conditions: bool,
 }
 
 /// How the cache handled an upstream response: stored it, used it to revalidate a stale response, or did not store it.
@@ -93,7 +95,7 @@ impl FetchContext {
 
     /// Prepares an upstream response for the cache: removes its hop-by-hop headers and, if the route is configured for
     /// it, reverses the path rewrite in its headers, like nginx's `proxy_redirect`.
-    fn prepare(&self, request: &Head, response: &mut Head, upstream: &UpstreamResponse) {
+    pub(super) fn prepare(&self, request: &Head, response: &mut Head, upstream: &UpstreamResponse) {
         let date = self.worker.date.at(self.worker.clock.now());
         let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date: &date };
         headers::sanitize_response(response, &options);
@@ -107,13 +109,14 @@ impl FetchContext {
 
 impl OwnFetch {
     pub(super) fn new(fetch: Fetch, traits: RequestTraits, stale: Option<Arc<CachedResponse>>) -> OwnFetch {
-        OwnFetch { fetch, traits, stale, is_validating: false }
+        OwnFetch { fetch, traits, stale, is_validating: false, has_replaced_conditions: false }
     }
 
     /// Replaces the client's preconditions with the validators of the stale response, if there is one.
     pub(super) fn replace_conditions(&mut self, request: &mut Head) {
         request.remove_named(b"if-none-match");
         request.remove_named(b"if-modified-since");
+        self.has_replaced_conditions = true;
         self.is_validating = self.stale.as_ref().is_some_and(|stale| stale.add_validators(request));
     }
 
@@ -145,6 +148,11 @@ impl OwnFetch {
         if let Some(stale) = self.stale.clone().filter(|_| status == 304 && self.is_validating) {
             context.prepare(request, response, &upstream);
             upstream.release(&context.worker, keeps_alive);
+            // RFC 9111 §4.3.4: a 304 for another representation must not update the stored one.
+            if stale.has_other_etag(response) {
+                self.fetch.remove_outdated(&stale);
+                return Fetched::Revalidated(stale);
+            }
             return Fetched::Revalidated(self.refresh(&stale, request, response, now));
         }
         let mut head = response.clone();
@@ -161,7 +169,7 @@ impl OwnFetch {
         });
         let fits = length.is_none_or(|length| length <= self.fetch.body_bytes_max());
         let Some(freshness) = self.freshness(&head, now).filter(|_| fits && !hides_error) else {
-            self.discard(status, now);
+            self.discard(response, now);
             return Fetched::Unstored(upstream);
         };
         let Some((writer, body)) = self.fetch.start_body(length) else {
@@ -175,8 +183,13 @@ impl OwnFetch {
         // The caller takes the cookies from this head.
         head.set_status(status);
         *response = head;
-        let download =
-            Download { fetch: Some(self.fetch), stale: self.stale, response: Arc::clone(&cached), writer };
+        let download = Download {
+            fetch: Some(self.fetch),
+            stale: self.stale,
+            response: Arc::clone(&cached),
+            writer,
+            received_bytes: 0,
+        };
         let generation_guard = context.worker_config.local.users.acquire();
         let permit = permit.take();
         tokio::task::spawn_local(async move {
@@ -229,14 +242,20 @@ impl OwnFetch {
 
     /// Ends the upstream fetch without caching its response, and publishes the outcome to the requests that are waiting
     /// for it.
-    fn discard(self, status: u16, now: u64) {
+    fn discard(self, response: &Head, now: u64) {
+        let status = response.status();
+        if let Some(stale) =
+            self.stale.as_ref().filter(|stale| status == 206 && stale.has_other_etag(response))
+        {
+            return self.fetch.remove_outdated(stale);
+        }
         match status {
             _ if is_server_error(status) && self.stale.is_some() => self.fetch.publish(Outcome::ServerError),
             _ if self.traits.forbids_storing => self.fetch.publish(Outcome::Private),
             // These depend on the request, and say nothing about the responses that others get.
             206 | 304 | 400 | 406 | 408 | 412 | 416 | 431 => self.fetch.publish(Outcome::Private),
             // One client's rejection does not supersede the response that is stored for all.
-            401 | 403 | 429 => self.fetch.mark_uncacheable(None, now),
+            401 | 403 | 407 | 428 | 429 | 511 => self.fetch.mark_uncacheable(None, now),
             _ => self.fetch.mark_uncacheable(self.stale.as_ref(), now),
         }
     }
@@ -250,6 +269,7 @@ struct Download {
     stale: Option<Arc<CachedResponse>>,
     response: Arc<CachedResponse>,
     writer: FillWriter,
+    received_bytes: u64,
 }
 
 impl Download {
@@ -315,16 +335,23 @@ impl Download {
     }
 
     fn append(&mut self, bytes: &[u8]) {
+        self.fetch.iter().for_each(|fetch| fetch.make_room(bytes.len() as u64));
         self.writer.append(bytes);
-        if let Some(fetch) = self.fetch.take_if(|_| !self.writer.is_storable()) {
+        self.received_bytes += bytes.len() as u64;
+        let Some(fetch) = self.fetch.take_if(|_| !self.writer.is_storable()) else { return };
+        if self.received_bytes > fetch.body_bytes_max() {
             let now = fetch.policy().app.millis_at(Instant::now());
             fetch.mark_uncacheable(self.stale.as_ref(), now);
+        } else {
+            // The cache is short of memory, which says nothing about the next response for this URL.
+            fetch.publish(Outcome::Private);
         }
     }
 
     /// Stores the complete response in the cache, and only then passes `last`, the final bytes of its body, to the
     /// clients that are reading it.
     fn finish(mut self, last: &[u8], trailers: &[u8]) {
+        self.fetch.iter().for_each(|fetch| fetch.make_room(last.len() as u64));
         // A stored response has a length, after which HTTP/1.1 cannot send trailers.
         let whole = trailers.is_empty().then(|| self.writer.join(last)).flatten();
         match &whole {
