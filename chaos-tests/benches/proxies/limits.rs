@@ -25,7 +25,7 @@ use crate::proxy::cpu_seconds;
 
 /// The benchmark cases, each a label and the settings of a rate or concurrency limit. The placeholder `SCOPE` is
 /// replaced by `node` or `fleet`. Only the case named [`EXCEEDED`] rejects requests.
-const ROWS: [(&str, &str); 5] = [
+const ROWS: [(&str, &str); 6] = [
     ("rate limit, one key", "rate = { per_second = 1000000, scope = 'SCOPE' }"),
     (
         "rate limit, a new key per request",
@@ -35,11 +35,14 @@ const ROWS: [(&str, &str); 5] = [
         "exact rate limit, a new key per request",
         "rate = { key = 'header:x-key', per_second = 10, scope = 'SCOPE' }",
     ),
+    (REPEATED, "rate = { key = 'header:x-key', per_second = 10, scope = 'SCOPE' }"),
     (EXCEEDED, "rate = { per_second = 10, scope = 'SCOPE' }"),
     ("concurrency limit", "target_hard = 1000, scope = 'SCOPE'"),
 ];
 /// The label of the benchmark case in which one client exceeds a small rate limit.
 const EXCEEDED: &str = "exact rate limit, one key that exceeds it";
+/// The label of the benchmark case in which each key of a small rate limit is used for three requests.
+const REPEATED: &str = "exact rate limit, three requests per key";
 /// A fleet-wide rate limit with room for a million keys, none of whose buckets is replenished during the benchmark.
 const MILLION_KEYS: &str = "rate = { key = 'header:x-key', per_second = 1, per = '1h', burst = 100, max_keys = 1000000, scope = 'SCOPE' }";
 /// How long the benchmark sends load to one of the two compared apps before it switches to the other. The speed of a
@@ -64,15 +67,17 @@ pub(crate) async fn run(program: &str, rounds: usize, seconds: f64) -> ExitCode 
     }
     fleet.wait_until_settled().await;
     let script = fleet.file("keys.lua", NEW_KEYS);
+    let repeating = fleet.file("repeated.lua", &NEW_KEYS.replace(".. n ..", ".. math.floor(n / 3) .."));
     let pids: Vec<u32> = fleet.nodes().iter().map(|node| node.pid()).collect();
     for (name, limits) in ROWS {
         apply(&fleet, origin.address(), limits).await;
+        let script = if name == REPEATED { &repeating } else { &script };
         let mut ratios = Vec::new();
         for _ in 0..rounds {
             // The first node is the aggregator, so the last one has to send its reports over the network.
             let addresses = [8080, 8081].map(|port| fleet.node(2).port(port));
             let [node, shared] =
-                alternate_load(addresses, &script, seconds, &pids).await.map(|(load, cpu)| {
+                alternate_load(addresses, script, seconds, &pids).await.map(|(load, cpu)| {
                     assert_eq!(load.has_rejections, name == EXCEEDED, "{name}");
                     cpu / load.requests
                 });

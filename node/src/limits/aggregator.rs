@@ -118,7 +118,8 @@ impl Aggregator {
             }
         }
         self.release_reserved(|process, _| process.node == from.node);
-        self.contacts.insert(from, Contact { reported_at: now, sequence, is_leaving });
+        let is_known =
+            self.contacts.insert(from, Contact { reported_at: now, sequence, is_leaving }).is_some();
         let mut in_contact = self.followers();
         let is_full = reachable.is_some();
         if let Some(reachable) = reachable {
@@ -138,6 +139,11 @@ impl Aggregator {
         for (rate_index, rate) in usage.rates.iter().enumerate() {
             let (mut reply, key_indexes) =
                 self.charge(from, rate, share(&rate.app), is_full, recall_timeout, now);
+            // A known process sends a full report after it has missed a reply, and then repeats its requests.
+            if is_full && is_known {
+                self.rates.mark_overcharged(rate, &mut reply, now);
+            }
+            self.escrows.record_report(from, rate);
             // A recall cannot reach a process that is leaving, and the reserved tokens assume complete buckets that are
             // charged at the full rate.
             if conditions.is_complete && !is_leaving && !reply.is_reduced {

@@ -174,7 +174,9 @@ pub(super) fn response_from_pb(from: NodeId, response: v1::LimitsResponse) -> Re
     }
 }
 
-fn rate_to_pb(RateReport { id, app, quota, max_keys, keys, escrow }: RateReport) -> v1::RateLimitReport {
+fn rate_to_pb(
+    RateReport { id, app, quota, max_keys, keys, escrow, was_lowered }: RateReport,
+) -> v1::RateLimitReport {
     v1::RateLimitReport {
         id,
         app: app.to_string(),
@@ -184,6 +186,7 @@ fn rate_to_pb(RateReport { id, app, quota, max_keys, keys, escrow }: RateReport)
         keys: keys.iter().map(|key| key.key).collect(),
         allowed: keys.iter().map(|key| key.allowed).collect(),
         min_debt_ms: keys.iter().map(|key| key.min_debt_millis).collect(),
+        was_lowered,
         age_ms: keys.iter().map(|key| key.age_millis).collect(),
         escrow: escrow.map(|EscrowRequest { id, is_held }| v1::EscrowRequest { id, is_held }),
     }
@@ -201,6 +204,7 @@ fn rate_from_pb(rate: v1::RateLimitReport) -> RateReport {
         min_debt_ms,
         age_ms,
         escrow,
+        was_lowered,
     } = rate;
     let keys = keys.into_iter().zip(allowed).zip(min_debt_ms).zip(age_ms);
     RateReport {
@@ -216,6 +220,7 @@ fn rate_from_pb(rate: v1::RateLimitReport) -> RateReport {
                 age_millis,
             })
             .collect(),
+        was_lowered,
         escrow: escrow.map(|v1::EscrowRequest { id, is_held }| EscrowRequest { id, is_held }),
     }
 }

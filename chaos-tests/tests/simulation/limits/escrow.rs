@@ -272,3 +272,54 @@ async fn a_small_limit_is_exact_again_after_random_faults() {
         assert_eq!(at_once.into_iter().sum::<u64>(), 10);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn messages_grow_only_linearly_with_the_nodes_if_every_key_needs_a_recall() {
+    for size in [9, 27] {
+        let limit = u32::try_from(size).unwrap() + 1;
+        let fleet = LimitFleet::start(size, size, per_minute(limit), 1).await;
+        drop(NewClients::start(&fleet).await);
+        assert_eq!(holders(&fleet), size);
+        let (before, fleet) = (fleet.network.state().messages, &fleet);
+        let clients = async |node| {
+            sleep(MILLISECOND * u32::try_from(node).unwrap()).await;
+            for _ in 0..200 {
+                let client = new_client();
+                for _ in 0..4 {
+                    assert_eq!(request(fleet, node, client).await, 1);
+                }
+                sleep(MILLISECOND * 20).await;
+            }
+        };
+        join_all((1..=size).map(clients)).await;
+        // Without escrows, each of a node's 800 requests is one report. The rest are copies for the standby.
+        let messages = fleet.network.state().messages - before;
+        assert!(messages <= 1000 * size, "{size} nodes: {messages}");
+        assert_eq!(holders(fleet), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_does_not_use_its_escrow_for_a_key_that_it_has_evicted() {
+    let fleet = LimitFleet::start(3, 3, RateConfig { max_keys: 128, ..per_hour(2) }, 1).await;
+    let (mut clients, exhausted) = (NewClients::default(), Vec::from_iter((0..200).map(|_| new_client())));
+    for client in &exhausted {
+        request(&fleet, 3, *client).await;
+        request(&fleet, 3, *client).await;
+    }
+    clients.add(fleet.node(3));
+    sleep(SECOND * 5).await;
+    for client in exhausted {
+        assert_ne!(fleet.node(3).rate.allows(client).now_or_never(), Some(true));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_holds_no_escrow_if_two_round_trips_exceed_the_timeout() {
+    let mut fleet = LimitFleet::start(3, 3, per_hour(10), 1).await;
+    fleet.network.state().delays.insert(3, MILLISECOND * 2);
+    fleet.start_node(3);
+    sleep(SETTLE).await;
+    let _clients = NewClients::start(&fleet).await;
+    assert_eq!(holders(&fleet), 2);
+}

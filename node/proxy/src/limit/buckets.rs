@@ -63,12 +63,15 @@ pub(super) struct Table<T> {
     /// The sets of buckets in the rate limiter's set-associative hash table; their number is 0 or a power of two.
     sets: Vec<[Bucket<T>; WAYS]>,
     sets_max: usize,
+    /// When the last of the evicted rate limit buckets would have been fully replenished. Until then, a key that is not
+    /// in the table may have used tokens.
+    pub(super) evicted_until: u64,
 }
 
 impl<T: Copy + Default + PartialEq> Table<T> {
     /// Creates an empty table of rate limit buckets for `max_keys` keys, rounded up to a power of two.
     pub(super) fn new(max_keys: usize) -> Self {
-        Self { sets: Vec::new(), sets_max: max_keys.div_ceil(WAYS).next_power_of_two() }
+        Self { sets: Vec::new(), sets_max: max_keys.div_ceil(WAYS).next_power_of_two(), evicted_until: 0 }
     }
 
     /// Returns the rate limit bucket of a key, adding one if there is none, and whether that evicted a bucket that was
@@ -95,6 +98,7 @@ impl<T: Copy + Default + PartialEq> Table<T> {
             }
             // Evict the key that is closest to fully replenished, which loses the least state.
             let oldest = (0..WAYS).min_by_key(|&way| set[way].full_at).expect("WAYS is not zero");
+            self.evicted_until = self.evicted_until.max(set[oldest].full_at);
             break (at, oldest, true);
         };
         let bucket = &mut self.sets[at][way];
@@ -145,6 +149,11 @@ impl Buckets {
     /// Returns the number of keys that the table of rate limit buckets can hold.
     pub fn capacity(&self) -> usize {
         self.0.capacity()
+    }
+
+    /// Returns the number of rate limit buckets that the table has allocated so far.
+    pub fn allocated(&self) -> usize {
+        self.0.sets.len() * WAYS
     }
 
     /// Lets the table of rate limit buckets grow to `max_keys` keys, if its limit is lower.

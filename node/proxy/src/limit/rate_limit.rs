@@ -142,7 +142,7 @@ impl RateLimiter {
         let shard = |_| Mutex::new(Shard { table: Table::new(config.max_keys.div_ceil(SHARDS)), checked: 0 });
         let store = match config.scope {
             LimitScope::Fleet if shared.is_enabled() => {
-                Store::Shared(Arc::new(SharedBuckets::new(&id, quota, config.max_keys, shared)))
+                Store::Shared(Arc::new(SharedBuckets::new(&id, quota, config, shared)))
             }
             LimitScope::Fleet | LimitScope::Node => Store::Node(NodeBuckets {
                 quota,

@@ -65,6 +65,9 @@ pub struct SharedLimits {
     unanswered_since: AtomicU64,
     /// The fleet-wide rate limits with usage that this proxy has yet to report to the node that aggregates them.
     changed_rates: Mutex<Vec<Arc<SharedBuckets>>>,
+    /// The round-trip time to the node that aggregates fleet-wide limits, in nanoseconds: the minimum of recent
+    /// reports; `u64::MAX` before the first reply.
+    round_trip: AtomicU64,
     escrows: Escrows,
     leases: Leases,
     late_decisions: AtomicU64,
@@ -102,6 +105,7 @@ impl Default for SharedLimits {
             nodes: AtomicU32::new(1),
             unanswered_since: AtomicU64::new(u64::MAX),
             changed_rates: Mutex::default(),
+            round_trip: AtomicU64::new(u64::MAX),
             escrows: Escrows::default(),
             leases: Leases::default(),
             late_decisions: AtomicU64::new(0),
@@ -167,7 +171,7 @@ impl SharedLimits {
     }
 
     /// Stops using the escrow `id` (this proxy's reserved token of each bucket of a fleet-wide rate limit) for the
-    /// recalled keys. Returns their unreported requests, which no later report repeats; `None` if there are none.
+    /// recalled keys. Returns its unreported uses for them, which no later report repeats; `None` if there are none.
     pub fn recall(&self, id: u64, recall: &Recall) -> Option<RateReport> {
         self.escrows.get(id)?.recall(recall, self.nanos_at(Instant::now()))
     }
@@ -187,6 +191,19 @@ impl SharedLimits {
         self.wait.get().copied().unwrap_or_default()
     }
 
+    /// Updates the round-trip time to the aggregator. It falls at once and rises slowly, because large reports and busy
+    /// CPUs delay single replies.
+    fn record_round_trip(&self, sample: u64) {
+        let before = self.round_trip.load(Relaxed);
+        self.round_trip
+            .store(sample.min(before.saturating_add(sample.saturating_sub(before) / 256)), Relaxed);
+    }
+
+    /// Whether a request can wait for two round trips to the aggregator, which a recall from escrows takes.
+    fn has_time_for_recalls(&self) -> bool {
+        self.round_trip.load(Relaxed) <= nanos(self.wait()) / 5 * 2
+    }
+
     #[inline]
     fn nanos_at(&self, time: Instant) -> u64 {
         nanos(time.saturating_duration_since(self.epoch))
@@ -204,7 +221,8 @@ impl PendingReport {
     /// requests that are waiting for it.
     pub fn apply(mut self, reply: &Reply) {
         let now = self.shared.nanos_at(Instant::now());
-        self.shared.unanswered_since.store(u64::MAX, Relaxed);
+        let sent_at = self.shared.unanswered_since.swap(u64::MAX, Relaxed);
+        self.shared.record_round_trip(now.saturating_sub(sent_at));
         for (reported, reply) in self.rates.iter_mut().zip(&reply.rates) {
             reported.apply(reply, now);
         }

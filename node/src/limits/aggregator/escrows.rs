@@ -19,9 +19,12 @@ const RECALL_TIME_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of keys in one recall from an escrow. An escrow that would need a larger recall is not granted or not
 /// renewed, and its proxy waits for the aggregator's decision on every request.
 const RECALL_KEYS_MAX: usize = 8192;
-/// How long no escrow of a rate limit is granted after too many of its keys were near the limit. Finding those keys
-/// visits every bucket.
-const REFUSAL_TIME: Duration = Duration::from_secs(10);
+/// How long no escrow of a rate limit is granted after too many of its keys were near the limit, or after its recalls
+/// have cost more messages than its escrows have saved.
+const REFUSAL_TIME: Duration = Duration::from_secs(60);
+/// Number of recall messages per holder that a rate limit may send beyond the round trips that its escrows have saved.
+/// It also caps the savings that are carried forward.
+const CREDIT_PER_HOLDER: i64 = 32;
 
 /// Identifies one proxy's escrow: its lease on one token of each bucket of a fleet-wide rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,8 +56,11 @@ struct LimitEscrows {
     /// The time until which the most recently recalled key is recalled. It increases with every key, so that these
     /// times also serve as the sequence numbers that holders confirm.
     last_until: u64,
-    /// Until when no new escrow is granted, because too many keys were near the limit.
+    /// Until when no new escrow is granted.
     refused_until: u64,
+    /// The round trips that the escrows have saved, minus the messages that their recalls have cost. While it is
+    /// negative, no escrow is renewed. Without this, messages would grow with the keys times the holders.
+    credit: i64,
 }
 
 struct Holder {
@@ -113,6 +119,20 @@ impl Escrows {
         Some(Reservations { escrows, reporter, others, quota, timeout: nanos(timeout), now: nanos(now) })
     }
 
+    /// Credits the round trips that the escrow of the process `from` has saved according to a report, or frees the
+    /// escrow's tokens if the process no longer holds it.
+    pub(super) fn record_report(&mut self, from: Process, report: &RateReport) {
+        let (Some(id), Some(escrows)) = (HolderId::of(from, report), self.0.get_mut(&report.id)) else {
+            return;
+        };
+        if report.escrow.is_some_and(|request| !request.is_held) {
+            escrows.holders.remove(&id);
+        } else if escrows.credit >= 0 {
+            let saved = report.keys.iter().filter(|key| key.allowed > 0).count() as i64;
+            escrows.credit = (escrows.credit + saved).min(CREDIT_PER_HOLDER * escrows.holders.len() as i64);
+        }
+    }
+
     /// Grants or renews the escrow that a report requests, and returns the keys for which the proxy must not use it.
     /// Returns `None` if the report requests no escrow, or if it is refused.
     pub(super) fn grant(
@@ -125,6 +145,12 @@ impl Escrows {
         let (id, is_held) = (HolderId::of(from, report)?, report.escrow?.is_held);
         let (expires_at, now) = (nanos(now + ESCROW_LEASE + REPORT_GRACE), nanos(now));
         let escrows = self.0.entry(report.id).or_insert_with(LimitEscrows::new);
+        if escrows.credit < 0 {
+            if escrows.refused_until <= now {
+                escrows.refuse(report, "recalls cost more messages than escrows save", now);
+            }
+            return None;
+        }
         if let Some(holder) = escrows.holders.get_mut(&id).filter(|_| is_held) {
             if holder.is_stalled(nanos(ESCROW_LEASE), now) {
                 return None;
@@ -138,16 +164,17 @@ impl Escrows {
         if unreserved == 0 || now < escrows.refused_until {
             return None;
         }
-        let near_limit = rates.keys_using_more_than(report.id, unreserved, now);
+        let near_limit = rates.keys_using_more_than(report.id, unreserved, now)?;
         let keys: Vec<u64> =
             escrows.recalled.keys_in_debt_at(now).chain(near_limit).take(RECALL_KEYS_MAX + 1).collect();
         if keys.len() > RECALL_KEYS_MAX {
-            escrows.refused_until = now + nanos(REFUSAL_TIME);
+            escrows.refuse(report, "too many keys are near the limit", now);
             return None;
         }
         let confirmed_until = escrows.last_until;
         let holder = Holder { expires_at, confirmed_until, queued: Vec::new(), recall: RecallState::Idle };
         escrows.holders.insert(id, holder);
+        escrows.credit += CREDIT_PER_HOLDER;
         Some(Recall { keys, duration: recall_time(report.quota).max(confirmed_until.saturating_sub(now)) })
     }
 
@@ -163,6 +190,7 @@ impl Escrows {
             let until = escrows.last_until;
             for (id, holder) in escrows.holders.iter_mut().filter(|(_, holder)| holder.has_recall()) {
                 holder.recall = RecallState::InFlight { sent_at: now, until, next_sequence: None };
+                escrows.credit -= 1;
                 let keys = std::mem::take(&mut holder.queued);
                 let recall = Recall { keys, duration: until.saturating_sub(now) };
                 recalls.push((RecallId { holder: *id, until }, recall));
@@ -241,7 +269,13 @@ impl HolderId {
 impl LimitEscrows {
     fn new() -> Self {
         let recalled = Buckets::new(RECALLED_KEYS_MAX);
-        Self { holders: BTreeMap::new(), recalled, last_until: 0, refused_until: 0 }
+        Self { holders: BTreeMap::new(), recalled, last_until: 0, refused_until: 0, credit: 0 }
+    }
+
+    /// Grants no new escrow for [`REFUSAL_TIME`].
+    fn refuse(&mut self, report: &RateReport, reason: &str, now: u64) {
+        tracing::info!(app = %report.app, reason, "suspended the escrows of a fleet-wide rate limit");
+        self.refused_until = now + nanos(REFUSAL_TIME);
     }
 
     /// Queues the recall of a key for all holders, and returns the time until which it is recalled.

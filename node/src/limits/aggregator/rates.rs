@@ -18,6 +18,9 @@ const COPY_KEYS_MAX: usize = 8192;
 /// How long a rate limit's bucket table is kept after all its buckets are fully replenished, so that the table need not
 /// grow again each time the limit is used.
 const IDLE_TIME: u64 = 60_000 * NANOS_PER_MILLI;
+/// Maximum number of rate limit buckets (4 MiB) that are searched for keys near their limit before an escrow is granted.
+/// All reports wait during the search, so the escrow is refused if there are more.
+const SCANNED_BUCKETS_MAX: usize = 1 << 18;
 
 /// The token buckets of all fleet-wide rate limits, kept by the node that sums the usage of all nodes.
 #[derive(Default)]
@@ -84,7 +87,7 @@ impl Rates {
             };
             // The other side of a partition may have charged this debt, at its lowered rate.
             let reported = now + u64::from(key.min_debt_millis) * NANOS_PER_MILLI;
-            if reported > before.max(now + earlier_debt) + COPIED_DEBT_MIN {
+            if report.was_lowered && reported > before.max(now + earlier_debt) + COPIED_DEBT_MIN {
                 limit.reduced_until = limit.reduced_until.max(reported);
             }
             let charged = match key.allowed {
@@ -110,11 +113,32 @@ impl Rates {
         reply
     }
 
-    /// Returns the keys whose buckets of the rate limit `id` lack more than `tokens` tokens. Visits every bucket.
-    pub(super) fn keys_using_more_than(&self, id: u64, tokens: u64, now: u64) -> impl Iterator<Item = u64> {
-        self.limits.range((id, 0)..=(id, u64::MAX)).flat_map(move |(&(_, interval), limit)| {
-            limit.buckets.keys_in_debt_at(now.saturating_add(interval.saturating_mul(tokens)))
-        })
+    /// Returns the keys whose buckets of the rate limit `id` lack more than `tokens` tokens; `None` if finding them
+    /// would visit more than [`SCANNED_BUCKETS_MAX`] buckets.
+    pub(super) fn keys_using_more_than(
+        &self,
+        id: u64,
+        tokens: u64,
+        now: u64,
+    ) -> Option<impl Iterator<Item = u64>> {
+        let tables =
+            self.limits.range((id, 0)..=(id, u64::MAX)).filter_map(move |(&(_, interval), limit)| {
+                let threshold = now.saturating_add(interval.saturating_mul(tokens));
+                (limit.all_full_at > threshold).then_some((&limit.buckets, threshold))
+            });
+        let scanned: usize = tables.clone().map(|(buckets, _)| buckets.allocated()).sum();
+        (scanned <= SCANNED_BUCKETS_MAX)
+            .then(|| tables.flat_map(|(buckets, threshold)| buckets.keys_in_debt_at(threshold)))
+    }
+
+    /// Marks a rate limit as reduced, which suspends its bans, until the buckets in `reply` have refilled. Called when
+    /// the requests of `report` may have been charged twice.
+    pub(super) fn mark_overcharged(&mut self, report: &RateReport, reply: &mut RateReply, now: Duration) {
+        let debt = reply.keys.iter().map(|key| key.debt).max().unwrap_or(0);
+        if let Some(limit) = self.limits.get_mut(&(report.id, report.quota.interval)).filter(|_| debt > 0) {
+            limit.reduced_until = limit.reduced_until.max(nanos(now).saturating_add(debt));
+            reply.is_reduced = true;
+        }
     }
 
     /// Merges rate limit buckets copied from another node. For each key, it keeps the bucket that takes longer to be
@@ -256,6 +280,7 @@ mod tests {
             max_keys: 100,
             keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0, age_millis: 0 }; 20],
             escrow: None,
+            was_lowered: true,
         };
         let reply = rates.charge(
             &report,
@@ -272,7 +297,15 @@ mod tests {
         let mut rates = Rates::default();
         let keys = vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0, age_millis: 0 }; 4];
         let quota = Quota { interval: 10 * SECOND, burst: 120 * SECOND };
-        let report = RateReport { id: 1, app: "web".into(), quota, max_keys: 100, keys, escrow: None };
+        let report = RateReport {
+            id: 1,
+            app: "web".into(),
+            quota,
+            max_keys: 100,
+            keys,
+            escrow: None,
+            was_lowered: true,
+        };
         let mut is_reduced = |in_contact, second| {
             rates
                 .charge(
@@ -300,6 +333,7 @@ mod tests {
             max_keys: 100,
             keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis, age_millis: 0 }],
             escrow: None,
+            was_lowered: true,
         };
         let charge = |rates: &mut Rates, in_contact, debt, second| {
             rates
@@ -319,6 +353,10 @@ mod tests {
         assert!(charge(&mut by_copy, 3, 0, 29));
         assert!(!charge(&mut by_copy, 3, 0, 30));
         assert!(charge(&mut Rates::default(), 3, 30_000, 0), "reported by a node before the copy");
+        let evicted = RateReport { was_lowered: false, ..report(30_000) };
+        let share = Share { in_contact: 3, nodes: 3 };
+        let reply = Rates::default().charge(&evicted, share, false, Duration::ZERO, |_, _| true);
+        assert!(!reply.is_reduced, "a debt that the aggregator has only evicted");
     }
 
     #[test]
@@ -327,7 +365,15 @@ mod tests {
         // A request that was allowed before the bucket had refilled adds a whole interval.
         for (age_millis, debt_millis) in [(1500, 0), (300, 700), (300, 1700)] {
             let keys = vec![KeyReport { key: 7, allowed: 1, min_debt_millis: 0, age_millis }];
-            let report = RateReport { id: 1, app: "web".into(), quota, max_keys: 100, keys, escrow: None };
+            let report = RateReport {
+                id: 1,
+                app: "web".into(),
+                quota,
+                max_keys: 100,
+                keys,
+                escrow: None,
+                was_lowered: true,
+            };
             let share = Share { in_contact: 1, nodes: 1 };
             let reply = rates.charge(&report, share, false, Duration::from_secs(60), |_, _| true);
             assert_eq!(reply.keys[0].debt, debt_millis * NANOS_PER_MILLI);

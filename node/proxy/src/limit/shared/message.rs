@@ -24,6 +24,8 @@ pub struct RateReport {
     pub max_keys: u32,
     pub keys: Vec<KeyReport>,
     pub escrow: Option<EscrowRequest>,
+    /// Whether the proxy's cached buckets may have been charged at a lowered rate, while nodes were out of contact.
+    pub was_lowered: bool,
 }
 
 /// A proxy's request for an escrow: a lease on one token of each bucket of a fleet-wide rate limit, which the proxy may

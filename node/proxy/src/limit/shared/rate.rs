@@ -25,10 +25,13 @@ use super::{
     KeyReport, Quota, RECALLED_KEYS_MAX, REPORT_INTERVAL, RateReply, RateReport, Recall, SharedLimits,
     escrow::Escrow, hash_key,
 };
-use crate::limit::{
-    buckets::{Bucket, Table, nanos},
-    lock,
-    rate_limit::{Check, Decision, Key, RateLimitId, SHARDS, shard_index},
+use crate::{
+    config::RateConfig,
+    limit::{
+        buckets::{Bucket, Table, nanos},
+        lock,
+        rate_limit::{Check, Decision, Key, RateLimitId, SHARDS, shard_index},
+    },
 };
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
@@ -67,6 +70,11 @@ pub(crate) struct SharedBuckets {
     /// Whether the next usage report for this fleet-wide rate limit is scheduled at the normal interval, rather than at
     /// the longer interval that is used while clients are far below the limit.
     is_due: AtomicBool,
+    /// Until when this proxy's cached buckets may include charges at a lowered rate, in nanoseconds.
+    lowered_until: AtomicU64,
+    /// Whether the rate limit may use an escrow. It may not if it both sends `RateLimit` headers and bans clients: with
+    /// an escrow the headers can overstate the remaining requests, and a client that relies on them would be banned.
+    allows_escrow: bool,
     pub(super) escrow: Escrow,
     shards: Box<[Mutex<Shard>]>,
 }
@@ -109,6 +117,8 @@ pub(crate) struct PendingCheck {
     decision: oneshot::Receiver<Decision>,
     /// Whether the request has neither received its decision nor stopped waiting for it.
     is_waiting: bool,
+    /// Whether the request's key displaced another key that was still in use from the full table of cached buckets.
+    has_evicted: bool,
 }
 
 /// An in-flight usage report for one fleet-wide rate limit: the client keys that were sent to the aggregator (the node
@@ -125,9 +135,10 @@ impl SharedBuckets {
     pub(in crate::limit) fn new(
         id: &RateLimitId,
         quota: Quota,
-        max_keys: usize,
+        config: &RateConfig,
         shared: &Arc<SharedLimits>,
     ) -> Self {
+        let max_keys = config.max_keys;
         let shard = |_| {
             Mutex::new(Shard {
                 table: Table::new(max_keys.div_ceil(SHARDS)),
@@ -150,6 +161,8 @@ impl SharedBuckets {
             is_reduced: AtomicBool::new(false),
             is_changed: AtomicBool::new(false),
             is_due: AtomicBool::new(false),
+            lowered_until: AtomicU64::new(0),
+            allows_escrow: !config.sends_headers || config.ban_for.is_zero(),
             escrow: shared.escrows.create(),
             shards: (0..SHARDS).map(shard).collect(),
         }
@@ -161,6 +174,7 @@ impl SharedBuckets {
         let mut guard = lock(&self.shards[shard_index(key)]);
         let shard = &mut *guard;
         shard.checked += 1;
+        let evicted_until = shard.table.evicted_until;
         let (bucket, has_evicted) = shard.table.bucket(key, now);
         let full_at = match quota.check(bucket.full_at, now) {
             Ok(full_at) => full_at,
@@ -189,7 +203,9 @@ impl SharedBuckets {
         if let Err(wait) = quota.check(quota.charge(bucket.full_at, undecided, now), now) {
             return Check::Decided(Decision { debt: Err(wait), quota, has_evicted });
         }
-        if undecided == 0 && bucket.full_at <= now && bucket.extra == Uncharged::default() {
+        // After an eviction, a bucket that looks full may be one that this proxy has forgotten.
+        let is_full = bucket.full_at <= now && bucket.extra == Uncharged::default() && evicted_until <= now;
+        if undecided == 0 && is_full {
             shard.escrow_demand += 1;
             if self.escrow.is_held(now)
                 && shard.recalled.get_mut(key).is_none_or(|recall| recall.full_at <= now)
@@ -212,7 +228,13 @@ impl SharedBuckets {
         drop(guard);
         self.mark_changed();
         self.shared.urgent.notify_one();
-        Check::Pending(PendingCheck { buckets: Arc::clone(self), key, decision, is_waiting: true })
+        Check::Pending(PendingCheck {
+            buckets: Arc::clone(self),
+            key,
+            decision,
+            is_waiting: true,
+            has_evicted,
+        })
     }
 
     /// Checks a request against a fleet-wide rate limit using only the locally cached token bucket, because the node
@@ -271,26 +293,30 @@ impl SharedBuckets {
             self.mark_changed();
             self.shared.urgent.notify_one();
         }
-        let escrow = self.escrow.request(demand, now);
+        let escrow = self
+            .escrow
+            .request(demand, now)
+            .filter(|_| self.allows_escrow && self.shared.has_time_for_recalls());
         if let Some(request) = escrow {
             self.shared.escrows.register(request.id, self);
         }
-        let report = RateReport { escrow, ..self.report_of(keys)? };
+        let report = RateReport { escrow, ..self.report_of(keys, now)? };
         Some((report, ReportedRate { buckets: Arc::clone(self), keys: reported, created_at: now }))
     }
 
-    /// Stops using the escrow for the recalled keys, and returns their unreported requests; `None` if there are none.
+    /// Stops using the escrow for the recalled keys, and returns its unreported uses for them; `None` if there are none.
     pub(super) fn recall(&self, recall: &Recall, now: u64) -> Option<RateReport> {
         let quota = self.current_quota();
         let keys = recall.keys.iter().filter_map(|&key| {
             let mut shard = lock(&self.shards[shard_index(key)]);
             self.mark_recalled(&mut shard, key, recall.duration, now);
             let bucket = shard.table.get_mut(key).filter(|bucket| bucket.extra.unreported > 0)?;
-            let report = bucket.report(key, bucket.extra.unreported, quota, now);
-            bucket.extra.unreported = 0;
+            // A response to a recall is not repeated if it is lost, so it takes only the token from the escrow.
+            let report = bucket.report(key, 1, quota, now);
+            bucket.extra.unreported -= 1;
             Some(report)
         });
-        self.report_of(keys.collect())
+        self.report_of(keys.collect(), now)
     }
 
     /// Stops using the escrow for a key of `shard` for `duration` nanoseconds.
@@ -303,7 +329,7 @@ impl SharedBuckets {
     }
 
     /// Returns a usage report of this rate limit for `keys`, without a request for an escrow; `None` if they are empty.
-    fn report_of(&self, keys: Vec<KeyReport>) -> Option<RateReport> {
+    fn report_of(&self, keys: Vec<KeyReport>, now: u64) -> Option<RateReport> {
         let (id, quota, max_keys) = (self.id, self.quota, self.max_keys);
         (!keys.is_empty()).then(|| RateReport {
             id,
@@ -312,6 +338,7 @@ impl SharedBuckets {
             max_keys,
             keys,
             escrow: None,
+            was_lowered: now < self.lowered_until.load(Relaxed),
         })
     }
 
@@ -421,7 +448,7 @@ impl PendingCheck {
     pub(crate) async fn decide(mut self, start: Instant) -> Decision {
         if let Ok(Ok(decision)) = timeout_at(start + self.buckets.shared.wait(), &mut self.decision).await {
             self.is_waiting = false;
-            return decision;
+            return Decision { has_evicted: self.has_evicted, ..decision };
         }
         let decision = self.stop_waiting();
         decision.unwrap_or_else(|| {
@@ -461,6 +488,10 @@ impl ReportedRate {
         buckets.interval.store(quota.interval, Relaxed);
         buckets.is_reduced.store(reply.is_reduced, Relaxed);
         buckets.nodes.store(reply.share.nodes, Relaxed);
+        if reply.share.in_contact < reply.share.nodes {
+            let debt = reply.keys.iter().map(|key| key.debt).fold(quota.burst, u64::max);
+            buckets.lowered_until.fetch_max(now.saturating_add(debt), Relaxed);
+        }
         match &reply.escrow {
             Some(recall) => {
                 recall.keys.iter().for_each(|key| {
