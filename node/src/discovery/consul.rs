@@ -328,6 +328,9 @@ mod tests {
         assert_eq!(read_cas(directory.path()).unwrap(), b"ca\nca");
     }
 
+    /// The end of an expected request target, and the headers and body of the mock Consul agent's response.
+    type Exchange<'a> = (&'a str, &'a str, &'a str);
+
     fn watcher(server: &MockServer, query: &str) -> ConsulWatcher {
         let settings = ConsulSection { address: Some(server.url()), ..ConsulSection::default() };
         ConsulWatcher::new(&Arc::new(ConsulAgent::new(settings)), query, Transport::Tcp).unwrap()
@@ -335,11 +338,7 @@ mod tests {
 
     /// Returns the watcher's next result as text, while the server responds to each expected request target with the
     /// given headers and body.
-    async fn next(
-        watcher: &mut ConsulWatcher,
-        server: &MockServer,
-        exchanges: &[(&str, &str, &str)],
-    ) -> String {
+    async fn next(watcher: &mut ConsulWatcher, server: &MockServer, exchanges: &[Exchange<'_>]) -> String {
         let respond = async {
             for (target, headers, body) in exchanges {
                 server.respond(target, &format!("200 OK\r\n{headers}\r\n\r\n{body}")).await;
@@ -364,7 +363,7 @@ mod tests {
         let (stale, leader) = ("/v1/health/service/web?tag=a%20b&stale", "/v1/health/service/web?tag=a%20b");
         let (no_leader, zero) = ("X-Consul-Index: 9\r\nX-Consul-KnownLeader: false", "X-Consul-Index: 0");
         let filtered = "X-Consul-Index: 9\r\nX-Consul-Results-Filtered-By-ACLs: true";
-        let cases: [(&[(&str, &str, &str)], &str); 8] = [
+        let cases: [(&[Exchange<'_>], &str); 8] = [
             (&[(stale, no_leader, "[]"), (leader, INDEX_7, "[]")], "no matching instance"),
             (&[("&stale&wait=5s&index=7", INDEX_7, INSTANCE)], "10.0.0.1:80"),
             (
