@@ -33,7 +33,7 @@ use map::{Entry, Key, Map, Now, VersionVector};
 pub(crate) const BANS_MAX: usize = 200_000;
 /// Maximum number of replicated entries for client bans, paused apps and apps in maintenance, including expired and
 /// removed ones; see [`Map::truncate`].
-const ENTRIES_MAX: usize = 400_000;
+const ENTRIES_MAX: usize = 500_000;
 pub(crate) const BAN_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// This node's copy of the cluster's client bans, paused apps and apps in maintenance. It lives as long as the process.

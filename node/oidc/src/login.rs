@@ -9,7 +9,7 @@ use crate::{
     cookie::{LOGIN_SECONDS, LoginCookie},
     provider::{Authorization, ProviderError},
     seal::random_token,
-    session::Session,
+    session::{Session, Validity},
 };
 
 /// A browser that has no session this many seconds after a login did not store the cookie, and would loop.
@@ -37,6 +37,9 @@ struct LoginState {
     /// Whether this login replaces one that failed. It is then not restarted again.
     #[prost(bool, tag = "6")]
     is_retry: bool,
+    /// The id of the session that the browser had when the login started; empty if it had none.
+    #[prost(string, tag = "7")]
+    replaces: String,
 }
 
 impl RelyingParty {
@@ -70,8 +73,10 @@ impl RelyingParty {
             return self.failure_page(request, 400, text, &request.local_path(""));
         };
         let back = Response::redirect(format!("{}{}", request.origin, state.return_path));
-        // A reload or the back button. The provider would revoke the tokens if it saw the code again (RFC 6749 §4.1.2).
-        if self.session_of(request).is_some_and(|session| session.id == state.nonce) {
+        // A reload, the back button, or another tab has signed in meanwhile. The provider would revoke the tokens if it saw
+        // a code again (RFC 6749 §4.1.2).
+        let current = self.live_session_id(request);
+        if current.as_ref().is_some_and(|id| *id != state.replaces) {
             return back;
         }
         if let Err((status, text)) = self.check_authorization_response(request) {
@@ -86,6 +91,9 @@ impl RelyingParty {
         match self.create_session(request, &state).await {
             Ok(session_cookies) => {
                 (self.on_event)(Event::Login);
+                if let Some(replaced) = current {
+                    let _logged = self.revoke(["session", &replaced], u64::MAX).await;
+                }
                 let login = LoginCookie { binding: state.binding, completed_at: request.now };
                 back.with_cookies(session_cookies).with_cookies([cookies.set_login(&login)])
             }
@@ -100,6 +108,12 @@ impl RelyingParty {
                 self.failure_page(request, 502, PROVIDER_FAILED, &state.return_path)
             }
         }
+    }
+
+    /// Returns the id of the request's session, unless that has expired or was logged out.
+    fn live_session_id(&self, request: &Request<'_>) -> Option<String> {
+        let session = self.session_of(request).filter(|session| !self.is_logged_out(session))?;
+        (session.validity(&self.settings, request.now) != Validity::Expired).then_some(session.id)
     }
 
     /// Checks that the provider has sent a code. The error is the status and the text for the user.
@@ -147,7 +161,8 @@ impl RelyingParty {
         let binding = cookies.login().map_or_else(random_token, |login| login.binding);
         let cookie = cookies.set_login(&LoginCookie { binding: binding.clone(), completed_at: 0 });
         let (nonce, pkce_verifier) = (random_token(), random_token());
-        let state = LoginState { nonce, pkce_verifier, binding, started_at: request.now, ..state };
+        let replaces = self.session_of(request).map(|session| session.id).unwrap_or_default();
+        let state = LoginState { nonce, pkce_verifier, binding, replaces, started_at: request.now, ..state };
         let sealed = self.sealer(&state_purpose(request)).seal(&state);
         let url =
             async { self.provider.authorization_url(self.authorization(request, &state)?, sealed).await };

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Maximum length of an ID token that is sent as `id_token_hint`, in bytes. Servers commonly limit URLs to 8 KiB.
-const HINT_BYTES_MAX: usize = 4_096;
+const HINT_BYTES_MAX: usize = 7_000;
 /// How long a logout is remembered after its sessions have expired, in case the nodes' clocks differ.
 const CLOCK_MARGIN: Duration = Duration::from_secs(300);
 
@@ -30,14 +30,16 @@ impl RelyingParty {
 
     /// Ends the session of a request on all nodes, and sends the browser to the provider's logout page.
     pub(crate) async fn log_out(&self, request: &Request<'_>) -> Response {
-        if request.header("sec-fetch-site") == Some("cross-site") || request.is_prefetch() {
+        let is_embedded =
+            request.header("sec-fetch-dest").is_some_and(|kind| !matches!(kind, "document" | "empty"));
+        if request.header("sec-fetch-site") == Some("cross-site") || request.is_prefetch() || is_embedded {
             let link = ("Sign out", &*self.path_of(Endpoint::Logout, request));
             return Response::page(200, "Sign out", "Do you want to sign out of this site?", link);
         }
         let session = self.session_of(request);
         if let Some(session) = session.as_ref().filter(|session| !self.is_logged_out(session)) {
             // The browser's own cookie is deleted even if this fails.
-            let _logged = self.revoke(["session", &session.id], u64::MAX).await;
+            self.count_logout(&self.revoke(["session", &session.id], u64::MAX).await);
         }
         let after = self
             .settings
@@ -64,10 +66,10 @@ impl RelyingParty {
             Ok((LoggedOut::Subject(id), issued_at)) => self.revoke(["sub", &id], issued_at).await,
             Err(error) => {
                 debug!(app = self.settings.realm, error, "rejected an OIDC logout token");
-                (self.on_event)(Event::LogoutFailed);
                 Err(error)
             }
         };
+        self.count_logout(&result);
         match result {
             Ok(()) => Response::empty(200),
             // Back-Channel Logout 1.0 §2.8 requires 400 for every failure.
@@ -81,15 +83,18 @@ impl RelyingParty {
     }
 
     /// Records the logout of the sessions with the given kind of id and id, which began at or before `issued_until`.
-    async fn revoke(&self, kind_and_id: [&str; 2], issued_until: u64) -> Result<(), String> {
+    pub(crate) async fn revoke(&self, kind_and_id: [&str; 2], issued_until: u64) -> Result<(), String> {
         let (key, lifetime) =
             (Digest::of(&self.settings, &kind_and_id), self.settings.session_lifetime + CLOCK_MARGIN);
         let result = self.store.revoke(Revocation { key, issued_until, lifetime }).await;
-        (self.on_event)(if result.is_ok() { Event::Logout } else { Event::LogoutFailed });
         result.map_err(|error| {
             warn!(app = self.settings.realm, %error, "failed to record an OIDC logout");
             error.to_string()
         })
+    }
+
+    fn count_logout(&self, result: &Result<(), String>) {
+        (self.on_event)(if result.is_ok() { Event::Logout } else { Event::LogoutFailed });
     }
 
     /// Returns the URL of the provider's logout page, which then sends the browser to `after`; `None` if it has none.

@@ -10,24 +10,23 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use futures_util::future::BoxFuture;
-use http::{StatusCode, header};
+use http::header;
 use openidconnect::{
-    AsyncHttpClient, AuthType, AuthorizationCode, ClaimsVerificationError, ClientId, ClientSecret, CsrfToken,
-    EndpointMaybeSet, EndpointNotSet, EndpointSet, HttpRequest, HttpResponse, IssuerUrl, Nonce,
-    OAuth2TokenResponse as _, PkceCodeChallenge, PkceCodeVerifier, ProviderMetadataWithLogout, RedirectUrl,
-    RefreshToken, RequestTokenError, Scope, TokenResponse as _,
+    AuthType, AuthorizationCode, ClaimsVerificationError, ClientId, ClientSecret, ConfigurationError,
+    CsrfToken, EndpointMaybeSet, EndpointNotSet, EndpointSet, IssuerUrl, Nonce, OAuth2TokenResponse as _,
+    PkceCodeChallenge, PkceCodeVerifier, ProviderMetadataWithLogout, RedirectUrl, RefreshToken,
+    RequestTokenError, Scope, TokenResponse as _,
     core::{
-        CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreErrorResponseType, CoreIdToken,
-        CoreRequestTokenError, CoreTokenResponse,
+        CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreIdToken, CoreRequestTokenError,
+        CoreTokenResponse,
     },
 };
 use serde_json::Value;
 use tokio::{
-    sync::{Mutex, Semaphore, watch},
-    time::{Instant, timeout},
+    sync::{Mutex, watch},
+    time::Instant,
 };
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::{
     HttpClient, Settings,
@@ -35,11 +34,10 @@ use crate::{
 };
 
 pub(crate) mod logout_token;
+mod transport;
 
-/// Timeout of one HTTP call to the OpenID provider, including the wait for a free slot.
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of concurrent HTTP calls from one client to its OpenID provider. Further calls wait.
-const CALLS_MAX: usize = 64;
+use transport::{CallError, Transport};
+
 /// How long the provider's discovery document and signing keys are used before they are fetched again.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
 /// Minimum time between two discoveries, however many tokens have an unknown signing key.
@@ -60,18 +58,20 @@ type Client = CoreClient<
     EndpointMaybeSet,
 >;
 
+type TokenResult = Result<CoreTokenResponse, CoreRequestTokenError<CallError>>;
+
 /// One client's connection to its OpenID provider, with the cached results of discovery.
 pub(crate) struct Provider {
     settings: Arc<Settings>,
-    http: HttpClient,
-    calls: Semaphore,
-    /// Whether the last HTTP call to the provider got no response, or a server error.
-    is_failing: AtomicBool,
+    pub(crate) transport: Transport,
+    /// Whether the provider has accepted the client secret in the request body after rejecting it in `Authorization`.
+    /// Discovery lists the methods that the provider supports, but not the one that is registered for this client.
+    needs_secret_in_body: AtomicBool,
     /// The result of the last successful discovery, and its time.
     metadata: watch::Sender<Option<(Arc<Metadata>, Instant)>>,
     /// When the last discovery ended, successfully or not. The lock is held during a discovery.
     last_discovery: Mutex<Option<Instant>>,
-    /// When a failed token refresh was last logged.
+    /// When a failed token refresh or UserInfo call was last logged.
     last_logged: Mutex<Option<Instant>>,
 }
 
@@ -96,29 +96,25 @@ pub(crate) enum ProviderError {
     Unavailable(String),
 }
 
-/// The message of an HTTP call to the OpenID provider that got no response.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct CallError(String);
+/// What a client presents to the token endpoint in exchange for tokens.
+enum Grant<'a> {
+    Code(String, &'a Authorization<'a>),
+    RefreshToken(RefreshToken),
+}
 
 impl Provider {
     pub(crate) fn new(settings: Arc<Settings>, http: HttpClient) -> Provider {
         Provider {
             settings,
-            http,
-            calls: Semaphore::new(CALLS_MAX),
-            is_failing: AtomicBool::new(false),
+            transport: Transport::new(http),
+            needs_secret_in_body: AtomicBool::new(false),
             metadata: watch::Sender::default(),
             last_discovery: Mutex::default(),
             last_logged: Mutex::default(),
         }
     }
 
-    pub(crate) fn is_failing(&self) -> bool {
-        self.is_failing.load(Ordering::Relaxed)
-    }
-
-    /// Whether a failed token refresh may be logged now. During an outage, the refresh of every session fails.
+    /// Whether a failed token refresh or UserInfo call may be logged now. During an outage, the refresh of every session fails.
     pub(crate) fn may_log_failure(&self) -> bool {
         let Ok(mut last) = self.last_logged.try_lock() else { return false };
         let is_due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
@@ -159,25 +155,21 @@ impl Provider {
     /// Exchanges an authorization code for tokens, verifies the ID token, and fetches the user's claims.
     pub(crate) async fn exchange_code(
         &self,
-        Authorization { redirect_uri, nonce, pkce_verifier }: Authorization<'_>,
+        authorization: Authorization<'_>,
         code: String,
         client_secret: &str,
         now: u64,
     ) -> Result<Tokens, ProviderError> {
         let metadata = self.metadata().await?;
-        let client = self.client(&metadata, client_secret);
-        let request = client.exchange_code(AuthorizationCode::new(code)).map_err(unavailable)?;
-        let request = request
-            .set_redirect_uri(Cow::Owned(redirect_uri))
-            .set_pkce_verifier(PkceCodeVerifier::new(pkce_verifier.to_owned()));
-        let response = request.request_async(self).await.map_err(token_error)?;
+        let response =
+            self.request_tokens(&metadata, client_secret, &Grant::Code(code, &authorization)).await?;
         let id_token = response.id_token().ok_or(ProviderError::InvalidToken("there is none".to_owned()))?;
         let (subject, token_nonce) = self.verify(id_token, &metadata, client_secret, now).await?;
-        if token_nonce.as_deref() != Some(nonce) {
+        if token_nonce.as_deref() != Some(authorization.nonce) {
             return Err(ProviderError::InvalidToken("its nonce is not that of the login".to_owned()));
         }
         let userinfo = self.userinfo(&metadata, response.access_token().secret(), &subject).await?;
-        Ok(tokens(&response, Some(userinfo)))
+        Ok(tokens(&response, userinfo))
     }
 
     /// Exchanges the refresh token of the user `subject` for new tokens. Once the provider has replied, the old refresh
@@ -190,10 +182,8 @@ impl Provider {
         now: u64,
     ) -> Result<Tokens, ProviderError> {
         let metadata = self.metadata().await?;
-        let (client, refresh_token) =
-            (self.client(&metadata, client_secret), RefreshToken::new(refresh_token));
-        let request = client.exchange_refresh_token(&refresh_token).map_err(unavailable)?;
-        let response = request.request_async(self).await.map_err(token_error)?;
+        let grant = Grant::RefreshToken(RefreshToken::new(refresh_token));
+        let response = self.request_tokens(&metadata, client_secret, &grant).await?;
         let mut tokens = tokens(&response, None);
         if let Some(id_token) = response.id_token() {
             match self.verify(id_token, &metadata, client_secret, now).await {
@@ -204,8 +194,59 @@ impl Provider {
                 Err(error) => return Err(error),
             }
         }
-        tokens.userinfo = self.userinfo(&metadata, &tokens.access_token, subject).await.ok();
+        tokens.userinfo = self.userinfo(&metadata, &tokens.access_token, subject).await.ok().flatten();
         Ok(tokens)
+    }
+
+    /// Calls the token endpoint with the client secret in `Authorization`, or in the body if the provider requires that.
+    async fn request_tokens(
+        &self,
+        metadata: &Metadata,
+        client_secret: &str,
+        grant: &Grant<'_>,
+    ) -> Result<CoreTokenResponse, ProviderError> {
+        let methods = metadata.token_endpoint_auth_methods_supported().map_or(&[][..], Vec::as_slice);
+        let supports_body = methods.contains(&CoreClientAuthMethod::ClientSecretPost);
+        let needs_body = self.needs_secret_in_body.load(Ordering::Relaxed)
+            || supports_body && !methods.contains(&CoreClientAuthMethod::ClientSecretBasic);
+        let client = |auth_type| self.client(metadata, client_secret).set_auth_type(auth_type);
+        let [first, second] = match needs_body {
+            true => [AuthType::RequestBody, AuthType::BasicAuth],
+            false => [AuthType::BasicAuth, AuthType::RequestBody],
+        };
+        let mut result = self.send_grant(client(first), grant).await;
+        if supports_body && error_code(&result) == Some("invalid_client") {
+            result = self.send_grant(client(second), grant).await;
+            if result.is_ok() {
+                self.needs_secret_in_body.store(!needs_body, Ordering::Relaxed);
+            }
+        }
+        let is_rejected = error_code(&result).is_some_and(|code| grant.is_rejected_by(code));
+        result.map_err(|error| match is_rejected {
+            true => ProviderError::InvalidGrant(describe(&error)),
+            false => ProviderError::Unavailable(format!("token endpoint: {}", describe(&error))),
+        })
+    }
+
+    async fn send_grant(&self, client: Client, grant: &Grant<'_>) -> TokenResult {
+        let no_endpoint = |error: ConfigurationError| RequestTokenError::Other(error.to_string());
+        match grant {
+            Grant::Code(code, Authorization { redirect_uri, pkce_verifier, nonce: _ }) => {
+                let request =
+                    client.exchange_code(AuthorizationCode::new(code.clone())).map_err(no_endpoint)?;
+                let request = request
+                    .set_redirect_uri(Cow::Borrowed(redirect_uri))
+                    .set_pkce_verifier(PkceCodeVerifier::new((*pkce_verifier).to_owned()));
+                request.request_async(&self.transport).await
+            }
+            Grant::RefreshToken(token) => {
+                client
+                    .exchange_refresh_token(token)
+                    .map_err(no_endpoint)?
+                    .request_async(&self.transport)
+                    .await
+            }
+        }
     }
 
     /// Fetches the discovery document and the signing keys, unless that was just tried. Returns the last known ones if it
@@ -215,7 +256,7 @@ impl Provider {
         let Settings { realm, issuer, .. } = &*self.settings;
         if last.is_none_or(|last| last.elapsed() >= DISCOVERY_INTERVAL_MIN) {
             let url = IssuerUrl::new(issuer.clone()).map_err(unavailable)?;
-            match Metadata::discover_async(url, self).await {
+            match Metadata::discover_async(url, &self.transport).await {
                 Ok(metadata) => drop(self.metadata.send_replace(Some((Arc::new(metadata), Instant::now())))),
                 Err(error) => warn!(app = realm, issuer, error = describe(&error), "OIDC discovery failed"),
             }
@@ -250,7 +291,8 @@ impl Provider {
             result => result,
         };
         let claims = claims.map_err(|error| match error {
-            ClaimsVerificationError::SignatureVerification(_) if self.is_failing() => unavailable(error),
+            // The published keys may lag behind a key rotation.
+            ClaimsVerificationError::SignatureVerification(_) => unavailable(error),
             error => ProviderError::InvalidToken(describe(&error)),
         })?;
         let is_for_this_client = match claims.authorized_party() {
@@ -263,73 +305,60 @@ impl Provider {
         }
     }
 
-    /// Fetches a user's claims from the UserInfo endpoint. They are empty if the provider refuses the access token, as
-    /// some do when it was issued for another API.
+    /// Fetches a user's claims from the UserInfo endpoint. Returns `None` if the response is unusable, as when the
+    /// access token was issued for another API.
     async fn userinfo(
         &self,
         metadata: &Metadata,
         token: &str,
         subject: &str,
-    ) -> Result<Claims, ProviderError> {
+    ) -> Result<Option<Claims>, ProviderError> {
         let Some(url) = metadata.userinfo_endpoint().filter(|_| self.settings.uses_userinfo) else {
-            return Ok(Claims::new());
+            return Ok(Some(Claims::new()));
         };
         let request = http::Request::get(url.url().as_str())
             .header(header::ACCEPT, "application/json")
             .header(header::AUTHORIZATION, format!("Bearer {token}"));
         let response =
-            self.call(request.body(Vec::new()).map_err(unavailable)?).await.map_err(unavailable)?;
+            self.transport.send(request.body(Vec::new()).map_err(unavailable)?).await.map_err(unavailable)?;
         let status = response.status();
         match serde_json::from_slice::<Claims>(response.body()) {
-            _ if is_outage(status) => Err(ProviderError::Unavailable(format!("UserInfo returned {status}"))),
             // OpenID Connect Core §5.3.2.
             Ok(claims)
                 if status.is_success() && claims.get("sub").and_then(Value::as_str) == Some(subject) =>
             {
-                Ok(claims)
+                Ok(Some(claims))
             }
             Ok(_) | Err(_) => {
-                debug!(app = self.settings.realm, %status, "ignored an unusable OIDC UserInfo response");
-                Ok(Claims::new())
+                if self.may_log_failure() {
+                    warn!(app = self.settings.realm, %status, "ignored an unusable OIDC UserInfo response");
+                }
+                Ok(None)
             }
         }
     }
 
     fn client(&self, metadata: &Metadata, client_secret: &str) -> Client {
-        let methods = metadata.token_endpoint_auth_methods_supported().map_or(&[][..], Vec::as_slice);
-        let only_post = methods.contains(&CoreClientAuthMethod::ClientSecretPost)
-            && !methods.contains(&CoreClientAuthMethod::ClientSecretBasic);
         let (id, secret) = (self.settings.client_id.clone(), client_secret.to_owned());
         CoreClient::from_provider_metadata(
             metadata.clone(),
             ClientId::new(id),
             Some(ClientSecret::new(secret)),
         )
-        .set_auth_type(if only_post { AuthType::RequestBody } else { AuthType::BasicAuth })
     }
 }
 
-impl<'c> AsyncHttpClient<'c> for Provider {
-    type Error = CallError;
-    type Future = BoxFuture<'c, Result<HttpResponse, CallError>>;
-
-    fn call(&'c self, request: HttpRequest) -> Self::Future {
-        Box::pin(async move {
-            let call = async {
-                let _slot = self.calls.acquire().await;
-                (self.http)(request).await
-            };
-            let result = timeout(CALL_TIMEOUT, call).await;
-            let result = result.unwrap_or_else(|_| Err(format!("no response within {CALL_TIMEOUT:?}")));
-            let is_failing = result.as_ref().map_or(true, |response| is_outage(response.status()));
-            self.is_failing.store(is_failing, Ordering::Relaxed);
-            result.map_err(CallError)
-        })
+impl Grant<'_> {
+    /// Whether an OAuth error code means that the provider will never accept this grant. For a revoked refresh token, not
+    /// all providers send `invalid_grant`: Dex sends `invalid_request`.
+    fn is_rejected_by(&self, code: &str) -> bool {
+        match self {
+            Grant::Code(..) => code == "invalid_grant",
+            Grant::RefreshToken(_) => {
+                !["invalid_client", "server_error", "temporarily_unavailable", "slow_down"].contains(&code)
+            }
+        }
     }
-}
-
-fn is_outage(status: StatusCode) -> bool {
-    status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
 }
 
 fn tokens(response: &CoreTokenResponse, userinfo: Option<Claims>) -> Tokens {
@@ -342,14 +371,11 @@ fn tokens(response: &CoreTokenResponse, userinfo: Option<Claims>) -> Tokens {
     }
 }
 
-fn token_error(error: CoreRequestTokenError<CallError>) -> ProviderError {
-    match error {
-        RequestTokenError::ServerResponse(response)
-            if *response.error() == CoreErrorResponseType::InvalidGrant =>
-        {
-            ProviderError::InvalidGrant(response.to_string())
-        }
-        error => ProviderError::Unavailable(format!("token endpoint: {}", describe(&error))),
+/// Returns the OAuth error code of a token response (RFC 6749 §5.2), if it has one.
+fn error_code(result: &TokenResult) -> Option<&str> {
+    match result {
+        Err(RequestTokenError::ServerResponse(response)) => Some(response.error().as_ref()),
+        Ok(_) | Err(_) => None,
     }
 }
 
@@ -361,4 +387,23 @@ fn unavailable(error: impl Error) -> ProviderError {
 fn describe(error: &dyn Error) -> String {
     let chain = std::iter::successors(Some(error), |&error| error.source());
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_the_client_or_the_server_keep_a_refresh_token_alive() {
+        let grant = Grant::RefreshToken(RefreshToken::new(String::new()));
+        for (code, is_rejected) in [
+            ("invalid_grant", true),
+            ("invalid_request", true),
+            ("interaction_required", true),
+            ("invalid_client", false),
+            ("temporarily_unavailable", false),
+        ] {
+            assert_eq!(grant.is_rejected_by(code), is_rejected, "{code}");
+        }
+    }
 }

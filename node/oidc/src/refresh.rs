@@ -50,15 +50,23 @@ impl RelyingParty {
                 Claim::Finished(outcome) => return outcome,
                 Claim::Busy(since) => since,
                 Claim::Granted => {
-                    let (this, session) = (Arc::clone(self), session.clone());
-                    let task = async move { this.store.refresh_once(key, this.refresh(session, now)).await };
-                    self.tasks.spawn_on(task, &self.runtime);
+                    self.tasks
+                        .spawn_on(Arc::clone(self).run_refresh(key, session.clone(), now), &self.runtime);
                     Instant::now()
                 }
             };
-            if self.provider.is_failing() || timeout_at(started + WAIT, finished).await.is_err() {
+            if self.provider.transport.is_failing() || timeout_at(started + WAIT, finished).await.is_err() {
                 return RefreshOutcome::Unavailable;
             }
+        }
+    }
+
+    /// Refreshes a session unless another node does. A session that the provider rejects is recorded like a logout, so
+    /// that its cookie does not work again during a later outage of the provider.
+    async fn run_refresh(self: Arc<Self>, key: Digest, session: Session, now: u64) {
+        let id = session.id.clone();
+        if self.store.refresh_once(key, self.refresh(session, now)).await == Some(RefreshOutcome::Rejected) {
+            let _logged = self.revoke(["session", &id], u64::MAX).await;
         }
     }
 

@@ -14,7 +14,7 @@ use crate::Digest;
 
 /// How long the holder of a refresh lease may take before another caller gets the lease. It exceeds the timeouts of all
 /// provider calls of one refresh together.
-pub(crate) const LEASE: Duration = Duration::from_secs(40);
+pub(crate) const LEASE: Duration = Duration::from_secs(50);
 /// How long the outcome of a refresh is kept for requests that still carry the session's previous cookie.
 const RETENTION: Duration = Duration::from_secs(3_600);
 /// How long a session is not refreshed again after the provider was unavailable.

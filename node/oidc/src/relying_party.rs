@@ -71,6 +71,12 @@ impl User {
     pub fn expires_at(&self, settings: &Settings) -> u64 {
         self.session.expires_at(settings)
     }
+
+    /// Returns the time from which a request refreshes the user's tokens and claims, in seconds since the Unix epoch;
+    /// `None` if the session has no refresh token.
+    pub fn refresh_at(&self) -> Option<u64> {
+        self.session.next_refresh()
+    }
 }
 
 impl RelyingParty {
@@ -78,7 +84,7 @@ impl RelyingParty {
     /// sessions do not depend on the discovery.
     pub fn start(settings: Settings, environment: Environment) -> Arc<RelyingParty> {
         let Environment { secrets, http, store, tasks, runtime, on_event } = environment;
-        let cookie_id = format!("{:08x}", Digest::of(&settings, &["cookie", &settings.path]).0 >> 96);
+        let cookie_id = format!("{:08x}", Digest::of(&settings, &["cookie", &settings.path]).0 & 0xffff_ffff);
         let settings = Arc::new(settings);
         let provider = Provider::new(Arc::clone(&settings), http);
         let party =

@@ -17,6 +17,8 @@ const PROTOCOL_CLAIMS: [&str; 11] =
     ["iss", "sub", "aud", "exp", "iat", "nonce", "sid", "azp", "acr", "amr", "auth_time"];
 /// The longest time before their expiry at which tokens are refreshed, so that they do not expire during a request.
 const REFRESH_MARGIN_MAX_SECONDS: u64 = 30;
+/// The longest time between two refreshes of a session, so that changed claims apply even with long-lived tokens.
+const REFRESH_INTERVAL_MAX_SECONDS: u64 = 3_600;
 
 /// A signed-in user's session. Times are in seconds since the Unix epoch.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -66,7 +68,7 @@ pub(crate) struct Tokens {
     pub(crate) refresh_token: Option<String>,
     /// The lifetime of the access token, if the provider states it.
     pub(crate) expires_in: Option<Duration>,
-    /// The claims from the UserInfo endpoint; `None` if it was unavailable.
+    /// The claims from the UserInfo endpoint; `None` if it gave no usable response.
     pub(crate) userinfo: Option<Claims>,
 }
 
@@ -101,6 +103,11 @@ impl Session {
         self.created_at.saturating_add(self.lifetime.min(settings.session_lifetime.as_secs()))
     }
 
+    /// Returns when the session's tokens are due to be refreshed; `None` if it has no refresh token.
+    pub(crate) fn next_refresh(&self) -> Option<u64> {
+        self.refresh_token.as_ref().map(|_| self.refresh_at)
+    }
+
     pub(crate) fn validity(&self, settings: &Settings, now: u64) -> Validity {
         let is_due = now >= self.refresh_at || settings.keeps_access_token && self.access_token.is_none();
         match (is_due, &self.refresh_token) {
@@ -130,11 +137,18 @@ impl Session {
 
     fn store_tokens(&mut self, tokens: Tokens, settings: &Settings, now: u64) {
         let Tokens { id_token, access_token, refresh_token, expires_in, userinfo } = tokens;
+        let is_renewed = id_token.is_some();
         if let Some(token) = id_token {
             self.id_token = token.split('.').map(decode_part).collect();
         }
         let claims = self.id_token_claims();
-        if let Some(mut userinfo) = userinfo {
+        // Earlier UserInfo claims are kept, but must not override those of a newer ID token.
+        let earlier = || {
+            let mut earlier: Claims = serde_json::from_slice(&self.userinfo).ok().filter(|_| is_renewed)?;
+            earlier.retain(|name, _| !claims.contains_key(name));
+            Some(earlier)
+        };
+        if let Some(mut userinfo) = userinfo.or_else(earlier) {
             userinfo
                 .retain(|name, value| !PROTOCOL_CLAIMS.contains(&&**name) && claims.get(name) != Some(value));
             self.userinfo = Value::Object(userinfo).to_string().into_bytes();
@@ -144,6 +158,8 @@ impl Session {
         let of_id_token = || seconds(&claims, "exp")?.checked_sub(seconds(&claims, "iat")?);
         let stated = expires_in.map(|lifetime| lifetime.as_secs()).filter(|seconds| *seconds > 0);
         let lifetime = stated.or_else(of_id_token).unwrap_or(0).max(1);
+        let lifetime =
+            lifetime.min(if self.refresh_token.is_some() { REFRESH_INTERVAL_MAX_SECONDS } else { u64::MAX });
         self.refresh_at = now.saturating_add(lifetime - (lifetime / 10).min(REFRESH_MARGIN_MAX_SECONDS));
     }
 }
@@ -216,6 +232,19 @@ mod tests {
             (&json!("ann"), &json!(["staff"]))
         );
         assert_eq!(Some(session.id_token()), tokens(None).id_token);
+    }
+
+    #[test]
+    fn a_new_id_token_overrides_earlier_userinfo_and_long_lived_tokens_are_refreshed_hourly() {
+        let session = Session::new(String::new(), tokens(Some("r")), &settings(), 0);
+        let (id_token, expires_in) =
+            (Some(id_token(&json!({ "groups": [] }))), Some(Duration::from_secs(86_400)));
+        let refreshed = session.refreshed(
+            Tokens { id_token, expires_in, userinfo: None, ..tokens(None) },
+            &settings(),
+            0,
+        );
+        assert_eq!((&refreshed.claims()["groups"], refreshed.refresh_at), (&json!([]), 3_570));
     }
 
     #[test]

@@ -16,11 +16,17 @@ use tokio::{
 
 use crate::{
     Settings,
-    refresh_table::{Claim, LEASE, RefreshOutcome, RefreshTable},
+    refresh_table::{Claim, RefreshOutcome, RefreshTable},
 };
 
-/// Maximum number of logouts that a process remembers before it refuses to record more of its own.
-const REVOCATIONS_MAX: usize = 100_000;
+/// Number of recorded logouts from which a process refuses further ones of realms that exceed their reserve.
+const REVOCATIONS_SOFT_MAX: usize = 100_000;
+/// Number of logouts that each realm can record even if other realms have used up the shared limit.
+const REVOCATIONS_RESERVE: usize = 2_000;
+/// Number of recorded logouts from which a process refuses further ones of all realms.
+const REVOCATIONS_MAX: usize = 200_000;
+/// How long the cluster may take to grant the lease of a token refresh, or to replicate a logout.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of requests that wait for the cluster. Beyond it, refreshes are postponed and logouts fail.
 const QUEUE_MAX: usize = 1_024;
 
@@ -66,12 +72,13 @@ struct Revocations {
     /// For each key of revoked sessions, the latest issue time that is revoked, and when the record may be deleted.
     by_key: HashMap<Digest, (u64, Instant)>,
     by_expiry: BTreeSet<(Instant, Digest)>,
+    count_by_realm: HashMap<u128, usize>,
 }
 
 /// Why a logout could not be recorded on all nodes.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RevokeError {
-    #[error("the limit of {REVOCATIONS_MAX} recorded logouts is reached")]
+    #[error("too many logouts are recorded")]
     Full,
     #[error("this process is shutting down or overloaded, and cannot notify the other nodes")]
     NotReplicated,
@@ -80,12 +87,29 @@ pub(crate) enum RevokeError {
 impl Digest {
     /// Hashes `parts` together with the identity of a client, so that no client can affect the sessions of another.
     pub(crate) fn of(settings: &Settings, parts: &[&str]) -> Digest {
-        let mut context = digest::Context::new(&digest::SHA256);
-        for part in [&*settings.realm, &settings.issuer, &settings.client_id].iter().chain(parts) {
-            context.update(&(part.len() as u64).to_be_bytes());
-            context.update(part.as_bytes());
-        }
-        Digest(u128::from_be_bytes(*context.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes")))
+        let hash = |parts: &[&str]| {
+            let mut context = digest::Context::new(&digest::SHA256);
+            for part in std::iter::once(&&*settings.realm).chain(parts) {
+                context.update(&(part.len() as u64).to_be_bytes());
+                context.update(part.as_bytes());
+            }
+            u128::from_be_bytes(*context.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+        };
+        let of_client = hash(&[&[&*settings.issuer, &*settings.client_id], parts].concat());
+        Digest((hash(&[]) << 96) | (of_client >> 32))
+    }
+
+    /// Returns the 32 bits that are the same in all digests of one realm.
+    fn realm(self) -> u128 {
+        self.0 >> 96
+    }
+}
+
+impl Revocations {
+    fn is_full_for(&self, key: Digest) -> bool {
+        let has_reserve =
+            self.count_by_realm.get(&key.realm()).is_none_or(|count| *count < REVOCATIONS_RESERVE);
+        self.by_key.len() >= if has_reserve { REVOCATIONS_MAX } else { REVOCATIONS_SOFT_MAX }
     }
 }
 
@@ -100,16 +124,20 @@ impl SessionStore {
     /// Applies logouts to this process only, such as those that another node has recorded.
     pub fn apply(&self, revocations: impl IntoIterator<Item = Revocation>) {
         let now = Instant::now();
-        let Revocations { by_key, by_expiry } =
+        let Revocations { by_key, by_expiry, count_by_realm } =
             &mut *self.revocations.write().unwrap_or_else(PoisonError::into_inner);
         while let Some(&(expires, key)) = by_expiry.first()
             && expires <= now
         {
             by_expiry.pop_first();
             by_key.remove(&key);
+            count_by_realm.entry(key.realm()).and_modify(|count| *count -= 1);
         }
         for Revocation { key, issued_until, lifetime } in revocations {
-            let entry = by_key.entry(key).or_insert((0, now));
+            let entry = by_key.entry(key).or_insert_with(|| {
+                *count_by_realm.entry(key.realm()).or_default() += 1;
+                (0, now)
+            });
             by_expiry.remove(&(entry.1, key));
             *entry = (entry.0.max(issued_until), entry.1.max(now + lifetime));
             by_expiry.insert((entry.1, key));
@@ -131,7 +159,7 @@ impl SessionStore {
             match all.by_key.get(&revocation.key) {
                 // A replayed logout token must not replace the record of a later one.
                 Some((until, _)) => revocation.issued_until = revocation.issued_until.max(*until),
-                None if all.by_key.len() >= REVOCATIONS_MAX => return Err(RevokeError::Full),
+                None if all.is_full_for(revocation.key) => return Err(RevokeError::Full),
                 None => {}
             }
         }
@@ -144,8 +172,13 @@ impl SessionStore {
         self.refreshes().claim(key, Instant::now())
     }
 
-    /// Runs `refresh` unless another node does, and publishes the outcome. The caller must hold the local lease.
-    pub(crate) async fn refresh_once(&self, key: Digest, refresh: impl Future<Output = RefreshOutcome>) {
+    /// Runs `refresh` unless another node does, and publishes the outcome. Returns it if this process has made the
+    /// refresh. The caller must hold the local lease.
+    pub(crate) async fn refresh_once(
+        &self,
+        key: Digest,
+        refresh: impl Future<Output = RefreshOutcome>,
+    ) -> Option<RefreshOutcome> {
         let elsewhere = self.call(|reply| ClusterRequest::Claim { key, reply }).await;
         let (outcome, is_own) = match elsewhere {
             Some(Some(outcome)) => (outcome, false),
@@ -155,9 +188,9 @@ impl SessionStore {
         };
         self.refreshes().publish(key, outcome.clone(), Instant::now());
         self.refresh_finished.notify_waiters();
-        if is_own {
-            self.call(|done| ClusterRequest::Publish { key, outcome, done }).await;
-        }
+        let outcome = is_own.then_some(outcome)?;
+        self.call(|done| ClusterRequest::Publish { key, outcome: outcome.clone(), done }).await;
+        Some(outcome)
     }
 
     /// Sends a request to the cluster and returns its reply; `None` if there is none in time. Without a cluster, the
@@ -169,7 +202,7 @@ impl SessionStore {
         let Some(cluster) = self.cluster.get() else { return Some(T::default()) };
         let (reply, receiver) = oneshot::channel();
         cluster.try_send(request(reply)).ok()?;
-        timeout(LEASE / 4, receiver).await.ok()?.ok()
+        timeout(CLUSTER_TIMEOUT, receiver).await.ok()?.ok()
     }
 
     fn refreshes(&self) -> MutexGuard<'_, RefreshTable> {
@@ -196,19 +229,23 @@ mod tests {
     }
 
     #[test]
-    fn a_full_store_refuses_new_logouts_until_old_ones_expire() {
+    fn a_realm_that_fills_the_store_does_not_block_the_logouts_of_others() {
         let store = SessionStore::default();
-        store.apply((1..REVOCATIONS_MAX as u128).map(|key| revocation(key, 1)));
+        store.apply((1..REVOCATIONS_SOFT_MAX as u128).map(|key| revocation(key, 1)));
         store.apply([Revocation { lifetime: Duration::ZERO, ..revocation(0, 1) }]);
         let revoke = |key| store.revoke(revocation(key, 2)).now_or_never().unwrap();
-        assert_eq!([revoke(u128::MAX), revoke(0), revoke(1)], [Ok(()), Err(RevokeError::Full), Ok(())]);
+        assert_eq!([revoke(1 << 90), revoke(0), revoke(1)], [Ok(()), Err(RevokeError::Full), Ok(())]);
+        assert_eq!(revoke(1 << 96), Ok(()));
     }
 
     #[test]
     fn a_process_that_has_left_its_cluster_uses_no_refresh_token() {
         let store = SessionStore::default();
         drop(store.join_cluster());
-        store.refresh_once(Digest(1), async { RefreshOutcome::Rejected }).now_or_never().unwrap();
+        assert_eq!(
+            store.refresh_once(Digest(1), async { RefreshOutcome::Rejected }).now_or_never(),
+            Some(None)
+        );
         assert_eq!(store.claim_locally(Digest(1)), Claim::Finished(RefreshOutcome::Unavailable));
         assert_eq!(store.revoke(revocation(1, 1)).now_or_never(), Some(Err(RevokeError::NotReplicated)));
     }

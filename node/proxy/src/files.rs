@@ -92,6 +92,11 @@ impl MemoryDirectory {
         self.path.join(name)
     }
 
+    /// Returns the content of a file in the in-memory directory; `None` if there is no such file.
+    pub fn read(&self, name: &str) -> Option<Vec<u8>> {
+        content(&self.path.join(name))
+    }
+
     pub fn remove(&self, name: &str) {
         self.change(|files| drop(files.remove(OsStr::new(name))));
     }

@@ -85,6 +85,10 @@ fn check_claims(claims: &Claims, settings: &Settings, now: u64) -> Result<(Logge
     if seconds(claims, "exp").is_some_and(|expires| expires.saturating_add(LEEWAY_SECONDS) <= now) {
         return Err("the token has expired");
     }
+    // Such a token would also end sessions that begin later.
+    if seconds(claims, "iat").is_some_and(|issued| issued > now + LEEWAY_SECONDS) {
+        return Err("`iat` is in the future");
+    }
     let logged_out =
         text("sid").map(LoggedOut::ProviderSession).or_else(|| text("sub").map(LoggedOut::Subject));
     Ok((logged_out.ok_or("`sid` and `sub` are missing")?, seconds(claims, "iat").ok_or("`iat` is missing")?))
@@ -112,6 +116,7 @@ mod tests {
             ("events", json!([LOGOUT_EVENT]), Err("the token is not a logout token")),
             ("nonce", json!("n"), Err("the token is not a logout token")),
             ("exp", json!(940), Err("the token has expired")),
+            ("iat", json!(1_061), Err("`iat` is in the future")),
             ("iat", json!(null), Err("`iat` is missing")),
         ] {
             let mut claims = json!({ "iss": "https://id.example", "aud": "client", "iat": 900, "exp": 1_000,

@@ -71,7 +71,7 @@ pub(super) async fn require_session<C: Downstream>(
                 let mut user =
                     authenticate(connection, exchange, head, logins, &logins.clients[index]).await?;
                 policy_state.get_or_insert_default().session_cookies.0.append(&mut user.set_cookies);
-                let claims = Claims::of_payload(user.claims.take());
+                let claims = Claims::of_login(user.claims.take());
                 current.insert((index, user, claims))
             }
         };
