@@ -521,7 +521,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "cross-origin request refused",
         "The request was sent by a web page other than this node's dashboard, according to its `Origin` or \
          `Sec-Fetch-Site` header. Nodes reject cross-origin requests, because another website could otherwise act \
-         with the permissions of its visitors (CSRF).",
+         with the permissions of its visitors (CSRF). A single sign-on session is accepted only from the page at \
+         `external_url` in `[admin.oidc]`.",
     ),
     explanation(
         "E0704",
@@ -542,6 +543,19 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "E0706",
         "too many streams are open",
         "A node serves at most 256 concurrent event streams over HTTP. Close some, or use another node.",
+    ),
+    explanation(
+        "E0707",
+        "the user has no role",
+        "The user has signed in with OpenID Connect, but `roles` in `[admin.oidc]` of node.toml names none of the \
+         user's groups, or the first entry that does names a team that does not exist. If the provider sends no groups \
+         at all, check `scopes` and `groups_claim`. Sign in again to get the current groups.",
+    ),
+    explanation(
+        "E0708",
+        "single sign-on is unavailable",
+        "The dashboard's single sign-on needs a secured (mTLS) cluster, a node that has finished starting, and the \
+         `client_secret` of `[admin.oidc]`: a readable file, or a secret that no team owns. Tokens still work.",
     ),
     explanation(
         "W0701",

@@ -19,6 +19,7 @@ pub(crate) mod check;
 mod discovery;
 pub(crate) mod log_filter;
 mod metrics;
+pub(crate) mod oidc;
 mod otlp;
 mod paths;
 mod regions;
@@ -27,6 +28,7 @@ pub use crate::host::http_client::{Remote, Roots};
 pub use discovery::{ConsulSection, KubernetesSection};
 use log_filter::log_filter;
 pub use metrics::MetricsSection;
+pub use oidc::{ClientSecretSource, OidcConfig, OidcSection, RoleMapping};
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
 pub use regions::{OtherRegion, RegionSection};
 
@@ -93,6 +95,8 @@ pub struct AdminSection {
     /// Name of a certificate stored in the cluster, as shown by `flotilla cert list`. If set, the admin port uses it to
     /// serve HTTPS in addition to HTTP.
     pub certificate: Option<String>,
+    /// Single sign-on for the dashboard, with OpenID Connect.
+    pub oidc: Option<OidcSection>,
 }
 
 /// The `[join]` section of the node config: how the node finds its cluster.
@@ -269,6 +273,8 @@ pub struct Config {
     pub admin_public: bool,
     /// Name of the stored certificate with which the admin port serves TLS.
     pub admin_certificate: Option<String>,
+    /// The settings of the dashboard's single sign-on; `None` = users sign in with tokens only.
+    pub admin_oidc: Option<OidcConfig>,
     pub join: Vec<String>,
     pub join_token_file: Option<PathBuf>,
     pub traffic_address: Option<IpAddr>,
@@ -399,6 +405,7 @@ impl ConfigFile {
             admin_listen,
             admin_public: self.admin.public,
             admin_certificate: self.admin.certificate,
+            admin_oidc: self.admin.oidc.map(|oidc| oidc.resolve(problems)),
             join: self.join.addresses.iter().map(|address| with_default_port(address)).collect(),
             join_token_file: self.join.token_file,
             traffic_address: self.traffic.address,

@@ -23,6 +23,7 @@ pub(crate) mod connection_origin;
 mod credentials;
 pub(crate) mod identity;
 mod members;
+pub(crate) mod oidc_users;
 mod peer_cred;
 pub(crate) mod preauth_limits;
 mod processes;

@@ -12,8 +12,9 @@ use flotilla_chaos_tests::{
 };
 use serde_json::{Value, json};
 
-mod browser;
+pub(crate) mod browser;
 mod pages;
+mod sso;
 
 use browser::Browser;
 

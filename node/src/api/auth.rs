@@ -6,6 +6,7 @@ mod audit;
 mod audit_queue;
 mod authz;
 mod http;
+pub(crate) mod oidc;
 
 pub(crate) use accept::incoming;
 pub(crate) use audit::{append as append_denial, audit_denial};

@@ -12,13 +12,14 @@ use axum::{
     Json, Router,
     body::Body,
     extract::{ConnectInfo, Request, State as AxumState, connect_info::Connected},
+    middleware,
     response::{IntoResponse as _, Response},
     routing::{any, get},
     serve::IncomingStream,
 };
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use http::{HeaderMap, Uri, header, request::Parts};
+use http::{HeaderMap, header, request::Parts};
 use prost_reflect::{DynamicMessage, prost::Message as _};
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
@@ -36,7 +37,7 @@ use self::{
 use crate::{
     api::{
         admin::AdminListener,
-        auth::{AuthenticatedCaller, AuthzLayer, HttpAuthRequest},
+        auth::{AuthenticatedCaller, AuthzLayer, HttpAuthRequest, oidc::OidcLogin},
         context::NodeContext,
         grpc::{self, APPLY_BYTES_MAX},
     },
@@ -53,6 +54,7 @@ mod problem;
 mod regions;
 mod routes;
 mod sse;
+mod sso;
 
 /// Maximum number of concurrent event streams. Each has a connection to the leader, and every change is sent to all of
 /// them.
@@ -68,6 +70,8 @@ pub(crate) struct HttpApi {
     authz: AuthzLayer,
     services: Services,
     streams: Arc<Semaphore>,
+    /// The OpenID Connect client for single sign-on; `None` unless `[admin.oidc]` is configured.
+    login: Option<Arc<OidcLogin>>,
     /// A cancellation token that ends the HTTP API's server-sent event streams when the node stops.
     stop: CancellationToken,
 }
@@ -89,13 +93,16 @@ impl Connected<IncomingStream<'_, AdminListener>> for ConnectionAddrs {
 pub(crate) fn router(shared: &NodeContext, stop: CancellationToken) -> Router {
     let authz = AuthzLayer { shared: shared.clone() };
     let services = authz.layer(grpc::api_routes(shared));
-    let api = HttpApi { authz, services, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stop };
+    let login = shared.config.admin_oidc.clone().map(|config| OidcLogin::start(config, shared.clone()));
+    let api = HttpApi { authz, services, streams: Arc::new(Semaphore::new(STREAMS_MAX)), login, stop };
     Router::new()
-        .route("/v1/openapi.json", get(async || Json(&*OPENAPI_DOCUMENT)))
         .route("/v1/me", get(me))
         .route("/v1/regions", get(regions))
         .route("/v1/watch", get(watch))
         .route("/v1/{*rest}", any(handle_request))
+        .route_layer(middleware::from_fn_with_state(api.clone(), sso::attach_session))
+        .route("/v1/openapi.json", get(async || Json(&*OPENAPI_DOCUMENT)))
+        .merge(sso::router())
         .with_state(api)
         .merge(dashboard::router())
 }
@@ -106,13 +113,16 @@ static OPENAPI_DOCUMENT: LazyLock<Value> = LazyLock::new(openapi::document);
 async fn me(
     AxumState(api): AxumState<HttpApi>,
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
-    headers: HeaderMap,
+    parts: Parts,
 ) -> Result<Json<Value>, Problem> {
-    let AuthenticatedCaller(principal, _) = api.authenticate(addrs, &headers).await?;
+    let AuthenticatedCaller(principal, access) = api.authenticate(addrs, &parts).await?;
     let role = principal.caller.role().map_or_else(|| "none".to_owned(), |role| role.to_string());
     let mut me = json!({ "who": principal.to_string(), "role": role });
     if let Caller::User { team: Some(team), .. } = &principal.caller {
         me["team"] = json!(team);
+    }
+    if access.session().is_some() {
+        me["ssoUser"] = json!(principal.caller.to_string());
     }
     Ok(Json(me))
 }
@@ -121,9 +131,9 @@ async fn me(
 async fn regions(
     AxumState(api): AxumState<HttpApi>,
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
-    headers: HeaderMap,
+    parts: Parts,
 ) -> Result<Json<Value>, Problem> {
-    let caller = api.authenticate(addrs, &headers).await?;
+    let caller = api.authenticate(addrs, &parts).await?;
     api.authz.authorize_http(&caller, find("GET", "/v1/apps")?.method)?;
     // This request holds outbound connections, so it counts against the stream limit.
     let _permit = api.streams.try_acquire().map_err(|_| Problem::too_many_streams())?;
@@ -135,12 +145,11 @@ async fn regions(
 async fn watch(
     AxumState(api): AxumState<HttpApi>,
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
-    uri: Uri,
-    headers: HeaderMap,
+    parts: Parts,
 ) -> Result<Response, Problem> {
-    let caller = api.authenticate(addrs, &headers).await?;
+    let caller = api.authenticate(addrs, &parts).await?;
     let mut subscriptions = Vec::new();
-    for (name, of) in query_pairs(uri.query().unwrap_or_default()) {
+    for (name, of) in query_pairs(parts.uri.query().unwrap_or_default()) {
         let target = of.split('#').next().unwrap_or_default();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let matched = find("GET", path)?;
@@ -158,7 +167,7 @@ async fn watch(
         set_parameters(&mut message, &matched, query)?;
         subscriptions.push((of, Subscription { matched, message }));
     }
-    api.multiplexed_stream(subscriptions, &caller, &headers)
+    api.multiplexed_stream(subscriptions, &caller, &parts.headers)
 }
 
 async fn handle_request(
@@ -168,7 +177,7 @@ async fn handle_request(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let matched = find(parts.method.as_str(), parts.uri.path())?;
-    let caller = api.authenticate(addrs, &parts.headers).await?;
+    let caller = api.authenticate(addrs, &parts).await?;
     api.authz.authorize_http(&caller, matched.method)?;
     if matched.route.http_method.has_body() && !csrf::is_json(&parts.headers) {
         return Err(Problem::not_json());
@@ -242,17 +251,19 @@ impl HttpApi {
     async fn authenticate(
         &self,
         addrs: ConnectionAddrs,
-        headers: &HeaderMap,
+        parts: &Parts,
     ) -> Result<AuthenticatedCaller, Problem> {
-        let (token, is_direct) = match csrf::classify(headers) {
+        let external_origin = self.login.as_ref().map(|login| login.config.origin.as_str());
+        let (token, is_direct) = match csrf::classify(&parts.headers, external_origin) {
             RequestSource::CrossOrigin => return Err(Problem::cross_origin()),
             RequestSource::Token(token) => (Some(token), false),
             RequestSource::Direct => (None, true),
             RequestSource::Indirect => (None, false),
         };
         let ConnectionAddrs { local, remote, origin } = addrs;
-        let visit = HttpAuthRequest { local, remote, origin: &origin, token, is_direct };
-        Ok(self.authz.authenticate_http(&visit).await?)
+        let session = parts.extensions.get();
+        let request = HttpAuthRequest { local, remote, origin: &origin, token, session, is_direct };
+        Ok(self.authz.authenticate_http(&request).await?)
     }
 
     async fn call(

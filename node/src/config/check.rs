@@ -15,7 +15,7 @@ use flotilla_spec::{Diagnostic, decode_text};
 use nix::unistd::{AccessFlags, access};
 
 use crate::{
-    config::{Config, ConfigFile, Problems},
+    config::{ClientSecretSource, Config, ConfigFile, OidcConfig, Problems},
     host::token_file,
 };
 
@@ -71,6 +71,9 @@ pub fn check(path: &Path) -> CheckReport {
         {
             report.problems.push(format!("{setting} = {file:?}: {error}"));
         }
+    }
+    if let Some(oidc) = &config.admin_oidc {
+        check_oidc(oidc, &mut report);
     }
     let mut dirs = Vec::new();
     dirs.extend(has_certificates.then_some(("[certificates] directory", &config.certificates)));
@@ -169,6 +172,28 @@ fn check_data_dir(config: &Config, report: &mut CheckReport) -> bool {
         report.notes.push("a running node uses this data directory; its ports were not checked".to_owned());
     }
     is_running
+}
+
+/// Checks that the files of the dashboard's single sign-on are readable, and notes URLs without TLS.
+fn check_oidc(oidc: &OidcConfig, report: &mut CheckReport) {
+    let secret = match &oidc.client_secret {
+        ClientSecretSource::File(path) => Some(path).filter(|path| path.is_absolute()),
+        ClientSecretSource::Cluster(_) => None,
+    };
+    for (setting, file) in [("client_secret", secret), ("ca", oidc.ca.as_ref())] {
+        if let Some(file) = file
+            && let Err(error) = fs::read(file)
+        {
+            report.problems.push(format!("[admin.oidc] {setting} = {file:?}: {error}"));
+        }
+    }
+    for (setting, url) in [("external_url", &oidc.origin), ("issuer", &oidc.issuer)] {
+        if url.starts_with("http:") {
+            report
+                .notes
+                .push(format!("[admin.oidc] {setting} is not https: credentials are sent in clear text"));
+        }
+    }
 }
 
 fn check_addresses(config: &Config, is_running: bool, problems: &mut Vec<String>) {

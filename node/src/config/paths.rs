@@ -40,6 +40,7 @@ impl ConfigFile {
             programs.push(&mut nginx.program);
             paths.extend([&mut nginx.config, &mut nginx.upstreams, &mut nginx.pid]);
         }
+        paths.extend(self.admin.oidc.as_mut().map(|oidc| &mut oidc.ca));
         paths.extend(self.regions.values_mut().flat_map(|region| [&mut region.token_file, &mut region.ca]));
         // A program name without a slash is looked up in `PATH`.
         let programs = programs.into_iter().flatten().filter(|program| program.components().count() > 1);

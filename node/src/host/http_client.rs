@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
-use flotilla_proxy::upstream::one_shot;
+use flotilla_proxy::{Mark, upstream::one_shot};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
 use http_body_util::Full;
 use hyper::body::Body;
@@ -77,11 +77,16 @@ impl Remote {
 
     /// Opens a connection to the remote HTTP server. `protocol` is the ALPN protocol to offer over TLS.
     pub(crate) async fn connect(&self, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
-        let stream = flotilla_proxy::upstream::connect(&self.host, self.port).await?;
-        stream.set_nodelay(true)?;
         // Mark as peer traffic: the address comes only from the node's settings, and may be another region's node on
         // this machine.
-        flotilla_proxy::Mark::Peer.set(&stream);
+        self.connect_with_mark(Mark::Peer, protocol).await
+    }
+
+    /// Opens a connection to the remote HTTP server, whose `mark` decides which rights a node on this machine gives it.
+    pub(crate) async fn connect_with_mark(&self, mark: Mark, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
+        let stream = flotilla_proxy::upstream::connect(&self.host, self.port).await?;
+        stream.set_nodelay(true)?;
+        mark.set(&stream);
         let Some(roots) = self.tls.clone() else { return Ok(Either::Left(stream)) };
         let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
         let mut tls =

@@ -86,6 +86,18 @@ impl DecryptedSecrets {
         self.lock().secrets.files.path().to_owned()
     }
 
+    /// Whether this node has loaded the keys and secrets of a secured cluster. Until then, its cookie key differs from
+    /// that of the other nodes.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.lock().source.is_some()
+    }
+
+    /// Returns the decrypted content of one of the cluster's secrets; `None` if there is no such secret.
+    pub(crate) fn read(&self, name: &str) -> Option<Vec<u8>> {
+        let Directory { files, sources } = &self.lock().secrets;
+        sources.get(name).and_then(|_| files.read(name))
+    }
+
     /// Makes the secrets and certificates of the cluster available to the data plane. This is called before the node
     /// applies the cluster state to its proxy. A file that cannot be decrypted keeps its previous content and does not
     /// affect the others.

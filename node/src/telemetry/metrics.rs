@@ -224,6 +224,11 @@ pub(crate) fn record_admin_request(method: Method, code: Code) {
     counter!("flotilla_admin_requests_total", "method" => method, "code" => format!("{code:?}")).increment(1);
 }
 
+/// Counts a login, a token refresh or a logout of the dashboard's single sign-on.
+pub(crate) fn record_dashboard_oidc_event(event: &'static str) {
+    counter!("flotilla_admin_oidc_events_total", "event" => event).increment(1);
+}
+
 /// Counts a client that is streaming this node's access log, until dropped.
 pub(crate) struct TapSessionGuard(());
 

@@ -235,7 +235,9 @@ fn the_page_of_node_settings_has_every_setting() {
         let fields = if is_section { known(&text) } else { vec![name.clone()] };
         for field in fields {
             assert!(
-                page.contains(&format!("`{field}`")) || page.contains(&format!("`[{field}.NAME]`")),
+                [format!("`{field}`"), format!("`[{field}.NAME]`"), format!("`[{name}.{field}]`")]
+                    .iter()
+                    .any(|form| page.contains(form)),
                 "deploy/nodes/reference.toml lacks {name}.{field}"
             );
             settings += 1;

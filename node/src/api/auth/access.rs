@@ -5,6 +5,7 @@
 
 use std::{
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -17,7 +18,7 @@ use hyper::body::{Body as HttpBody, Frame};
 use tonic::{Code, Status, body::Body};
 
 use crate::{
-    api::auth::AuthzLayer,
+    api::auth::{AuthzLayer, oidc::OidcSession},
     error::status,
     security::{
         caller::{AuthError, Caller, Clocks, ConnectionInfo},
@@ -43,7 +44,9 @@ pub(crate) enum Credential {
     Connection(ConnectionInfo, Caller),
     /// The id of the bearer token with which an API call was authorized.
     Token(String),
-    /// No credential: the HTTP request has no bearer token.
+    /// The OpenID Connect session in the cookies of an HTTP API request.
+    Session(Arc<OidcSession>),
+    /// No credential: the HTTP request has neither a bearer token nor a session.
     None { is_secured: bool },
 }
 
@@ -52,6 +55,8 @@ pub(crate) enum Credential {
 enum EndReason {
     Revoked,
     PermissionsChanged,
+    /// The OpenID Connect session with which the stream was opened has expired or was logged out.
+    SessionEnded,
     /// The server ends the gRPC stream so that the client reopens it and is authorized again.
     Reauthenticate,
 }
@@ -75,6 +80,14 @@ impl Access {
         Self { credential, user }
     }
 
+    /// Returns the OpenID Connect session with which an API call was authorized, if any.
+    pub(crate) fn session(&self) -> Option<&OidcSession> {
+        match &self.credential {
+            Credential::Session(session) => Some(session),
+            Credential::Connection(..) | Credential::Token(_) | Credential::None { .. } => None,
+        }
+    }
+
     /// Checks whether a caller's authorization has expired or been revoked. `identify` authenticates a connection
     /// against the current cluster state. Performs no I/O.
     fn check(
@@ -91,6 +104,8 @@ impl Access {
         match &self.credential {
             Credential::None { is_secured: was_secured } if *was_secured == is_secured => Ok(()),
             Credential::None { .. } => Err(EndReason::Reauthenticate),
+            Credential::Session(session) if session.is_active(fleet, now.wall.0 / 1000) => Ok(()),
+            Credential::Session(_) => Err(EndReason::SessionEnded),
             Credential::Token(id) => match trust.map(|trust| trust.invitations.get(id)) {
                 Some(Some(token)) if tokens::is_valid(token, now) => user,
                 Some(_) => Err(EndReason::Revoked),
@@ -142,6 +157,7 @@ impl From<EndReason> for Status {
             EndReason::PermissionsChanged => {
                 (Code::PermissionDenied, "the permissions of the user have changed", "run the command again")
             }
+            EndReason::SessionEnded => (Code::Unauthenticated, "the session has ended", "sign in again"),
             EndReason::Reauthenticate => {
                 (Code::Unavailable, "the caller has to authenticate again", "run the command again")
             }
@@ -179,8 +195,6 @@ fn user_named<'a>(fleet: Option<&'a Fleet>, name: &str) -> Option<&'a User> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use flotilla_raft_store::{Invitee, KeyDigest, NodeId, Role, Timestamp, Trust};
 
     use super::*;

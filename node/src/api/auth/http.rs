@@ -1,10 +1,10 @@
 //! Authenticates callers of the HTTP API.
 //!
-//! A caller presents a user's bearer token, or connects from the node's machine, where the kernel reports its uid. An
-//! insecure cluster has no users, so remote callers cannot authenticate; unlike port 7400, this port does not give them
-//! full access.
+//! A caller presents a user's bearer token or an OpenID Connect session, or connects from the node's machine, where the
+//! kernel reports its uid. An insecure cluster has no users, so remote callers cannot authenticate; unlike port 7400,
+//! this port does not give them full access.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc};
 
 use flotilla_api::{Method, Token};
 use flotilla_raft_store::{Fleet, Invitee, KeyDigest, Role};
@@ -14,6 +14,7 @@ use tonic::Status;
 use super::{
     AuthzLayer,
     access::{Access, Credential},
+    oidc::OidcSession,
 };
 use crate::security::{
     Origin,
@@ -35,6 +36,8 @@ pub(crate) struct HttpAuthRequest<'a> {
     pub(crate) origin: &'a OnceCell<Origin>,
     /// The token in `Authorization: Bearer`, if any.
     pub(crate) token: Option<&'a str>,
+    /// The OpenID Connect session in the request's cookies, if it has one that has passed the CSRF check.
+    pub(crate) session: Option<&'a Arc<OidcSession>>,
     /// Whether the API request was not forwarded by a proxy and cannot be a cross-site request, so that it can be
     /// attributed to the local user who owns the client socket.
     pub(crate) is_direct: bool,
@@ -51,9 +54,12 @@ impl AuthzLayer {
     ) -> Result<AuthenticatedCaller, Status> {
         let from = request.remote.ip().to_canonical();
         let fleet = self.shared.fleet();
-        let ((caller, credential), owner) = match request.token {
-            Some(token) => (authenticate_token(fleet.as_deref(), token, (request, self.now()))?, None),
-            None => {
+        let ((caller, credential), owner) = match (request.token, request.session) {
+            (Some(token), _) => (authenticate_token(fleet.as_deref(), token, (request, self.now()))?, None),
+            (None, Some(session)) => {
+                ((session.caller.clone(), Credential::Session(Arc::clone(session))), None)
+            }
+            (None, None) => {
                 let owner = match request.is_direct {
                     true => {
                         request.origin.get_or_init(|| Origin::of(request.local, request.remote)).await.user()

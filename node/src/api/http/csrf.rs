@@ -3,11 +3,12 @@
 //! A browser on the node's machine runs as a local user with full permissions, and any website can make it send
 //! requests. So a request without a token is attributed to that user only if no site other than the dashboard can have
 //! triggered it: `Origin` and `Sec-Fetch-Site` reveal cross-origin requests, `Host` reveals DNS rebinding, and an HTML
-//! form cannot send JSON.
+//! form cannot send JSON. Browsers also attach session cookies to such requests, so a session is accepted only from the
+//! dashboard's configured origin.
 
 use std::net::IpAddr;
 
-use http::{HeaderMap, header};
+use http::{HeaderMap, Method, header};
 
 /// Headers that proxies add when they forward a request.
 const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
@@ -29,7 +30,9 @@ pub(super) enum RequestSource<'a> {
     CrossOrigin,
 }
 
-pub(super) fn classify(headers: &HeaderMap) -> RequestSource<'_> {
+/// Determines the source of an HTTP API request. `external_origin` is the dashboard's origin behind a proxy, if it is
+/// configured.
+pub(super) fn classify<'a>(headers: &'a HeaderMap, external_origin: Option<&str>) -> RequestSource<'a> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
     if let Some(authorization) = text("authorization") {
         let token = authorization.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
@@ -38,15 +41,30 @@ pub(super) fn classify(headers: &HeaderMap) -> RequestSource<'_> {
     let host = text("host").unwrap_or_default();
     let is_same_origin =
         |origin: &str| origin.split_once("://").is_some_and(|(_, authority)| authority == host);
-    let is_cross_origin = text("origin").is_some_and(|origin| !is_same_origin(origin));
-    if is_cross_origin || text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none")) {
+    let other_origin = text("origin").filter(|origin| !is_same_origin(origin));
+    if other_origin.is_some() && other_origin != external_origin || is_from_other_site(headers) {
         return RequestSource::CrossOrigin;
     }
-    if FORWARDING_HEADERS.iter().any(|name| headers.contains_key(*name)) || !is_safe_from_dns_rebinding(host)
-    {
+    // The external origin differs from `Host` if a proxy has rewritten that header.
+    let is_forwarded =
+        other_origin.is_some() || FORWARDING_HEADERS.iter().any(|name| headers.contains_key(*name));
+    if is_forwarded || !is_safe_from_dns_rebinding(host) {
         return RequestSource::Indirect;
     }
     RequestSource::Direct
+}
+
+/// Whether an HTTP API request may be authenticated by its session cookie, which requires that only a page at the
+/// dashboard's `origin` can have sent it. `SameSite` does not ensure that for sibling domains and other ports.
+pub(super) fn may_use_session(method: &Method, headers: &HeaderMap, origin: &str) -> bool {
+    // Browsers omit `Origin` only from GET and HEAD requests, whose responses other origins cannot read.
+    headers.get(header::ORIGIN).map_or(method.is_safe(), |value| value == origin)
+        && !is_from_other_site(headers)
+}
+
+/// Whether the browser reports in `Sec-Fetch-Site` that a page of another origin has triggered a request.
+fn is_from_other_site(headers: &HeaderMap) -> bool {
+    headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none")
 }
 
 /// Whether a host name is safe from DNS rebinding, in which an attacker points a name at the node's address. That holds
@@ -106,7 +124,40 @@ mod tests {
             (&[("host", "fleet.example"), ("authorization", "bearer abc")], Token("abc")),
             (&[loopback, ("authorization", "Basic abc")], Token("")),
         ] {
-            assert_eq!(classify(&headers(lines)), expected, "{lines:?}");
+            assert_eq!(classify(&headers(lines), None), expected, "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn the_external_origin_is_accepted_behind_a_proxy_but_never_gets_the_rights_of_that_proxy() {
+        let (host, external) = (("host", "127.0.0.1:7401"), Some("https://fleet.example"));
+        for (origin, expected) in [
+            ("https://fleet.example", RequestSource::Indirect),
+            ("http://fleet.example", RequestSource::CrossOrigin),
+            ("http://127.0.0.1:7401", RequestSource::Direct),
+        ] {
+            assert_eq!(classify(&headers(&[host, ("origin", origin)]), external), expected, "{origin}");
+        }
+    }
+
+    #[test]
+    fn a_session_is_accepted_only_from_the_external_origin() {
+        let own = ("origin", "https://fleet.example");
+        for (method, lines, expected) in [
+            (Method::GET, &[][..], true),
+            (Method::GET, &[("sec-fetch-site", "none")], true),
+            (Method::GET, &[("sec-fetch-site", "same-site")], false),
+            (Method::GET, &[("origin", "https://wiki.fleet.example")], false),
+            (Method::POST, &[own, ("sec-fetch-site", "same-origin")], true),
+            (Method::DELETE, &[own], true),
+            (Method::DELETE, &[], false),
+            (Method::POST, &[own, ("sec-fetch-site", "cross-site")], false),
+            (Method::POST, &[("origin", "null")], false),
+            (Method::POST, &[("origin", "https://fleet.example:8443")], false),
+            (Method::POST, &[("origin", "http://fleet.example"), ("host", "fleet.example")], false),
+            (Method::POST, &[("origin", "https://a.example"), ("x-forwarded-host", "a.example")], false),
+        ] {
+            assert_eq!(may_use_session(&method, &headers(lines), own.1), expected, "{method} {lines:?}");
         }
     }
 

@@ -81,6 +81,7 @@ fn me_path() -> Value {
             "who": { "type": "string" },
             "role": { "type": "string", "enum": ["none", "viewer", "deployer", "operator", "admin"] },
             "team": { "type": "string" },
+            "ssoUser": { "type": "string", "description": "The user's name, if the caller has a single sign-on session." },
         },
     });
     json!({ "get": {

@@ -39,6 +39,11 @@ impl Problem {
         )
     }
 
+    /// Returns the error for a request with a session cookie that no page at the dashboard's `origin` has sent.
+    pub(super) fn not_from_dashboard(origin: &str) -> Self {
+        Self { help: format!("open the dashboard at {origin}, or use a token"), ..Self::cross_origin() }
+    }
+
     pub(super) fn not_json() -> Self {
         Self::new(
             415,

@@ -22,7 +22,7 @@ use super::{
     problem::Problem,
     routes::{Cursor, ResponseMode, RouteMatch},
 };
-use crate::api::auth::AuthenticatedCaller;
+use crate::api::auth::{AuthenticatedCaller, oidc::OidcSession};
 
 /// The event id that marks the final event of a server-sent event stream.
 const END: &str = "end";
@@ -109,7 +109,10 @@ impl HttpApi {
         caller: &AuthenticatedCaller,
     ) -> Result<Response, Problem> {
         let permit = self.streams.clone().try_acquire_owned().map_err(|_| Problem::too_many_streams())?;
-        let end = select(Box::pin(self.stop.clone().cancelled_owned()), Box::pin(sleep(LIFETIME_MAX)));
+        // Only a new request can refresh a session, because its new cookie must reach the browser.
+        let until_refresh = caller.1.session().and_then(OidcSession::time_until_refresh);
+        let lifetime = until_refresh.map_or(LIFETIME_MAX, |time| time.min(LIFETIME_MAX));
+        let end = select(Box::pin(self.stop.clone().cancelled_owned()), Box::pin(sleep(lifetime)));
         // End the stream when the caller loses access. The client reconnects and then gets the error.
         let end = select(end, Box::pin(self.authz.clone().wait_until_ended(caller.1.clone())));
         let events = events.take_until(end).map(move |event| {

@@ -6,7 +6,7 @@ use flotilla_raft_store::{Fleet, Role};
 use flotilla_spec::{AppName, AppSpec};
 
 use super::{Denial, check_grants, conflicts::Conflicts, pattern::matches};
-use crate::security::{Caller, Principal};
+use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
 
 /// Which apps an API caller may change, and the team whose permissions limit those changes. The default is
 /// unrestricted.
@@ -27,6 +27,8 @@ impl Scope {
         };
         let apps = match (role, fleet.trust.as_ref().and_then(|trust| trust.users.get(name))) {
             (Role::Deployer, Some(user)) => user.apps.clone(),
+            // The cluster does not store the users of the OpenID provider.
+            (Role::Deployer, None) if is_oidc_user(name) => Vec::new(),
             (Role::Deployer, None) => {
                 return Err(Denial::not_owner(
                     format!("user {name} does not exist"),

@@ -160,6 +160,12 @@ const FAMILIES: &[(&str, &[Family])] = &[
             gauge("process_virtual_memory_bytes", &[], "Virtual memory size"),
             gauge("process_start_time_seconds", &[], "Start time of the process, as a Unix timestamp"),
             counter(
+                "flotilla_admin_oidc_events_total",
+                &[("event", ANY)],
+                "Logins, token refreshes and logouts of the dashboard's single sign-on, with the events of \
+                 `flotilla_oidc_events_total`",
+            ),
+            counter(
                 "flotilla_admin_requests_total",
                 &[("method", ANY), ("code", ANY)],
                 "API calls from clients to this node, over gRPC and HTTP, by gRPC status code; a stream counts as `Ok` \

@@ -20,9 +20,9 @@ export class ApiError extends Error {
     this.help = problem.help ?? "";
   }
 
-  /** Whether the request failed for lack of a valid token. */
+  /** Whether the request failed for lack of a valid token, or of a session whose user has a role. */
   get needsToken() {
-    return this.status === 401 || this.code === "E0610" || this.code === "E0608";
+    return this.status === 401 || ["E0610", "E0608", "E0707"].includes(this.code);
   }
 }
 

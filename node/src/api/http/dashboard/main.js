@@ -43,6 +43,8 @@ let session = null;
 let current = null;
 let shouldFocusSearch = false;
 let isTeamMember = false;
+/** The `loginUrl` and `logoutUrl` of single sign-on; empty if the node does not offer it. */
+let sso = {};
 
 /** Splits the URL fragment into its segments and query parameters. `#app=NAME` is the older form of `#/apps/NAME`. */
 function parseLocation() {
@@ -114,12 +116,14 @@ async function pollRegions(signal) {
 /** Shows the page that the URL selects, or the sign-in form if the node requires a token. */
 async function start() {
   try {
-    const { who, role, team } = await request("GET", "/v1/me");
+    // Behind a load balancer, a node of an older version may respond, which does not have this path.
+    sso = await request("GET", "/dashboard/sso.json").catch((error) => (error.status === 404 ? {} : Promise.reject(error)));
+    const { who, role, team, ssoUser } = await request("GET", "/v1/me");
     // `/v1/me` also responds to callers without a role. Other routes reject them, with the reason.
     if (role === "none") await request("GET", "/v1/cluster");
     setRole(role);
     isTeamMember = Boolean(team);
-    patch(byId("user"), [h("span", null, `${who}, ${role}`), token.get() && button("Sign out", signOut)]);
+    showUser({ who, role, team, ssoUser });
   } catch (error) {
     if (error instanceof ApiError && error.status < 500) return showSignIn(error);
     handleDisconnect(error);
@@ -133,9 +137,25 @@ async function start() {
   navigate();
 }
 
+/** Shows the caller in the header, with a button to sign out, or to sign in if the caller needed no credentials. */
+function showUser({ who, role, team, ssoUser }) {
+  const name = ssoUser?.replace(/^oidc:/, "") ?? who;
+  const action = ssoUser ? button("Sign out", signOutOfSso) : token.get() ? button("Sign out", signOut) : sso.loginUrl && button("Sign in", signInWithSso);
+  patch(byId("user"), [h("span", null, `${name}, ${role}${team ? ` in team ${team}` : ""}`), action]);
+}
+
 function signOut() {
   token.forget();
   location.reload();
+}
+
+/** Leaves for the identity provider. The server does not see the URL fragment, so it is passed as the page to return to. */
+function signInWithSso() {
+  location.assign(`${sso.loginUrl}?rd=${encodeURIComponent(`/${location.hash}`)}`);
+}
+
+function signOutOfSso() {
+  location.assign(sso.logoutUrl ?? "/oauth2/logout");
 }
 
 /** Replaces the page with the sign-in form. The URL stays, so that its page opens afterwards. */
@@ -149,8 +169,16 @@ function showSignIn(error) {
   byId("sign-in").hidden = false;
   byId("confirm").close();
   document.title = "Sign in · Flotilla";
-  setText(byId("sign-in-reason"), error.code === "E0704" ? "A token is required to view this fleet." : `${capitalize(error.message)}.`);
-  byId("token").focus();
+  const prompt = sso.loginUrl ? "Use your organization's account or a token to view this fleet." : "A token is required to view this fleet.";
+  setText(byId("sign-in-reason"), error.code === "E0704" ? prompt : `${capitalize(error.message)}.`);
+  patch(byId("sso"), [
+    h("button.primary", { id: "sso-login", type: "button", onclick: signInWithSso }, "Continue with single sign-on"),
+    // A user without a role has to end the session at the provider to choose another account.
+    error.code === "E0707" && h("button", { id: "sso-logout", type: "button", onclick: signOutOfSso }, "Sign out"),
+  ]);
+  byId("sso").hidden = !sso.loginUrl;
+  byId("token-submit").classList.toggle("primary", !sso.loginUrl);
+  byId(sso.loginUrl ? "sso-login" : "token").focus();
 }
 
 byId("sign-in").addEventListener("submit", (event) => {
