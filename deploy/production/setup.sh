@@ -11,6 +11,7 @@ flotilla cert import shop --cert secrets/shop.pem
 flotilla secret put chat -f secrets/chat.pem
 flotilla secret put users -f secrets/users
 flotilla secret put api-key -f secrets/api-key
+flotilla secret put wiki-oidc -f secrets/wiki-oidc
 flotilla secret put staff-ca -f secrets/staff-ca.pem
 flotilla secret put staff-crl -f secrets/staff-crl.pem
 flotilla secret put backend-ca -f secrets/backend-ca.pem

@@ -1,4 +1,178 @@
 //! Tests the OpenID Connect login of apps on real nodes, against a real provider.
 
+use std::{net::SocketAddr, time::Duration};
+
+use flotilla_chaos_tests::{
+    origin,
+    poll::eventually,
+    process::{SOON, TestFleet},
+    spec,
+};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+use self::{
+    provider::{CLIENT_SECRET, Client, Provider},
+    user_agent::{Page, UserAgent},
+};
+use crate::PROGRAM;
+
+mod access;
+mod browser;
 pub(crate) mod provider;
+mod refresh;
+mod sessions;
 pub(crate) mod user_agent;
+
+const HOST: &str = "wiki.example";
+/// The origin of the test app `wiki`.
+const WIKI: &str = "http://wiki.example:8080";
+/// The URL at which the target of the test app `wiki` responds with the headers of the request.
+const FIELDS: &str = "http://wiki.example:8080/fields";
+/// The access token lifetime of test sessions that must soon be refreshed, in seconds.
+const SHORT_LIFETIME: u32 = 2;
+/// The access token lifetime of test sessions that must not be refreshed, in seconds.
+const LONG_LIFETIME: u32 = 3_600;
+
+/// Three nodes, an OpenID provider with the client `wiki`, and a target for the apps.
+struct Site {
+    fleet: TestFleet,
+    provider: Provider,
+    target: origin::Http,
+}
+
+impl Site {
+    /// Starts the nodes and the provider, and stores the client secret as `oidc`. `clients` are registered in addition to
+    /// `wiki`. Returns `None` if the test is skipped.
+    async fn start(clients: &[Client]) -> Option<Self> {
+        let fleet = TestFleet::start(PROGRAM, 3).await;
+        let wiki = Client {
+            post_logout_redirect_uris: vec![format!("{WIKI}/public/bye")],
+            backchannel_logout_uri: Some(format!(
+                "http://{}/oauth2/backchannel-logout",
+                fleet.node(0).port(8080)
+            )),
+            ..Client::new("wiki", &format!("{WIKI}/oauth2/callback"))
+        };
+        let address = SocketAddr::from((fleet.spare_address(0), 9000));
+        let provider = Provider::start(address, &[clients, &[wiki]].concat()).await?;
+        let site = Self { fleet, provider, target: origin::Http::start("wiki") };
+        site.put_secret("oidc", CLIENT_SECRET).await;
+        Some(site)
+    }
+
+    async fn put_secret(&self, name: &str, value: &str) {
+        self.fleet.cli(["secret", "put", name, "-f", &self.fleet.file(name, value)]).await.assert_exit(0);
+    }
+
+    /// Returns the keys of an `oidc` table that select a client of the test's provider.
+    fn client_settings(&self, id: &str) -> String {
+        format!(
+            "issuer = {:?}\nclient_id = {id:?}\nclient_secret = \"secret:oidc\"\nscopes = [\"email\", \"profile\", \"groups\"]\n",
+            self.provider.issuer
+        )
+    }
+
+    /// Returns the spec of an HTTP app for the test's target. `more` holds further keys and tables.
+    fn app(&self, name: &str, port: u16, more: &str) -> String {
+        spec::app(name, &format!("\"http:{port}\""), &[self.target.address()], more)
+    }
+
+    /// Returns the spec of the app `wiki`, which admits the group `staff` and is public below `/public`. `more` holds
+    /// further tables.
+    fn wiki(&self, more: &str) -> String {
+        let settings = self.client_settings("wiki");
+        let tables = format!(
+            r#"
+            [app.access.oidc]
+            {settings}
+            logout_redirect = "/public/bye"
+            require = {{ groups = ["staff"] }}
+            headers = {{ x-user = "{{claim.email}}", x-nickname = "{{claim.nickname}}", x-phone = "{{claim.phone}}" }}
+            [[app.route]]
+            match = {{ path_prefix = "/public" }}
+            rewrite = {{ strip_prefix = "/public" }}
+            access = {{ inherit = false }}
+            {more}"#
+        );
+        self.app("wiki", 8080, &tables)
+    }
+
+    /// Returns a client without cookies whose requests go to the node at index `node`.
+    fn visitor(&self, node: usize) -> UserAgent {
+        self.via(node, &UserAgent::default())
+    }
+
+    /// Returns a client with a copy of the cookies of `agent`, whose requests go to the node at index `node`.
+    fn via(&self, node: usize, agent: &UserAgent) -> UserAgent {
+        let hosts = [(HOST.to_owned(), self.fleet.node(node).port(8080).ip())].into();
+        UserAgent { hosts, ..agent.clone() }
+    }
+
+    /// Signs an account in to the app `wiki` on one node, and sends no request with the new session.
+    async fn log_in(&self, node: usize, account: &str) -> UserAgent {
+        let mut agent = self.visitor(node);
+        let callback = agent.authorize(FIELDS, account).await;
+        assert_eq!(agent.get(&callback, &[]).await.location(), FIELDS);
+        agent
+    }
+
+    /// Signs accounts in to the app `wiki`, and waits until the tokens of all these sessions are due to be refreshed.
+    async fn log_in_until_due<const N: usize>(&self, accounts: [&str; N]) -> [UserAgent; N] {
+        self.provider.set_token_lifetime(SHORT_LIFETIME).await;
+        let mut agents = Vec::new();
+        for account in accounts {
+            agents.push(self.log_in(0, account).await);
+        }
+        self.provider.set_token_lifetime(LONG_LIFETIME).await;
+        outlive_short_tokens().await;
+        agents.try_into().ok().unwrap()
+    }
+
+    /// Asserts the status with which each running node responds to a request for `wiki` with the cookies of `agent`.
+    async fn assert_status(&self, agent: &UserAgent, status: u16) {
+        for node in (0..3).filter(|node| self.fleet.node(*node).is_running()) {
+            let page = self.via(node, agent).get(FIELDS, &[]).await;
+            assert_eq!(page.status, status, "node {node}: {page:?}");
+        }
+    }
+
+    /// Waits until one node responds with `status` to a request for `wiki` with the cookies of `agent`.
+    async fn wait_for_status(&self, node: usize, agent: &UserAgent, status: u16) {
+        eventually(&format!("node {node} responds with {status}"), SOON, async || {
+            let page = self.via(node, agent).send("GET", FIELDS, &[], "").await?;
+            anyhow::ensure!(page.status == status, "{page:?}");
+            Ok(())
+        })
+        .await;
+    }
+}
+
+/// Waits until all tokens with the short lifetime have expired. A request cannot poll for that, since it would refresh them.
+async fn outlive_short_tokens() {
+    tokio::time::sleep(Duration::from_secs(SHORT_LIFETIME.into())).await;
+}
+
+/// Returns the values of a request header that the target has received and listed in its response to `/fields`.
+fn received<'a>(page: &'a Page, name: &str) -> Vec<&'a str> {
+    assert_eq!(page.status, 200, "{page:?}");
+    page.body.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).collect()
+}
+
+/// Creates a CA. Returns its certificate, and a certificate for `host` followed by its key, both in PEM.
+fn issue_certificate(host: &str) -> (String, String) {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "test CA");
+    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let certificate = CertificateParams::new([host.to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
+    (ca.pem(), certificate.pem() + &key.serialize_pem())
+}
+
+/// Returns a trust store with the one CA certificate in `pem`.
+fn trust(pem: &str) -> Option<std::sync::Arc<rustls::RootCertStore>> {
+    use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()).unwrap();
+    Some(roots.into())
+}

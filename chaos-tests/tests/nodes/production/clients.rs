@@ -8,6 +8,7 @@
 mod http;
 mod session;
 mod sockets;
+mod sso;
 mod web;
 
 use std::time::Duration;
@@ -17,6 +18,7 @@ use futures_util::future::BoxFuture;
 use self::http::Version::{H1, H2, H3};
 pub(super) use self::{
     session::{Credentials, Route, Session},
+    sso::{sign_in, sign_in_again},
     web::login,
 };
 
@@ -40,7 +42,7 @@ pub(super) struct Client {
 }
 
 #[rustfmt::skip]
-pub(super) static CLIENTS: [Client; 20] = [
+pub(super) static CLIENTS: [Client; 21] = [
     Client { name: "redirect",          app: "www",      port: 80,    concurrency: 1, run: |s| Box::pin(web::redirect(s)) },
     Client { name: "HTTP/1.1",          app: "www",      port: 443,   concurrency: 1, run: |s| Box::pin(web::www(s, H1)) },
     Client { name: "HTTP/2",            app: "www",      port: 443,   concurrency: 1, run: |s| Box::pin(web::www(s, H2)) },
@@ -61,6 +63,7 @@ pub(super) static CLIENTS: [Client; 20] = [
     Client { name: "UDP",               app: "dns",      port: 53,    concurrency: 2, run: |s| Box::pin(sockets::dns_over_udp(s)) },
     Client { name: "TCP",               app: "dns",      port: 53,    concurrency: 1, run: |s| Box::pin(sockets::dns_over_tcp(s)) },
     Client { name: "filter",            app: "reports",  port: 0,     concurrency: 1, run: |s| Box::pin(web::reports(s)) },
+    Client { name: "OIDC session",      app: "wiki",     port: 443,   concurrency: 2, run: |s| Box::pin(sso::wiki(s)) },
 ];
 
 /// The timeout for one client session. A session takes four seconds; the rest is a margin for a busy machine.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{
     balancer::Balancer,
-    clients::Credentials,
+    clients::{self, Credentials},
     machine::{Machine, State},
     oracle::{self, Placement},
     pki::{self, Pki},
@@ -35,6 +35,8 @@ pub(super) struct Deployment {
     /// The nodes and ports on which each app was served when the test last checked the fleet's state.
     pub(super) placement: Placement,
     pub(super) logs: oracle::Logs,
+    /// The number of token refreshes that the OpenID provider had counted after the previous test step.
+    pub(super) wiki_refreshes: u64,
     /// The random number generator that chooses which node a step of the soak test acts on. Setting the environment
     /// variable `MINUTES` enables that test.
     random: Option<Random>,
@@ -81,6 +83,7 @@ impl Deployment {
         let (shop, chat) = (pki.renew_shop(), pki.renew_chat());
         pki::write_users(1);
         pki::write_api_key();
+        pki::write_client_secret();
         let (targets, balancer) = tokio::join!(Targets::start(&site, &pki), Balancer::start(&site));
         let release = if site.released.is_some() { "0.2" } else { "a" };
         let mut nodes = Vec::new();
@@ -107,10 +110,17 @@ impl Deployment {
         }
 
         let internal_ca = fs::read_to_string(format!("{WORK}/internal-ca.pem")).unwrap();
-        let roots = pki::roots(&[pki.public.pem(), targets.acme_root().await, internal_ca].join("\n"));
-        let credentials =
-            Arc::new(Credentials { roots, staff: pki.staff.issue(&["ann"]), token: pki.token() });
-        let mut certificates = BTreeMap::from(["shop", "api", "files"].map(|app| (app, shop.clone())));
+        let roots = pki::roots(
+            &[pki.public.pem(), pki.backend.pem(), targets.acme_root().await, internal_ca].join("\n"),
+        );
+        let credentials = Arc::new(Credentials {
+            roots,
+            staff: pki.staff.issue(&["ann"]),
+            token: pki.token(),
+            wiki_user: None.into(),
+        });
+        let mut certificates =
+            BTreeMap::from(["shop", "api", "files", "wiki"].map(|app| (app, shop.clone())));
         certificates.insert("chat", chat);
         for (app, name) in ISSUED_CERTIFICATES {
             certificates.insert(app, issued_certificate(name).await);
@@ -125,9 +135,25 @@ impl Deployment {
             has_quorum: true,
         };
         let placement = oracle::converge(&nodes, &balancer, &expected).await;
+        if site.released.is_none() {
+            clients::sign_in(&credentials).await;
+        }
         let traffic = Traffic::start(&credentials);
         let logs = oracle::Logs::default();
-        Self { traffic, nodes, balancer, targets, pki, credentials, expected, placement, logs, random, site }
+        Self {
+            traffic,
+            nodes,
+            balancer,
+            targets,
+            pki,
+            credentials,
+            expected,
+            placement,
+            logs,
+            wiki_refreshes: 0,
+            random,
+            site,
+        }
     }
 
     /// Returns the index of one of the test deployment's three permanent nodes: one with the given Raft role, or a
@@ -168,6 +194,7 @@ impl Deployment {
 
     /// Kills nodes with SIGKILL. Requests to them may fail until they are back.
     pub(super) async fn kill(&mut self, indexes: &[usize]) {
+        let _no_refresh = self.credentials.wiki_user.lock().await;
         let names: Vec<_> = indexes.iter().map(|&index| self.nodes[index].name.clone()).collect();
         for (app, nodes) in &self.placement {
             if nodes.keys().all(|node| names.contains(node)) {

@@ -8,6 +8,7 @@ mod cache;
 mod logs;
 mod probes;
 mod resumption;
+mod sso;
 mod traffic_history;
 mod views;
 
@@ -55,6 +56,7 @@ pub(super) async fn after_step(deployment: &mut Deployment, expected_errors: &[&
     check(deployment).await;
     resumption::check(deployment).await;
     cache::check().await;
+    sso::check(deployment).await;
     traffic_history::check(deployment).await;
     deployment.traffic.wait_for_sessions(ended).await;
     let targets = &deployment.targets;

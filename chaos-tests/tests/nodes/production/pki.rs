@@ -99,7 +99,10 @@ impl Pki {
 
     /// Issues a new certificate for the app `shop`, writes it to `secrets/shop.pem`, and returns it.
     pub(super) fn renew_shop(&self) -> CertificateDer<'static> {
-        self.renew("shop.pem", &["shop.example.com", "api.example.com", "files.example.com"])
+        self.renew(
+            "shop.pem",
+            &["shop.example.com", "api.example.com", "files.example.com", "wiki.example.com"],
+        )
     }
 
     /// Issues a new certificate for the app `chat`, writes it to `secrets/chat.pem`, and returns it.
@@ -145,6 +148,10 @@ pub(super) const API_KEY: &str = "key-for-the-targets";
 
 pub(super) fn write_api_key() {
     write_secret("api-key", &format!("{API_KEY}\n"));
+}
+
+pub(super) fn write_client_secret() {
+    write_secret("wiki-oidc", &format!("{}\n", crate::oidc::provider::CLIENT_SECRET));
 }
 
 /// The first certificate in a PEM text.

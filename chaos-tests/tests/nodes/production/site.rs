@@ -79,6 +79,7 @@ impl Site {
         for program in PROGRAMS {
             peers::program(program)?;
         }
+        peers::node_with("oidc-provider")?;
         let postgres = postgres_directory()?;
         let build = format!("build --locked --release --target {}", filters::TARGET);
         let filter = filters::build(&shipped().join("filter"), &build)?.join("block_debug.wasm");

@@ -1,5 +1,5 @@
 //! The upstream servers and external services of the test deployment, at the addresses that its apps use: web servers,
-//! PostgreSQL, dnsmasq, an identity provider, an OTLP collector, and pebble as the ACME server.
+//! PostgreSQL, dnsmasq, an identity provider, an OpenID provider, an OTLP collector, and pebble as the ACME server.
 
 mod grpc;
 mod server;
@@ -7,6 +7,7 @@ mod web;
 
 use std::{
     fs,
+    net::Ipv4Addr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -27,9 +28,12 @@ use super::{
     shell::{self, sh},
     site::{Site, WORK},
 };
-use crate::discovery::{
-    api_server::{ApiServer, pod},
-    consul_agent::ConsulAgent,
+use crate::{
+    discovery::{
+        api_server::{ApiServer, pod},
+        consul_agent::ConsulAgent,
+    },
+    oidc::provider::{Client, Provider},
 };
 
 /// The last octets of the backend IP addresses of the test app `help`. Between test steps, only the first backend is
@@ -44,10 +48,14 @@ pub(super) const VERSIONS: [u16; 2] = [3000, 3001];
 /// The backend port of a version of the app `shop` that responds correctly, but exceeds the latency limit of the app's
 /// rollouts.
 pub(super) const SLOW_VERSION: u16 = 3002;
+/// The address of `sso.internal`, the OpenID provider of the app `wiki`.
+pub(super) const SSO_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 1, 95);
+/// The lifetime of the OpenID provider's access tokens, in seconds. It is short so that every test step sees a refresh.
+const TOKEN_LIFETIME: u32 = 4;
 
 const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-record=acme.example.com,10.0.1.90 \
     --host-record=www.internal,10.0.1.11 --host-record=id.internal,10.0.1.91 --host-record=otel.internal,10.0.1.92 \
-    --host-record=consul.internal,10.0.1.93 \
+    --host-record=consul.internal,10.0.1.93 --host-record=sso.internal,10.0.1.95 \
     --host-record=orders-1.internal,10.0.1.65 --srv-host=_grpc._tcp.orders.internal,orders-1.internal,50051";
 
 pub(super) struct Targets {
@@ -59,6 +67,8 @@ pub(super) struct Targets {
     pub(super) www_checks: Arc<AtomicU64>,
     pub(super) consul: ConsulAgent,
     pub(super) kubernetes: ApiServer,
+    /// The OpenID provider of the app `wiki`.
+    pub(super) sso: Provider,
     _servers: Servers,
     _origins: [origin::Http; 2],
     _processes: [Child; 3],
@@ -81,7 +91,7 @@ impl Targets {
             web::app("www", 3000, request)
         });
         let help = HELP_HOSTS.into_iter().chain(HELP_PODS).map(|host| ("help", host));
-        for (app, host) in [("admin", 61), ("reports", 81)].into_iter().chain(help) {
+        for (app, host) in [("admin", 61), ("reports", 81), ("wiki", 83)].into_iter().chain(help) {
             servers.add(host, 3000, Tls::Off, move |request| web::app(app, 3000, request));
         }
         for port in VERSIONS.into_iter().chain([SLOW_VERSION]) {
@@ -113,6 +123,7 @@ impl Targets {
         fs::write(KUBECONFIG, kubernetes.kubeconfig(&user)).unwrap();
         consul.register(help_instance(HELP_HOSTS[0])).await;
         Self {
+            sso: openid_provider(pki).await,
             mirrored,
             traces,
             www_checks,
@@ -135,6 +146,14 @@ impl Targets {
 pub(super) fn help_instance(host: u8) -> serde_json::Value {
     let address = format!("10.0.1.{host}");
     json!({ "Name": "help", "ID": host.to_string(), "Address": address, "Port": 3000, "Tags": ["production"] })
+}
+
+async fn openid_provider(pki: &Pki) -> Provider {
+    let clients = [Client::new("wiki", "https://wiki.example.com/oauth2/callback")];
+    let (address, pem) = ((SSO_ADDRESS, 443).into(), pki.backend.issue(&["sso.internal"]).0);
+    let provider = Provider::start_with_tls(address, "https://sso.internal", &pem, &clients).await.unwrap();
+    provider.set_token_lifetime(TOKEN_LIFETIME).await;
+    provider
 }
 
 fn pebble(site: &Site, pki: &Pki) -> Child {

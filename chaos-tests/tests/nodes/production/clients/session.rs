@@ -16,7 +16,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::{PAUSE, Transport};
+use super::{PAUSE, Transport, sso::WikiUser};
 use crate::production::{
     balancer,
     pki::{self, Identity},
@@ -33,11 +33,12 @@ const ROUNDS: usize = 7;
 /// The credentials that test clients get once, after the deployment is set up. They must remain sufficient through
 /// every step of the test.
 pub(in crate::production) struct Credentials {
-    /// The root certificates that test clients trust: the simulated public CA, the ACME server's root and the fleet's
-    /// internal CA.
+    /// The root certificates that test clients trust: the simulated public CA, the CA of the OpenID provider, the ACME
+    /// server's root and the fleet's internal CA.
     pub(in crate::production) roots: Arc<rustls::RootCertStore>,
     pub(in crate::production) staff: Identity,
     pub(in crate::production) token: String,
+    pub(in crate::production) wiki_user: WikiUser,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -205,7 +205,7 @@ async fn grpc(http: &mut Http<'_>, count: usize, cookie: &str) -> Result<()> {
 
 /// Returns a request path that no other test session uses, so that a response delivered to the wrong request is
 /// detected.
-fn unique_path(session: &Session) -> String {
+pub(super) fn unique_path(session: &Session) -> String {
     format!("/{}/{}", session.id, session.sent)
 }
 
@@ -213,7 +213,12 @@ fn basic((user, password): (&str, &str)) -> String {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 
-fn expect_page(session: &mut Session, response: &Response<Bytes>, app: &str, path: &str) -> Result<()> {
+pub(super) fn expect_page(
+    session: &mut Session,
+    response: &Response<Bytes>,
+    app: &str,
+    path: &str,
+) -> Result<()> {
     expect_body(response, 200, targets::page(app, path).as_bytes())?;
     session.version = Some(response.headers().get("x-version").context("no x-version")?.to_str()?.parse()?);
     // After a PROXY header, the balancer's address may follow the client's in the list.
@@ -226,13 +231,13 @@ fn expect_page(session: &mut Session, response: &Response<Bytes>, app: &str, pat
     Ok(())
 }
 
-fn expect_status(response: &Response<Bytes>, status: u16) -> Result<()> {
+pub(super) fn expect_status(response: &Response<Bytes>, status: u16) -> Result<()> {
     let start = String::from_utf8_lossy(&response.body()[..response.body().len().min(200)]);
     ensure!(response.status() == status, "expected status {status}, got {}: {start:?}", response.status());
     Ok(())
 }
 
-fn expect_header(response: &Response<Bytes>, name: &str, value: &str) -> Result<()> {
+pub(super) fn expect_header(response: &Response<Bytes>, name: &str, value: &str) -> Result<()> {
     let headers = response.headers();
     ensure!(
         headers.get(name).is_some_and(|found| found == value),

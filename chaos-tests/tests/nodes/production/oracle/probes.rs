@@ -40,7 +40,9 @@ pub(in crate::production) async fn probe_node(deployment: &Deployment, node: &Ma
 
 async fn probe(deployment: &Deployment, node: &Machine, client: &Client) -> Result<()> {
     let Deployment { expected, placement, credentials, .. } = deployment;
-    let Some(&assigned) = placement[client.app].get(&node.name) else { return Ok(()) };
+    let Some(&assigned) = placement.get(client.app).and_then(|nodes| nodes.get(&node.name)) else {
+        return Ok(());
+    };
     let port = if client.port == 0 { assigned } else { client.port };
     let mut session =
         Session::new(Route::Node(SocketAddrV4::new(node.address, port)), client.port, credentials);

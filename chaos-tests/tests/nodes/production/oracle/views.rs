@@ -118,7 +118,8 @@ async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     for app in CLIENTS
         .iter()
         .map(|client| client.app)
-        .chain(["docs", "help"].into_iter().filter(|_| has_0_3_settings()))
+        .chain(["docs", "help"])
+        .filter(|app| has_0_3_settings() || !["docs", "help", "wiki"].contains(app))
     {
         let serving = items(&ports["items"]).filter(|port| port["app"] == app && port["desired"] == "serve");
         let assigned =

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::rollouts::{as_deployer, check_teams};
 use crate::production::{
+    clients,
     deployment::{Deployment, Role, flotilla, try_flotilla, wait_until},
     oracle,
     site::WORK,
@@ -53,6 +54,9 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     check_teams().await;
     // A backup contains the serving version, not the apply that failed after it.
     deployment.expected.is_rolled_back = false;
+    // The new cluster has its own data key, from which the key of session cookies is derived.
+    oracle::converge(&deployment.nodes, &deployment.balancer, &deployment.expected).await;
+    clients::sign_in_again(&deployment.credentials).await;
 
     oracle::check(deployment).await;
     let ports = &deployment.placement["reports"];

@@ -13,7 +13,7 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     let shop = deployment.pki.renew_shop();
     flotilla("cert import shop --cert secrets/shop.pem").await;
     let certificates = &mut deployment.expected.certificates;
-    certificates.extend(["shop", "api", "files"].map(|app| (app, shop.clone())));
+    certificates.extend(["shop", "api", "files", "wiki"].map(|app| (app, shop.clone())));
     for (app, name) in ISSUED_CERTIFICATES {
         flotilla(&format!("cert renew {name}")).await;
         let renewed = wait_until(&format!("{name} is renewed"), async || {

@@ -4,6 +4,7 @@ use std::{fs, path::PathBuf};
 
 use crate::production::{
     balancer::Balancer,
+    clients,
     deployment::{Deployment, Role, create_teams, flotilla, wait_until},
     machine::{Machine, State},
     oracle,
@@ -77,8 +78,9 @@ pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[0], ADMIN_CLIENTS[1]);
     ["apps/api.toml", "apps/postgres.toml", "apps/reports.toml"].into_iter().for_each(remove_0_3_settings);
-    fs::remove_file(format!("{WORK}/apps/docs.toml")).unwrap();
-    fs::remove_file(format!("{WORK}/apps/help.toml")).unwrap();
+    for app in ["docs", "help", "wiki"] {
+        fs::remove_file(format!("{WORK}/apps/{app}.toml")).unwrap();
+    }
     site::edit("apps/dns.toml", ":*", ":53");
     site::edit("apps/api.toml", API_KEY_SECRET, crate::production::pki::API_KEY);
     site::edit("apps/dns.toml", "responses = 1", "answers = 1");
@@ -111,11 +113,14 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
         "apps/help.toml",
         "apps/postgres.toml",
         "apps/reports.toml",
+        "apps/wiki.toml",
     ] {
         fs::copy(site::shipped().join(file), format!("{WORK}/{file}")).unwrap();
     }
     flotilla("app apply -f apps/").await;
     create_teams().await;
+    oracle::converge(&deployment.nodes, &deployment.balancer, &deployment.expected).await;
+    clients::sign_in(&deployment.credentials).await;
 }
 
 async fn wait_for_old_processes(nodes: &[Machine]) {

@@ -1,0 +1,63 @@
+//! The client of the app `wiki`, which has an OpenID Connect login. All its requests share one user's session.
+
+use anyhow::Result;
+use tokio::sync::Mutex;
+
+use super::{
+    Credentials, Session,
+    http::{Http, Version},
+    web::{expect_header, expect_page, expect_status, unique_path},
+};
+use crate::{
+    oidc::user_agent::UserAgent,
+    production::{balancer, targets::SSO_ADDRESS},
+};
+
+const HOST: &str = "wiki.example.com";
+const HOME: &str = "https://wiki.example.com/";
+
+/// The browser of the user who is signed in to the app `wiki`; `None` until the app is deployed.
+///
+/// The lock is held during each request and while nodes are killed. A refresh token is used twice, which ends the session,
+/// if its node crashes during the refresh, or if nodes that cannot reach each other receive the same cookie.
+pub(in crate::production) type WikiUser = Mutex<Option<UserAgent>>;
+
+/// Signs `ann` in to the app `wiki` through the load balancer.
+pub(in crate::production) async fn sign_in(credentials: &Credentials) {
+    let hosts = [(HOST.to_owned(), balancer::PUBLIC.into()), ("sso.internal".to_owned(), SSO_ADDRESS.into())];
+    let mut agent =
+        UserAgent { hosts: hosts.into(), roots: Some(credentials.roots.clone()), ..UserAgent::default() };
+    let page = agent.log_in(HOME, "ann").await;
+    assert_eq!((page.status, page.header("x-user")), (200, "ann@example.com"), "{page:?}");
+    *credentials.wiki_user.lock().await = Some(agent);
+}
+
+/// Checks that the session of the app `wiki` has ended, and that the user gets a new one without the provider's form.
+pub(in crate::production) async fn sign_in_again(credentials: &Credentials) {
+    let mut user = credentials.wiki_user.lock().await;
+    let agent = user.as_mut().expect("the user has signed in");
+    assert_eq!(agent.get(HOME, &[]).await.status, 401);
+    let page = agent.open(HOME).await;
+    assert_eq!((page.status, page.header("x-user")), (200, "ann@example.com"), "{page:?}");
+}
+
+pub(super) async fn wiki(session: &mut Session) -> Result<()> {
+    let credentials = session.credentials.clone();
+    let mut http = Http::new(session, Version::H2, HOST);
+    for _ in 0..http.session.rounds() {
+        let mut user = credentials.wiki_user.lock().await;
+        let Some(UserAgent { cookies, .. }) = user.as_mut() else { return Ok(()) };
+        let (path, cookie) = (unique_path(http.session), cookies.header(HOST, "/").unwrap_or_default());
+        let response = http.get(&path, &[("cookie", &cookie), ("x-user", "forged")]).await?;
+        cookies.store(HOST, response.headers());
+        drop(user);
+        expect_page(http.session, &response, "wiki", &path)?;
+        expect_header(&response, "x-user", "ann@example.com")?;
+        http.session.pause().await;
+    }
+    if http.session.is_probe() {
+        expect_status(&http.get("/", &[]).await?, 401)?;
+        expect_status(&http.get("/static/logo", &[]).await?, 200)?;
+    }
+    Ok(())
+}
