@@ -11,7 +11,7 @@ mod frames;
 mod name_server;
 mod network;
 #[path = "../../../../chaos-tests/src/peers.rs"]
-#[allow(unreachable_pub, reason = "the file is shared with the chaos-tests library")]
+#[allow(dead_code, unreachable_pub, reason = "the file is shared with the chaos-tests library")]
 mod peers;
 mod support;
 
