@@ -122,7 +122,8 @@ impl Policies {
     ) -> Result<(Policies, PolicyState), String> {
         let of_routes =
             routes.iter().filter_map(|(_, policy)| policy.as_deref()).map(|policy| &policy.access);
-        let auth_headers = of_routes.chain([&config.access]).flat_map(copied_headers).collect();
+        let access_configs = of_routes.chain([&config.access]);
+        let auth_headers = access_configs.clone().flat_map(copied_headers).collect();
         let mut builder = Builder {
             config,
             auth_headers,
@@ -132,7 +133,8 @@ impl Policies {
             app_cache,
             state: PolicyState::default(),
         };
-        let logins = context.map(|context| Logins::compile(config, context)).transpose()?.flatten();
+        let logins =
+            context.map(|context| Logins::compile(config, access_configs, context)).transpose()?.flatten();
         let mut app = Policy {
             address_rules: address_rules(&config.access)
                 .filter(|_| !has_connection_wide_access(config, routes))

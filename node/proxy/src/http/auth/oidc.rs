@@ -14,7 +14,7 @@ use super::{
     http_client::{self, RootCerts},
 };
 use crate::{
-    config::{AppConfig, OidcClientConfig, OidcConfig},
+    config::{AccessConfig, AppConfig, OidcClientConfig, OidcConfig},
     files::{
         SecretValue,
         watch::{self, DisplayPath},
@@ -38,10 +38,15 @@ pub(crate) struct LoginRule {
 }
 
 impl Logins {
-    /// Starts the OpenID Connect clients of an app; `None` if it has none.
-    pub(crate) fn compile(config: &AppConfig, context: &AuthContext<'_>) -> Result<Option<Logins>, String> {
+    /// Starts the OpenID Connect clients in `access_configs`, the access settings of an app and of its routes. Returns
+    /// `None` if there are none.
+    pub(crate) fn compile<'a>(
+        config: &AppConfig,
+        access_configs: impl Iterator<Item = &'a AccessConfig>,
+        context: &AuthContext<'_>,
+    ) -> Result<Option<Logins>, String> {
         let mut by_path = BTreeMap::new();
-        for oidc in config.access_configs().filter_map(|access| access.oidc.as_ref()) {
+        for oidc in access_configs.filter_map(|access| access.oidc.as_ref()) {
             let (client, keeps_access_token) =
                 by_path.entry(&oidc.client.path).or_insert((&oidc.client, false));
             if **client != oidc.client {

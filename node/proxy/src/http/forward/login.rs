@@ -50,7 +50,8 @@ pub(super) async fn serve_endpoint<C: Downstream>(
     let (site, headers) =
         (Site::of(&bufs.request, &connection.client_info, logins)?, header_list(&bufs.request));
     let request = site.request(&bufs.request, &headers);
-    Err(respond(with_timeout(connection, TIMEOUT, client.serve(endpoint, &request, &body)).await?))
+    let response = Box::pin(client.serve(endpoint, &request, &body));
+    Err(respond(with_timeout(connection, TIMEOUT, response).await?))
 }
 
 /// Checks a request's sessions against the login rules of its route, and passes the user to the target. The login's
