@@ -350,12 +350,14 @@ impl Provider {
 
 impl Grant<'_> {
     /// Whether an OAuth error code means that the provider will never accept this grant. For a revoked refresh token, not
-    /// all providers send `invalid_grant`: Dex sends `invalid_request`.
+    /// all providers send `invalid_grant`: Dex sends `invalid_request`. Any other code may come from an outage or a
+    /// misconfigured provider, and must not end a session.
     fn is_rejected_by(&self, code: &str) -> bool {
         match self {
             Grant::Code(..) => code == "invalid_grant",
             Grant::RefreshToken(_) => {
-                !["invalid_client", "server_error", "temporarily_unavailable", "slow_down"].contains(&code)
+                ["invalid_grant", "invalid_request", "access_denied"].contains(&code)
+                    || code.ends_with("_required")
             }
         }
     }
@@ -399,6 +401,7 @@ mod tests {
         for (code, is_rejected) in [
             ("invalid_grant", true),
             ("invalid_request", true),
+            ("Realm does not exist", false),
             ("interaction_required", true),
             ("invalid_client", false),
             ("temporarily_unavailable", false),

@@ -65,7 +65,8 @@ impl RelyingParty {
     /// that its cookie does not work again during a later outage of the provider.
     async fn run_refresh(self: Arc<Self>, key: Digest, session: Session, now: u64) {
         let id = session.id.clone();
-        if self.store.refresh_once(key, self.refresh(session, now)).await == Some(RefreshOutcome::Rejected) {
+        let refresh = Box::pin(self.refresh(session, now));
+        if self.store.refresh_once(key, refresh).await == Some(RefreshOutcome::Rejected) {
             let _logged = self.revoke(["session", &id], u64::MAX).await;
         }
     }
