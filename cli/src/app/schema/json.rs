@@ -41,7 +41,7 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
         properties.insert("answers".to_owned(), responses);
     }
     let required = table.fields.iter().filter(|field| field.kind == Kind::Required).map(|field| field.name);
-    let long_form = json!({
+    let mut long_form = json!({
         "type": "object",
         "properties": properties,
         "required": required.collect::<Vec<_>>(),
@@ -49,6 +49,14 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     });
     match table.path {
         "app.listen" => json!({ "anyOf": [long_form, { "type": ["integer", "string"] }] }),
+        // A route that uses the app's login has only its own rules.
+        "app.access.oidc" => {
+            let client = json!({ "required": long_form["required"].take() });
+            let rules = json!({ "propertyNames": { "enum": ["require", "headers"] } });
+            long_form["required"] = json!([]);
+            long_form["anyOf"] = json!([client, rules]);
+            long_form
+        }
         path if table.short_form.is_some()
             || ["app.route.mirror", "app.balance.sticky_cookie"].contains(&path) =>
         {
