@@ -130,7 +130,7 @@ async fn a_leader_that_has_lost_its_quorum_reports_it() {
         (status.code == Some(4)).then_some(()).ok_or(status.stdout)
     })
     .await;
-    fleet.cli_at(leader, ["cluster", "status"]).await.assert_contains("no leader for");
+    fleet.cli_at(leader, ["cluster", "status"]).await.assert_contains("has had no quorum for");
     let page = async |path| get(fleet.node(leader).admin_address(), path).await.unwrap().1;
     let (ready, metrics) = (page("/readyz?verbose").await, page("/metrics").await);
     assert!(ready.starts_with("ready\ncluster: no leader for"), "{ready}");

@@ -127,14 +127,14 @@ async fn users_sign_in_behind_a_tls_proxy_and_get_the_role_and_team_of_their_gro
     // The session is valid on the follower too, which forwards writes to the leader.
     let follower = fleet.node(1 - leader);
     serve("fleet", "fleet.example", follower.admin_address()).await;
-    browser.wait_for_text("#served-by", follower.name()).await;
+    fleet.node(0).wait_for_log("removing generation app=fleet").await;
     let ban = json!({ "networks": ["192.0.2.1"], "durationMs": 60_000 });
     assert_eq!(send(&mut browser, "POST", "/v1/bans", ban.clone()).await, 200);
-    assert_eq!(send(&mut browser, "POST", "/v1/teams/blog", json!({})).await, 200);
+    assert_eq!(send(&mut browser, "POST", "/v1/teams/blog", json!({ "create": true })).await, 200);
 
     // A sibling domain is the same site, so the browser attaches the cookie to its requests.
     browser.open("https://wiki.fleet.example:7443/").await;
-    let options = "method: 'POST', mode: 'no-cors', credentials: 'include', body: '{}'";
+    let options = "method: 'POST', mode: 'no-cors', credentials: 'include', body: '{\"create\":true}'";
     browser.evaluate(&format!("fetch('{URL}/v1/teams/forged', {{ {options} }}).then(() => true)")).await;
     let teams = run(&fleet, "team list").await;
     assert!(teams.contains("blog") && !teams.contains("forged"), "{teams}");
@@ -212,11 +212,12 @@ async fn sessions_and_their_streams_follow_refreshes_logouts_teams_and_the_clien
 
     let (mut ann, mut bob) = (log_in("ann").await, log_in("bob").await);
     let (team, json) = (format!("{URL}/v1/teams/blog"), ("content-type", "application/json"));
+    let create = r#"{"create":true}"#;
     for (origin, status) in [(None, 403), (Some("http://fleet.example:8080"), 403), (Some(URL), 200)] {
         let headers: Vec<_> = origin.map(|origin| ("origin", origin)).into_iter().chain([json]).collect();
-        assert_eq!(ann.send("POST", &team, &headers, "{}").await.unwrap().status, status, "{origin:?}");
+        assert_eq!(ann.send("POST", &team, &headers, create).await.unwrap().status, status, "{origin:?}");
     }
-    assert_eq!(bob.send("POST", &team, &[("origin", URL), json], "{}").await.unwrap().status, 403);
+    assert_eq!(bob.send("POST", &team, &[("origin", URL), json], create).await.unwrap().status, 403);
     let token = format!("Bearer {}", run(&fleet, "cluster user add joe --role viewer").await.trim());
     assert!(ann.get(&me, &[("authorization", &token)]).await.body.contains("joe"));
 

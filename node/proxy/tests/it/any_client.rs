@@ -186,6 +186,7 @@ impl Client {
                 let (head, mut body) = response.await.unwrap().into_parts();
                 // After a complete response, the proxy may reset the stream to stop the upload.
                 while let Some(Ok(chunk)) = body.data().await {
+                    let _reset = body.flow_control().release_capacity(chunk.len());
                     received.extend_from_slice(&chunk);
                 }
                 (head, received)

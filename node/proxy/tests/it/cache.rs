@@ -56,7 +56,8 @@ impl Target {
                         return drop(sender.send((head, stream)).await);
                     }
                     let length = header_value(&head, "x-length").map_or(0, |length| length.parse().unwrap());
-                    let body = format!("{:length$}", requests.fetch_add(1, SeqCst) + 1);
+                    let number = (requests.fetch_add(1, SeqCst) + 1).to_string();
+                    let body = format!("{number}{}", " ".repeat(usize::saturating_sub(length, number.len())));
                     let headers =
                         head.split_inclusive('\n').filter_map(|line| line.strip_prefix("x-respond: "));
                     let headers: String = headers.collect();
@@ -758,7 +759,8 @@ async fn an_unsafe_request_invalidates_its_location_as_the_client_resolves_it() 
 #[tokio::test]
 async fn a_purge_matches_the_forwarded_host_and_an_encoded_query() {
     let site = Cached::new(trust_loopback).await;
-    let (path, headers) = ("/s?q=%C3%A9", format!("{FRESH}x-forwarded-host: public.test\r\n"));
+    let (path, headers) =
+        ("/s?q=%C3%A9", format!("{FRESH}x-forwarded-host: public.test\r\nhost: web.test\r\n"));
     site.get(path, &headers).await;
     assert!(site.is_hit(path, &headers).await);
     site.proxy
