@@ -49,13 +49,13 @@ reasons! {
     TargetFailed "target_failed",
     /// The target did not respond in time (504).
     TargetTimeout "target_timeout",
-    /// Access log reason: the upstream target signalled that it accepts no more requests (503).
+    /// The request failed because the target signalled that it accepts no more requests (503).
     TargetRefused "target_refused",
     /// Forwarding loop: a target leads back to the app (508).
     Circle "circle",
     /// The connection to every target that was tried failed (502).
     Unreachable "unreachable",
-    /// Access log reason: no connection to an upstream target was established in time (504).
+    /// The request failed because no connection to a target was established in time (504).
     ConnectTimeout "connect_timeout",
     /// The request or session failed because no upstream target was available (503).
     NoTarget "no_target",
@@ -84,11 +84,11 @@ reasons! {
     /// The proxy aborted the request or session: a drain deadline passed, or its target failed a health check and the
     /// `close_sessions` setting is enabled.
     Cut "cut",
-    /// Access log reason: the client is banned (403), or a ban ended its request or session.
+    /// The request was rejected because the client is banned (403), or a ban ended its request or session.
     Banned "banned",
-    /// Access log reason: the request was rejected because the app is in maintenance mode (503).
+    /// The request was rejected because the app is in maintenance mode (503).
     Maintenance "maintenance",
-    /// Access log reason: the app is paused, and the queue in which requests wait for it to resume was full (503).
+    /// The request was rejected because the app is paused and its queue of waiting requests was full (503).
     Paused "paused",
 }
 
