@@ -57,7 +57,7 @@ impl Target {
                     }
                     let length = header_value(&head, "x-length").map_or(0, |length| length.parse().unwrap());
                     let number = (requests.fetch_add(1, SeqCst) + 1).to_string();
-                    let body = format!("{number}{}", " ".repeat(usize::saturating_sub(length, number.len())));
+                    let body = " ".repeat(usize::saturating_sub(length, number.len())) + &number;
                     let headers =
                         head.split_inclusive('\n').filter_map(|line| line.strip_prefix("x-respond: "));
                     let headers: String = headers.collect();
