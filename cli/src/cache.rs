@@ -1,4 +1,4 @@
-//! `flotilla cache`
+//! `flotilla cache`: purges responses from the HTTP caches of the nodes.
 
 use flotilla_api::v1::{PurgeCacheRequest, cache_client::CacheClient};
 use serde_json::json;

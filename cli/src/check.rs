@@ -19,7 +19,7 @@ mod rules;
 
 /// Interval at which `flotilla check --wait` repeats its diagnostic checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The start of the name of a node's section in the report of `flotilla check`. The name of the node follows.
+/// The prefix of a node's section title in the `flotilla check` report. It is followed by the node's name.
 const MACHINE_SECTION: &str = "machine of ";
 
 /// Check the cluster, its data plane and the machines of its nodes

@@ -80,8 +80,8 @@ const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for compiling an app with WebAssembly filters, which takes a second per megabyte of module plus filter
 /// start-up.
 const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
-/// Grace period after a node joins a cluster, during which apps that it was already running are kept even though they
-/// are not assigned to it. Its assignments arrive one by one, and may include those apps.
+/// How long a node that has just joined a cluster keeps running the apps that it already had, although the cluster has
+/// not assigned them to it. The cluster assigns apps one at a time, and may still assign these.
 const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Minimum interval between two scans for config generations that have served without a crash for the rollout's
 /// observation period (`rollout.min_healthy`); each scan reads the records of all generations and syncs to disk.
@@ -92,8 +92,10 @@ const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 pub(crate) type GenerationKey = (AppName, GenerationId);
 
 /// The state of this node's apps as reported to the leader, with the Raft log index up to which the node has applied
-/// the desired state to its proxy. That index must never be too high, or the leader would treat a config generation
-/// that has not started yet as removed.
+/// the desired state to its proxy.
+///
+/// The index must never be too high. The leader takes an app configuration version that is missing from the report as
+/// removed, so it would misread one that the node has not started yet.
 #[derive(Clone, Default)]
 pub(crate) struct RunningState {
     /// Raft log index up to which this node has fully applied the cluster's desired state to its proxy; 0 until it has
@@ -634,8 +636,8 @@ impl Agent {
         }
     }
 
-    /// Rejects config generations that crashed this node, until their rollout has completed on the other nodes and the
-    /// retry backoff has elapsed.
+    /// Rejects the config generations that have crashed this node. Such a generation is tried again only after its
+    /// rollout has completed on the other nodes and a backoff has elapsed.
     fn reject_crashed_generations(&mut self, fleet: &Fleet) {
         let uptime = self.started.elapsed();
         let mut retryable = Vec::new();

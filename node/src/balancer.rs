@@ -120,8 +120,8 @@ fn publish(state: &Balancers, fleet: &flotilla_raft_store::Fleet, is_leader: boo
 struct SyncController {
     term: u64,
     since: Instant,
-    /// The node liveness from which the external load balancers' backends were last computed: the ids of the live
-    /// nodes, and whether nodes that had not yet reported to the leader were treated as down.
+    /// The view of node liveness that was last used to compute the backends of external load balancers. It consists of
+    /// the ids of the live nodes, and a flag for whether nodes that had not yet reported to the leader counted as down.
     last_liveness: Option<(Vec<NodeId>, bool)>,
     /// The sync task of each external load balancer, with the settings that it was started with.
     syncs: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,

@@ -1,8 +1,9 @@
 //! Applies the cache purges in the Raft log to this node's HTTP cache.
 //!
-//! A node that is cut off from the cluster can miss a purge. Each node therefore holds a lease: it serves cached
-//! responses only for [`PURGE_LEASE`] after the leader has confirmed that the node has missed no purge. A node on which
-//! no app has a cache sends no lease requests.
+//! A node that is disconnected from the cluster can miss a purge. Each node therefore holds a lease, which the leader
+//! renews by confirming that the node has missed no purge. Once [`PURGE_LEASE`] has passed since the last confirmation,
+//! the node stops serving older cached responses without revalidation. A node on which no app has a cache sends no
+//! lease requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,8 +19,9 @@ use tracing::{debug, info, warn};
 
 use crate::raft::{peer::channel::PeerChannel, replica::Replica};
 
-/// Interval at which a node renews its cache lease, and the timeout for one attempt. The lease lets the node serve
-/// cached responses, because the leader has confirmed that it missed no purge. It outlasts a leader election.
+/// Interval at which a node renews its HTTP cache lease with the leader, and the timeout for one attempt. The lease
+/// confirms that the node has missed no cache purge, and so allows it to serve cached responses. A lease lasts longer
+/// than a leader election takes.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(750);
 /// Delay before another attempt to reach a node that has to confirm an HTTP cache purge.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -27,8 +29,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of purges that this node has applied to its HTTP cache; `None` before its Raft replica has started.
 pub(crate) type AppliedPurges = watch::Sender<Option<u64>>;
 
-/// Applies committed purges to this node's HTTP cache, and keeps renewing the lease from the leader that allows the
-/// node to serve cached responses. Runs until the future is dropped.
+/// Applies committed purges to this node's HTTP cache, and keeps renewing a lease from the leader that confirms that
+/// the node has missed no purge. Without the lease, the node serves cached responses only for a short time. Runs until
+/// the future is dropped.
 pub(crate) async fn run(replica: Arc<Replica>, proxy: Proxy, applied: AppliedPurges) -> anyhow::Result<()> {
     // A new replica may have another history than the last one.
     applied.send_replace(None);

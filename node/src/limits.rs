@@ -1,9 +1,9 @@
 //! Fleet-wide rate limits and concurrency limits, whose state is exchanged between nodes without Raft.
 //!
-//! Each node reports its use of the limits to one node, the *aggregator*, which keeps the buckets of the rate limits and
-//! leases the permits of the concurrency limits. It copies the buckets to a standby. Nodes select the aggregator among
-//! those that they can reach, so each side of a partition has one, which hands out only that side's share.
-//! `docs/rate-limiting.md` states the resulting bounds.
+//! Each node reports its use of the limits to one node, the *aggregator*, which keeps the token buckets of the rate
+//! limits and leases the permits of the concurrency limits to the nodes. It replicates the buckets to a standby node.
+//! Nodes select the aggregator among those that they can reach, so each side of a network partition has its own, which
+//! grants only that side's share of each limit. `docs/rate-limiting.md` states the resulting bounds.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -43,8 +43,10 @@ impl FleetLimits {
     }
 
     /// Exchanges usage of cluster-wide rate and concurrency limits with the other nodes, until the future is dropped.
-    /// It reads the cluster state that the node is serving from the channel `served`, so it needs no Raft store. If
-    /// that channel closes, as in the old process of a binary upgrade, the last state stays in use.
+    ///
+    /// The cluster state comes from the channel `served`, which holds the state that the node is serving, so no Raft
+    /// store is needed. If that channel closes, as it does in the old process during a binary upgrade, the last state
+    /// received stays in use.
     pub(crate) async fn run(
         self: Arc<Self>,
         connector: Connector,

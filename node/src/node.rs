@@ -157,8 +157,8 @@ struct MemberTasks {
 
 struct Node {
     shared: NodeContext,
-    /// Watch channel that shares the node's Raft replica with other tasks; `None` while the node has no replica. It is
-    /// set together with the channels that share the external load balancer state and the control plane.
+    /// Watch channel that publishes the node's Raft replica to other tasks; `None` while the node has no replica. It is
+    /// always updated together with the `balancers` and `control_plane` channels.
     replica: watch::Sender<Option<Arc<Replica>>>,
     balancers: watch::Sender<Option<Arc<Balancers>>>,
     control_plane: watch::Sender<Option<Arc<ControlPlane>>>,
@@ -183,8 +183,8 @@ struct Node {
     /// Cancelled when the cluster has removed this node.
     removed: CancellationToken,
     upgrades: UpgradeState,
-    /// The tasks that coordinate fleet-wide limits and OpenID Connect sessions with other nodes. They outlive all other
-    /// tasks, because the requests of a draining process still need them.
+    /// The tasks that coordinate fleet-wide limits and OpenID Connect sessions with other nodes. They are stopped after
+    /// all other tasks, because the requests that this process serves while it drains its connections still need them.
     draining_tasks: JoinSet<()>,
 }
 
@@ -326,7 +326,8 @@ impl Node {
         info!("stopped");
     }
 
-    /// Switches paused apps to their new versions while the node is draining its connections before shutdown.
+    /// While the node drains its connections before shutdown, switches each paused app (whose new requests are queued)
+    /// to its newly rolled out version, so that the queued requests are not sent to the old upstream targets.
     async fn update_paused_apps(&self) -> Infallible {
         let Some(mut served) = self.serving.borrow().as_ref().map(|serving| serving.desired.subscribe())
         else {

@@ -1,8 +1,9 @@
-//! Extends the proxy's OpenID Connect sessions to the whole fleet, without a leader.
+//! Extends the proxy's OpenID Connect sessions to the whole fleet, without involving the Raft leader.
 //!
-//! Logouts are replicated like bans. For a token refresh, a node takes a lease on each of a few nodes that the session
-//! hashes to. All nodes take them in the same order and skip those that are unreachable, so two nodes refresh the same
-//! session only if they can reach none of these in common.
+//! Logouts are replicated between nodes in the same way as client bans. Before a node refreshes a session's tokens, it
+//! acquires a lease from each of a few nodes that are chosen by hashing the session. All nodes acquire these leases in
+//! the same order and skip unreachable nodes, so two nodes refresh the same session only if none of the chosen nodes is
+//! reachable from both.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -29,24 +30,30 @@ use crate::{
     restrictions::{Restrictions, map::Key, millis},
 };
 
-/// Number of nodes that hold the lease of one token refresh, and keep its outcome.
+/// Number of nodes from which a node obtains a lease before it refreshes an OpenID Connect session's tokens, so that no
+/// other node runs the same refresh. These nodes also store the outcome.
 const LEASE_NODES: usize = 3;
-/// How long a node may take to respond about a token refresh, before it is skipped.
+/// Timeout for a call to another node to acquire the lease of an OpenID Connect token refresh, or to publish its
+/// outcome. A node that does not respond in time is skipped.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a node checks whether another node has finished a token refresh.
+/// How often a node polls for the result of an OpenID Connect token refresh that another node is performing.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Maximum number of token refreshes and logouts that a node coordinates at once. Further ones fail.
+/// Maximum number of OpenID Connect token refreshes and logouts that a node coordinates with other nodes concurrently.
+/// Further ones fail.
 const TASKS_MAX: usize = 4_096;
 
-/// This node's part in the fleet-wide token refreshes and logouts of OpenID Connect sessions.
+/// Coordinates the OpenID Connect sessions of this node's proxy with the other nodes: replicates logouts, and uses
+/// leases to keep several nodes from refreshing a session's tokens at once.
 pub(crate) struct OidcSessions {
-    /// The leases and outcomes of the token refreshes that hash to this node.
+    /// The leases that this node has granted for OIDC token refreshes, and the outcomes of those refreshes. It covers
+    /// the sessions that hash to this node. A lease ensures that only one node refreshes a session.
     leases: Mutex<RefreshTable>,
     requests: tokio::sync::Mutex<mpsc::Receiver<ClusterRequest>>,
     restrictions: Arc<Restrictions>,
 }
 
-/// The nodes that hold the lease of one token refresh, in the order in which it is taken.
+/// The nodes from which a lease must be acquired, in this order, before an OIDC session's tokens are refreshed. The
+/// lease prevents two nodes from refreshing the same session.
 struct LeaseNodes {
     key: Digest,
     nodes: Vec<NodeId>,
@@ -59,7 +66,8 @@ impl OidcSessions {
         Self { leases: Mutex::default(), requests: requests.into(), restrictions }
     }
 
-    /// Handles a node's request for the lease of a token refresh.
+    /// Handles a node's request for the lease that lets it alone refresh an OpenID Connect session's tokens. The reply
+    /// grants the lease, refuses it because it is already held, or carries the outcome of the finished refresh.
     pub(crate) fn handle_claim(&self, key: &[u8]) -> Result<v1::ClaimRefreshReply, Status> {
         Ok(match self.leases().claim(key_from_pb(key)?, Instant::now()) {
             Claim::Granted => v1::ClaimRefreshReply { granted: true, outcome: None },
@@ -70,14 +78,16 @@ impl OidcSessions {
         })
     }
 
-    /// Records the outcome of a token refresh that a node reports.
+    /// Records the outcome of an OpenID Connect token refresh, as reported by the node that performed it, so that other
+    /// nodes can use it instead of refreshing the same session again.
     pub(crate) fn handle_publish(&self, key: &[u8], outcome: v1::RefreshOutcome) -> Result<(), Status> {
         self.leases().publish(key_from_pb(key)?, from_pb(outcome), Instant::now());
         Ok(())
     }
 
-    /// Coordinates the proxy's token refreshes and logouts with the other nodes, until the future is dropped. `served` is
-    /// the cluster state that the node serves, which is available without a quorum.
+    /// Coordinates the token refreshes and logouts of the proxy's OpenID Connect sessions with the other nodes, until
+    /// the future is dropped. `served` provides this node's last known good cluster state, which is available even
+    /// without a Raft quorum.
     pub(crate) async fn run(
         self: Arc<Self>,
         connector: Connector,
@@ -127,8 +137,8 @@ impl OidcSessions {
 }
 
 impl LeaseNodes {
-    /// Takes the lease on each node in turn, and replies with `None` once it has them all, or with the outcome if another
-    /// node has made the refresh.
+    /// Acquires the lease for refreshing an OIDC session's tokens from each of these nodes in turn. Sends `None` on
+    /// `reply` once all have granted it, or the outcome of the refresh if another node has already performed it.
     async fn claim(self, reply: oneshot::Sender<Option<RefreshOutcome>>) {
         for (index, node) in self.nodes.iter().enumerate() {
             if let Some(outcome) = self.claim_on(*node, &reply).await {
@@ -141,8 +151,9 @@ impl LeaseNodes {
         }
     }
 
-    /// Waits for the lease on one node. Returns `None` if it was granted or the node is unreachable, and otherwise the
-    /// outcome of the refresh.
+    /// Acquires from `node` the lease that lets only one process refresh an OpenID Connect session's tokens, and waits
+    /// while another process holds it. Returns `None` if the lease was granted or `node` is unreachable; otherwise
+    /// returns the outcome of the other process's refresh.
     async fn claim_on(
         &self,
         node: NodeId,
@@ -171,8 +182,9 @@ impl LeaseNodes {
         join_all(calls).await;
     }
 
-    /// Returns a client for a node that holds the lease. A node also calls itself over the network: during a binary
-    /// upgrade, that reaches the new process.
+    /// Returns a gRPC client for `node`, one of the nodes that grant the lease (lock) for refreshing an OpenID Connect
+    /// session's tokens. The call goes over the network even if `node` is this node, so that during a binary upgrade it
+    /// reaches the new process.
     fn client(&self, node: NodeId) -> Option<PeerOidcClient<Channel>> {
         self.peers.channel(node, PeerChannel::Forwarded).ok().map(PeerOidcClient::new)
     }
@@ -182,7 +194,8 @@ impl LeaseNodes {
     }
 }
 
-/// Selects the nodes that hold the lease of a token refresh, by rendezvous hashing.
+/// Selects, by rendezvous hashing of `key`, the nodes from which a lease (lock) must be obtained before the tokens of
+/// an OpenID Connect session are refreshed.
 fn lease_nodes(fleet: &Fleet, key: Digest) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = fleet.current_members().map(|(node, _)| node).collect();
     nodes.sort_by_cached_key(|node| {
@@ -192,7 +205,8 @@ fn lease_nodes(fleet: &Fleet, key: Digest) -> Vec<NodeId> {
     nodes
 }
 
-/// Saves a logout and sends it to the other nodes. `done` is dropped if this process has no connection to them.
+/// Records an OpenID Connect logout and replicates it to the other nodes. The completion channel `done` is dropped
+/// without a value if this process has no connection to them.
 async fn revoke(
     restrictions: Arc<Restrictions>,
     replica: Option<Arc<Replica>>,

@@ -55,8 +55,8 @@ pub(crate) struct Restrictions {
     versions: watch::Sender<VersionVector>,
     /// The apps that are paused or in maintenance.
     pub(crate) suspended: watch::Sender<Arc<SuspendedApps>>,
-    /// The sequence number of the last entry that this process has written to the replicated map of bans, app pauses
-    /// and maintenance.
+    /// The sequence number of this process's last write to the map, replicated across nodes, that holds client bans and
+    /// the apps that are paused or in maintenance mode.
     written: watch::Sender<u64>,
     /// The number of changes to the replicated map of client bans, app pauses and maintenance periods, including those
     /// from other nodes.

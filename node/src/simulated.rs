@@ -237,8 +237,8 @@ impl Member {
         });
     }
 
-    /// Why this simulated node is no longer a cluster member, as found by periodically comparing its Raft state with
-    /// its peers'; `None` if no comparison has ended its membership.
+    /// Why this simulated node has stopped being a cluster member, if its periodic comparison of its Raft state with
+    /// that of its peers has found a reason; otherwise `None`.
     pub fn verdict(&self) -> Option<Verdict> {
         self.verdict.borrow().clone()
     }
@@ -311,9 +311,9 @@ impl Member {
         Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, NodeReport(report)))
     }
 
-    /// Handles a status report from another simulated member. Returns the highest Raft log index known for each voter,
-    /// which the sender stores to detect lost log entries later; `None` unless this member is the leader and has a
-    /// quorum.
+    /// Handles a status report from another simulated member. Returns the highest Raft log index that each voter is
+    /// known to have stored; the sender saves these, so that a voter that later loses log entries can be detected.
+    /// Returns `None` unless this member is the leader and has a quorum.
     pub fn handle_report(&self, from: NodeId, report: NodeReport) -> Option<Vec<Reached>> {
         self.reports.insert(from, report.0, Instant::now());
         (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())

@@ -126,8 +126,9 @@ pub enum Change {
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
-    /// Stores settings from a backup that take effect later in the restore: either the ports reserved for apps, or an
-    /// external load balancer. The load balancer is added once the node named in its settings has joined.
+    /// Raft command that stores settings from a backup for later use while the cluster is restored: either the ports
+    /// reserved for apps, or an external load balancer. The load balancer is added once the node named in its settings
+    /// has joined.
     Restore(RestoreChange),
     DeleteApp {
         app: AppName,
@@ -255,9 +256,9 @@ pub struct RestoreApp {
 /// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Transition {
-    /// Atomically advances the listed nodes to their next step in the rollout of config generation `generation`, and
-    /// updates their desired state to match. `why` explains, for the event log, why the nodes were allowed to proceed
-    /// after their observation period.
+    /// Atomically moves the nodes in `steps` to their next step in the rollout of the app's configuration version
+    /// `generation`, and updates their desired state to match. `why` is the text for the event log that explains why
+    /// the rollout may continue after monitoring these nodes.
     Advance { app: AppName, generation: GenerationId, steps: Vec<(NodeId, Step)>, why: String },
     /// Completes a rollout that has finished on every node, except those that are down. The new generation becomes the
     /// serving one and all others drain; a node that was down serves it when it returns.

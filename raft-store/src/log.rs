@@ -72,8 +72,8 @@ impl LogStore {
         }
     }
 
-    /// Waits until a Raft log entry may be appended at index `first`: if it directly follows purged entries, a snapshot
-    /// on disk must cover those first. Fails if the entry would leave a gap in the log.
+    /// Waits until a Raft log entry may be appended at index `first`. If the entries directly before it have been
+    /// purged, this waits until a snapshot on disk covers them. Fails if the entry would leave a gap in the log.
     async fn wait_until_appendable(&self, first: u64) -> Result<(), StorageError> {
         let LogView { purged, last, .. } = self.view();
         if last.is_some_and(|last| last.index + 1 == first) || (last, purged) == (None, None) {
@@ -100,7 +100,8 @@ impl LogStore {
     }
 }
 
-/// A handle for reading the current last log id, which elections need and openraft does not expose.
+/// A handle for reading the id of the last entry in this node's Raft log. Leader elections need that id, and openraft
+/// does not expose it.
 #[derive(Clone)]
 pub struct LogEnd(Arc<dyn Fn() -> Option<LogId> + Send + Sync>);
 

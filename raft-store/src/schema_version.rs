@@ -429,7 +429,8 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("`{source}:` targets") })
 }
 
-/// Describes a value in a route, a pool, a listener or the health check that versions before 0.3 do not support, if there is one.
+/// Returns a description of a value in the app spec that Flotilla versions before 0.3 do not support, if a route, pool,
+/// listener or the health check has one.
 fn new_route_or_pool_value(spec: &AppSpec) -> Option<&'static str> {
     let any_route = |has: fn(&Route) -> bool| spec.route.iter().any(has);
     let uses_claim = |route: &Route| {

@@ -5,8 +5,8 @@ use std::{fs, sync::Mutex, time::Instant};
 /// `USER_HZ`, the unit of CPU times in `/proc`. User space sees the same value on every Linux system (proc(5)).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// CPU seconds used by the proxies' worker processes. A proxy is killed before it reaps its workers, so the kernel adds
-/// their time to no parent.
+/// CPU seconds used by the worker processes of the benchmarked proxies. They are summed here because a proxy is killed
+/// before it reaps its workers, so the kernel does not add their time to any parent process.
 static WORKER_SECONDS: Mutex<f64> = Mutex::new(0.0);
 
 /// Adds the CPU time of a proxy's worker processes to the benchmark's own total, so that it is not counted as noise

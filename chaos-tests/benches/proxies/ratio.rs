@@ -1,4 +1,5 @@
-//! Collects the results of all rounds, prints them as a table, and saves or checks the ratios.
+//! Collects the results of all rounds of the proxy benchmark and prints them as a table. The ratios of Flotilla's
+//! results to those of the other proxies can be saved as a baseline, or checked against one.
 
 use std::{collections::BTreeMap, fs, path::Path};
 

@@ -1,7 +1,8 @@
-//! A fleet that replicates client bans over a simulated network, on tokio's paused clock.
+//! Simulates the replication of client bans between nodes, over a simulated network and on tokio's paused clock.
 //!
-//! Bans are not in the Raft log, so these nodes have no store. Each direction between two nodes has its own random
-//! numbers, so that a seed reproduces a run although the bans are locked on tokio's blocking pool.
+//! Bans are not in the Raft log, so these nodes have no Raft store. Bans are accessed on tokio's blocking thread pool,
+//! whose scheduling is not deterministic. To keep a run reproducible from its seed, each direction of each link between
+//! two nodes has its own sequence of random numbers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

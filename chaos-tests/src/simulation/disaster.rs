@@ -45,8 +45,8 @@ struct Disaster {
     /// Apps created by acknowledged writes. At the end of the simulation, each must be in the cluster state, or the
     /// cluster must have reported its loss with an alarm about inconsistent Raft replicas.
     acknowledged: BTreeSet<AppName>,
-    /// Apps whose writes were acknowledged and that must still be in the cluster state after the simulated disaster.
-    /// Losing one fails the test even if the cluster reports the loss with a consistency alarm.
+    /// Apps whose writes were acknowledged and that must survive the simulated disaster. If one is missing from the
+    /// cluster state afterwards, the test fails, even if the cluster has raised an alarm about the lost data.
     protected: BTreeSet<AppName>,
     is_partitioned: bool,
     /// When the current undetected divergence between two Raft replicas began. It is undetected until a consistency
@@ -235,8 +235,9 @@ impl Disaster {
         false
     }
 
-    /// Checks that no acknowledged write is silently lost. Each must be either in the cluster state, or in a diverged
-    /// Raft store that a node has archived and reported in an alarm, so that `node diff` can show it.
+    /// Checks that no acknowledged write is silently lost. Each must be in the cluster state, or else in a Raft store
+    /// that a node archived because its log had diverged from the cluster's. That store must have been reported in an
+    /// alarm, so that `node diff` can show the write.
     fn check_writes(&self) {
         let fleet = self.members()[0].fleet();
         let lost_in = |node: &str, store: &str| {
@@ -258,8 +259,8 @@ impl Disaster {
         }
     }
 
-    /// Creates a new app through a randomly chosen leader. Returns the app's name and the id of the cluster that
-    /// acknowledged the write.
+    /// Simulates a client write: creates a new app through a random one of the nodes that currently act as Raft leader.
+    /// Returns the app's name and the id of the cluster that acknowledged the write.
     async fn write(&mut self) -> Option<(AppName, ClusterId)> {
         let leaders: Vec<_> =
             self.members().into_iter().filter(|member| member.leader_term().is_some()).collect();

@@ -300,7 +300,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// The Raft state machine of one process, which applies log entries to the fleet.
+/// The Raft state machine of one simulated node process, which applies log entries to the cluster state.
 #[derive(Debug)]
 pub struct StateMachine {
     log: LogStore,

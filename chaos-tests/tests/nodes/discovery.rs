@@ -75,7 +75,8 @@ async fn wait_for_stale_targets(fleet: &TestFleet, source: &str, count: u32) {
     .await;
 }
 
-/// Asserts that neither the log of the first node nor a diagnostics dump contains a token.
+/// Asserts that the secret `token` appears neither in the log of the test fleet's first node nor in the output of
+/// `flotilla debug dump`.
 async fn assert_token_is_not_exposed(fleet: &TestFleet, token: &str) {
     let archive = fleet.directory().join("dump.tar.gz");
     fleet.cli(["debug", "dump", "-o", archive.to_str().unwrap()]).await.assert_exit(0);

@@ -59,8 +59,8 @@ async fn wait_for_status(
     .await
 }
 
-/// Waits until `node` has recorded on disk that the Raft log of the member called `name` has reached the current commit
-/// index.
+/// Waits until the test node `node` has saved to `progress.json`, its record of each member's Raft log position, that
+/// the member called `name` has reached the current commit index.
 async fn wait_for_persisted_progress(fleet: &TestFleet, node: usize, name: &str) {
     let status = wait_for_status(fleet, 0, "three voters", |status| status["voters"] == 3).await;
     let (id, file) =

@@ -1,4 +1,5 @@
-//! Fleet-wide limits on real nodes. The simulation checks their accuracy; these tests check that every path uses them.
+//! Tests fleet-wide rate and concurrency limits on real nodes. Simulation tests check the accuracy of the limits; these
+//! tests check that they are enforced on every code path.
 
 use std::{
     net::SocketAddr,
@@ -58,7 +59,8 @@ async fn get(address: SocketAddr, user: &str) -> String {
     response
 }
 
-/// Sends `requests` requests to the running nodes in turn, and counts the 200 responses. All others must be 429.
+/// Sends `requests` requests as `user` to the test fleet's running nodes in turn, and returns how many the rate limit
+/// allowed (status 200). Asserts that all others get 429.
 async fn allowed_of(fleet: &TestFleet, user: &str, requests: usize) -> usize {
     let mut allowed = 0;
     for node in fleet.nodes().iter().filter(|node| node.is_running()).cycle().take(requests) {

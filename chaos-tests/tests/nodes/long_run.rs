@@ -1,7 +1,8 @@
-//! A soak test: millions of connections across a thousand traffic shifts. None may fail, and every response is checked.
+//! A soak test that makes millions of connections while traffic is shifted from one version of an app to another a
+//! thousand times. No connection may fail, and every response is checked.
 //!
-//! `CONNECTIONS` and `SHIFTS` set the counts. With `TOTALS=FILE` the totals are saved after each shift, so that an
-//! interrupted run can resume.
+//! The environment variables `CONNECTIONS` and `SHIFTS` set the two counts. With `TOTALS=FILE`, the totals are saved
+//! after each shift, so that an interrupted run can resume.
 
 use std::{env, fmt, fs, path::PathBuf};
 

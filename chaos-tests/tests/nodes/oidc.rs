@@ -41,8 +41,8 @@ struct Site {
 }
 
 impl Site {
-    /// Starts the nodes and the provider, and stores the client secret as `oidc`. `clients` are registered in addition to
-    /// `wiki`. Returns `None` if the test is skipped.
+    /// Starts a test cluster and an OpenID provider, and stores the OAuth client secret as the cluster secret `oidc`.
+    /// The provider gets the OAuth client `wiki` and the additional `clients`. Returns `None` if the test is skipped.
     async fn start(clients: &[Client]) -> Option<Self> {
         let fleet = TestFleet::start(PROGRAM, 3).await;
         let wiki = Client {
@@ -64,7 +64,8 @@ impl Site {
         self.fleet.cli(["secret", "put", name, "-f", &self.fleet.file(name, value)]).await.assert_exit(0);
     }
 
-    /// Returns the keys of an `oidc` table that select a client of the test's provider.
+    /// Returns the TOML lines for an `oidc` settings table that configure the client `id` of the test's OpenID
+    /// provider.
     fn client_settings(&self, id: &str) -> String {
         format!(
             "issuer = {:?}\nclient_id = {id:?}\nclient_secret = \"secret:oidc\"\nscopes = [\"email\", \"profile\", \"groups\"]\n",
@@ -72,13 +73,14 @@ impl Site {
         )
     }
 
-    /// Returns the spec of an HTTP app for the test's target. `more` holds further keys and tables.
+    /// Returns the spec of an HTTP app that listens on `port` and forwards to the test's upstream server. `more` is
+    /// additional TOML for the spec.
     fn app(&self, name: &str, port: u16, more: &str) -> String {
         spec::app(name, &format!("\"http:{port}\""), &[self.target.address()], more)
     }
 
-    /// Returns the spec of the app `wiki`, which admits the group `staff` and is public below `/public`. `more` holds
-    /// further tables.
+    /// Returns the spec of the test app `wiki`, which requires an OpenID Connect login by a user in the group `staff`,
+    /// except for paths below `/public`. `more` holds additional TOML tables for the spec.
     fn wiki(&self, more: &str) -> String {
         let settings = self.client_settings("wiki");
         let tables = format!(
@@ -128,7 +130,8 @@ impl Site {
         agents.try_into().ok().unwrap()
     }
 
-    /// Asserts the status with which each running node responds to a request for `wiki` with the cookies of `agent`.
+    /// Asserts that every running node responds with `status` when the test user agent `agent` requests the app `wiki`
+    /// with its cookies.
     async fn assert_status(&self, agent: &UserAgent, status: u16) {
         for node in (0..3).filter(|node| self.fleet.node(*node).is_running()) {
             let page = self.via(node, agent).get(FIELDS, &[]).await;
@@ -147,7 +150,8 @@ impl Site {
     }
 }
 
-/// Waits until all tokens with the short lifetime have expired. A request cannot poll for that, since it would refresh them.
+/// Sleeps until all short-lived tokens that the test's OpenID provider has issued have expired. The test cannot poll
+/// for this, because each request would refresh the tokens.
 async fn outlive_short_tokens() {
     tokio::time::sleep(Duration::from_secs(SHORT_LIFETIME.into())).await;
 }

@@ -20,8 +20,8 @@ use crate::PROGRAM;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Supervisor {
     Prompt,
-    /// The simulated process supervisor restarts the crashed node late: after several of the periods for which a
-    /// rollout monitors a new config generation.
+    /// The simulated process supervisor restarts the crashed node slowly: the delay is several times as long as the
+    /// period for which a rollout monitors a new config generation.
     Slow,
     /// The simulated process supervisor restarts the crashed node only after the rollout that caused the crash has been
     /// rolled back.

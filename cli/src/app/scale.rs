@@ -1,4 +1,4 @@
-//! `flotilla app scale`
+//! `flotilla app scale`: sets the number of nodes that run an app.
 
 use flotilla_api::v1::{App, AppChanged, ScaleAppRequest, app_changed::Outcome};
 use serde_json::json;

@@ -106,8 +106,8 @@ impl Connection {
     }
 
     /// Requests the name of the benchmark's echo server (with a `whoami` line) before the first payload, so that this
-    /// round trip does not count towards the measured latency. Does nothing if the benchmark has no payload, because it
-    /// then measures the name request itself.
+    /// round trip does not count towards the measured latency. Does nothing if the benchmark has no payload, because
+    /// the `whoami` exchange is then what it measures.
     pub(super) async fn identify_target(&mut self) -> Result<(), ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 1.., is_identifying: true, target } => {

@@ -32,7 +32,8 @@ pub(crate) struct Args {
 const COLUMNS: [&str; 9] =
     ["NODE", "ZONE", "ROLE", "STATE", "VERSION", "APPLIED", "BEHIND", "STORE", "CONNS"];
 
-/// Replaces the failure tolerance in the summary of `cluster status` if less than a majority of the voters is left.
+/// The text that the summary of `flotilla cluster status` shows instead of the number of tolerated node failures when
+/// less than a majority of the Raft voters is available.
 const BLOCKED: &str = "changes are blocked";
 const INSECURE_WARNING: &str = "this cluster is insecure: anyone who can reach port 7400 of its nodes can change everything; \
                     enable mTLS with `flotilla cluster secure`";

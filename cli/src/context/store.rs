@@ -191,7 +191,8 @@ fn is_due_for_renewal(file: &Path) -> bool {
     modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RENEW_AFTER))
 }
 
-/// Loads the credentials that an earlier command obtained with a token, unless they are due for renewal.
+/// Loads the client credentials that an earlier CLI command obtained in exchange for the access token `token`; `None`
+/// if none are saved or they are due for renewal.
 pub(super) fn load_for_token(token: &Token) -> Option<Context> {
     let file = path(&directory()?.join(TOKENS_DIRECTORY), &token.fingerprint());
     parse(&fs::read_to_string(&file).ok()?).ok().filter(|_| !is_due_for_renewal(&file))

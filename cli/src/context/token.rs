@@ -1,4 +1,5 @@
-//! The token with which a user obtains a certificate, from a file or from the environment.
+//! Reads the CLI user's access token from a file or an environment variable. The CLI exchanges this token for a client
+//! certificate for the cluster.
 
 use std::{env, fs, path::PathBuf, sync::OnceLock};
 
@@ -38,18 +39,20 @@ pub(crate) fn from_environment() -> Result<Option<Token>, Failure> {
     TOKEN.get_or_init(load).clone()
 }
 
-/// Records which token was used to obtain the certificate in a CLI context. If the record cannot be written, a later
-/// command exchanges the token for a certificate again.
+/// Records the fingerprint of the access token that was exchanged for the client certificate of a CLI context (a saved
+/// connection profile), so that later commands can reuse the certificate. If the record cannot be written, a later
+/// command repeats the exchange.
 pub(super) fn record_use(token: &Token, context: &str, user: &str) {
     if let Some(path) = record_path(context) {
         let _ignored = fs::write(path, format!("{} {user}", token.fingerprint()));
     }
 }
 
-/// Makes the CLI command authenticate with the token in the environment, if one is set, and fails if that is not
-/// possible. It never falls back to a saved certificate or to root's local access on a node; otherwise a job on a
-/// shared CI runner would have the permissions of an earlier job. Only a CLI context that the user has named explicitly
-/// takes precedence over the token.
+/// Makes the CLI command authenticate with the access token from the environment, if one is set. Only a CLI context (a
+/// saved cluster connection) that the user has named explicitly takes precedence.
+///
+/// If the token cannot be used, the command fails instead of falling back to a saved client certificate or to root's
+/// local access on a node. Otherwise a job on a shared CI runner could get the permissions of an earlier job.
 pub(crate) fn apply(globals: GlobalArgs) -> Result<GlobalArgs, Failure> {
     let Some(token) = from_environment().transpose() else { return Ok(globals) };
     if globals.has_regions() || globals.context().is_some() {
@@ -111,8 +114,9 @@ async fn authenticate(token: &Token, globals: GlobalArgs) -> Result<GlobalArgs, 
     }
 }
 
-/// Returns the credentials that an earlier command obtained with `token` and the name of their cluster, if a node still
-/// accepts them. A single-use token cannot be exchanged again.
+/// Returns the client credentials that an earlier CLI command obtained in exchange for the access token `token`,
+/// together with the cluster's name; `None` if none are saved or no node accepts them. They are reused because a
+/// single-use token cannot be exchanged again.
 pub(super) async fn saved_credentials(token: &Token, globals: &GlobalArgs) -> Option<(Context, String)> {
     let context =
         store::load_for_token(token).or_else(|| recorded_context(token).map(|(_, context)| context))?;

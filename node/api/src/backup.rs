@@ -47,8 +47,8 @@ impl BackupKey {
         Self { data_key, body_digest: Sha256::digest(body).into() }
     }
 
-    /// Parses the data key and body digest of a backup. Returns `None` unless `bytes` are well-formed and the digest
-    /// matches `body`.
+    /// Parses `bytes` as a backup's data encryption key followed by the digest of the backup's body. Returns `None` if
+    /// `bytes` are malformed or the digest does not match `body`.
     pub fn from_bytes(bytes: &[u8], body: &[u8]) -> Option<Self> {
         let (data_key, body_digest) = bytes.split_first_chunk()?;
         Some(Self::new(*data_key, body)).filter(|key| key.body_digest == body_digest)

@@ -215,8 +215,8 @@ pub struct Head {
     reason: Span,
     is_http10: bool,
     framing: FramingInfo,
-    /// The names of the request headers that the proxy has set or removed, which a client must not reintroduce through
-    /// alternative spellings or trailers; see [`protected`].
+    /// The names of the request headers that the proxy has set or removed. A client must not be able to send its own
+    /// values for them, either under an alternative spelling of the name or as trailers; see [`protected`].
     protected: Vec<Span>,
 }
 

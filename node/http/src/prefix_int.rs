@@ -1,4 +1,4 @@
-//! The prefixed integers of HPACK and QPACK (RFC 7541 §5.1). Pure.
+//! Encodes and decodes the prefixed integers of HPACK and QPACK (RFC 7541 §5.1). Performs no I/O.
 
 /// Decodes an HPACK or QPACK integer with a prefix of `bits` bits, and advances the input `rest` past it. Returns
 /// `None` if it is truncated or larger than any valid value.

@@ -1,36 +1,42 @@
-//! Reads and writes the session cookie and the login cookie of one client. Performs no I/O.
+//! Reads and writes the session cookie and the login cookie of one OpenID Connect client (relying party). Performs no
+//! I/O.
 //!
-//! Browsers silently drop a cookie of more than 4,096 bytes (RFC 6265 §6.1), so a long session is split into chunks.
-//! The first chunk starts with their number.
+//! Browsers silently drop a cookie of more than 4,096 bytes (RFC 6265 §6.1), so a long session is split across several
+//! cookies. The first one starts with the number of chunks.
 
 use crate::message::Request;
 
 const NAME_PREFIX: &str = "flotilla-oidc-";
-/// Maximum length of one cookie's value, in bytes. It leaves room for the name and the attributes.
+/// Maximum length in bytes of the value of each cookie that an OpenID Connect session is split across. It leaves room
+/// for the cookie's name and attributes within the browser's size limit.
 pub(crate) const CHUNK_BYTES: usize = 3_800;
-/// Maximum number of cookies in one session. Together they stay below half of the proxy's default header size limit.
+/// Maximum number of cookies that one OpenID Connect session may be split across. Together they stay below half of the
+/// proxy's default header size limit.
 pub(crate) const CHUNKS_MAX: usize = 8;
 /// How long the browser keeps the login cookie, in seconds. A login that takes longer is restarted.
 pub(crate) const LOGIN_SECONDS: u64 = 15 * 60;
 
-/// The cookies of one OpenID Connect client in one request.
+/// Access to the cookies in an HTTP request that belong to one OpenID Connect client (relying party).
 pub(crate) struct Cookies<'a> {
     request: &'a Request<'a>,
-    /// The name of the session cookie. The names of its further chunks and of the login cookie add a suffix.
+    /// The name of the OpenID Connect session cookie. Other cookie names are derived from it by adding a suffix: those
+    /// of the extra cookies that a large session is split into, and that of the cookie that tracks a login in progress.
     name: String,
 }
 
-/// The content of the login cookie, which binds a login's `state` to the browser that started it (RFC 6749 §10.12).
-/// All logins of one browser share it, so such cookies never accumulate.
+/// The content of the cookie that binds the `state` parameter of an OpenID Connect login to the browser that started
+/// it, against CSRF (RFC 6749 §10.12). All logins from one browser share this cookie, so such cookies never accumulate.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LoginCookie {
-    /// A random value that identifies the browser.
+    /// A random value in the OIDC login cookie that identifies the browser, so that only the browser that started a
+    /// login can complete it.
     pub(crate) binding: String,
     /// When this browser last completed a login, in Unix seconds; 0 if it has started another since.
     pub(crate) completed_at: u64,
 }
 
-/// Whether a cookie belongs to an OpenID Connect login of this crate. Such cookies must not reach upstream servers.
+/// Whether a cookie name is one that this crate uses for OpenID Connect sessions and unfinished logins. Such cookies
+/// must not be forwarded to upstream servers.
 pub fn is_own_cookie(name: &[u8]) -> bool {
     ["", "__Host-", "__Secure-"].iter().any(|prefix| {
         name.strip_prefix(prefix.as_bytes()).is_some_and(|rest| rest.starts_with(NAME_PREFIX.as_bytes()))
@@ -38,7 +44,8 @@ pub fn is_own_cookie(name: &[u8]) -> bool {
 }
 
 impl<'a> Cookies<'a> {
-    /// `id` distinguishes this client's cookies from those of other clients on the same host.
+    /// Creates the accessor for the login and session cookies that one OpenID Connect client uses in `request`. `id`
+    /// goes into the cookie names, to distinguish them from those of other OpenID Connect clients on the same host.
     pub(crate) fn new(id: &str, request: &'a Request<'a>) -> Self {
         // `__Host-` keeps sibling domains from setting the cookie, but requires the path `/`.
         let prefix = match (request.is_secure(), request.base) {
@@ -49,7 +56,8 @@ impl<'a> Cookies<'a> {
         Self { request, name: format!("{prefix}{NAME_PREFIX}{id}") }
     }
 
-    /// Returns the encrypted session, joined from its chunks; `None` if one is missing.
+    /// Returns the encrypted OpenID Connect session, reassembled from the cookies that it is split across; `None` if
+    /// one of those cookies is missing.
     pub(crate) fn session(&self) -> Option<String> {
         let (count, first) = self.get(&self.name)?.split_once('.')?;
         let count = count.parse().ok().filter(|count| *count <= CHUNKS_MAX)?;
@@ -57,7 +65,8 @@ impl<'a> Cookies<'a> {
             .try_fold(first.to_owned(), |joined, index| Some(joined + self.get(&self.chunk_name(index))?))
     }
 
-    /// Returns the `Set-Cookie` values that store an encrypted session, and delete the chunks that it no longer needs.
+    /// Returns the `Set-Cookie` values that store the encrypted OpenID Connect session `sealed`, split across as many
+    /// cookies as its size requires. Surplus cookies from an earlier, larger session are deleted.
     pub(crate) fn set_session(&self, sealed: &str, max_age: u64) -> Vec<String> {
         let count = sealed.len().div_ceil(CHUNK_BYTES);
         let chunks = sealed.as_bytes().chunks(CHUNK_BYTES).map(String::from_utf8_lossy).enumerate();
@@ -68,7 +77,8 @@ impl<'a> Cookies<'a> {
         set.chain(self.delete_chunks(count)).collect()
     }
 
-    /// Returns the `Set-Cookie` values that delete the session and the login cookie.
+    /// Returns the `Set-Cookie` values that delete all cookies of this OpenID Connect client: those that store the
+    /// session, and the one that tracks a login in progress.
     pub(crate) fn delete_all(&self) -> Vec<String> {
         let always = [self.set(&self.login_name(), "", 0), self.set(&self.name, "", 0)];
         always.into_iter().chain(self.delete_chunks(1)).collect()

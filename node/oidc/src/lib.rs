@@ -1,8 +1,9 @@
 //! An OpenID Connect relying party: the authorization code flow with PKCE, token refresh, and logout.
 //!
-//! Sessions and unfinished logins are encrypted and kept by the browser, so any process with the same [`Secrets`] can
-//! continue them. Processes share only a [`SessionStore`], which lists logouts and lets one of them use each refresh
-//! token. The crate opens no sockets: the proxy and the dashboard pass requests in, and provide the HTTP client.
+//! Sessions and unfinished logins are encrypted and stored in the browser, so any process with the same [`Secrets`] can
+//! continue them. The only shared server-side state is a [`SessionStore`], which records logouts and ensures that each
+//! refresh token is used by only one process. The crate opens no sockets: its users, the proxy and the dashboard, pass
+//! requests in and provide the HTTP client.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -37,13 +38,14 @@ pub struct Settings {
     pub client_id: String,
     /// The OAuth scopes to request. `openid` is always requested.
     pub scopes: Vec<String>,
-    /// Additional query parameters of the authorization request, such as `prompt`.
+    /// Additional query parameters of the authorization request to the OpenID provider, such as `prompt`.
     pub params: BTreeMap<String, String>,
     /// The URL path below which the login, callback and logout endpoints are served, such as `/oauth2`.
     pub path: String,
     /// The longest time from a login to the end of its session, however often the tokens are refreshed.
     pub session_lifetime: Duration,
-    /// The URL path to which the browser returns after a logout; `None` leaves it on the provider's page.
+    /// The URL path to which the browser is redirected after a logout; `None` = the browser stays on the OpenID
+    /// provider's logout page.
     pub logout_redirect: Option<String>,
     /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
     pub uses_userinfo: bool,
@@ -51,9 +53,11 @@ pub struct Settings {
     pub keeps_access_token: bool,
 }
 
-/// The secrets from which the keys of session cookies are derived. Changing either one ends all sessions.
+/// The two secrets from which the encryption keys of OpenID Connect session cookies are derived: a cluster-wide key and
+/// the OAuth client secret. Changing either one ends all sessions.
 pub struct Secrets {
-    /// A random key that all processes which serve the same sessions share.
+    /// A random secret from which, together with the OAuth client secret, the keys of OpenID Connect session cookies
+    /// are derived. All processes that serve the same sessions must have the same value.
     pub cluster_key: [u8; 32],
     pub client_secret: String,
 }
@@ -67,14 +71,16 @@ pub type HttpClient = Box<
 
 /// The services that the embedding program provides to a [`RelyingParty`].
 pub struct Environment {
-    /// Returns the current client secret and cluster key. It is called for each request.
+    /// Returns the current OAuth client secret and the cluster-wide key, from which the keys of OpenID Connect session
+    /// cookies are derived. It is called for each request.
     pub secrets: Box<dyn Fn() -> Secrets + Send + Sync>,
     pub http: HttpClient,
     pub store: Arc<SessionStore>,
     /// Owns the tasks that refresh tokens, which continue when the request that started them is cancelled.
     pub tasks: TaskTracker,
     pub runtime: tokio::runtime::Handle,
-    /// Is called for each login, token refresh and logout, so that the embedding program can count them.
+    /// Callback for each OpenID Connect login, token refresh and logout, with which the program that uses this crate
+    /// can count them.
     pub on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 
@@ -84,9 +90,10 @@ pub enum Event {
     Login,
     LoginFailed,
     Refresh,
-    /// The provider rejected a refresh token, which ends its session.
+    /// The OpenID provider rejected a refresh token, which ends the user's session.
     RefreshRejected,
-    /// A token refresh failed because the provider was unavailable or misconfigured. The session continues.
+    /// A token refresh failed because the OpenID provider was unavailable or misconfigured. The user's session
+    /// continues.
     RefreshFailed,
     Logout,
     LogoutFailed,

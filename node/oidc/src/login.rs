@@ -12,12 +12,14 @@ use crate::{
     session::{Session, Validity},
 };
 
-/// A browser that has no session this many seconds after a login did not store the cookie, and would loop.
+/// Time window for detecting OpenID Connect login loops, in seconds. If a request has no session cookie this soon after
+/// a completed login, the browser did not store the cookie, and another redirect to the provider would loop.
 const LOOP_SECONDS: u64 = 10;
 const PROVIDER_FAILED: &str =
     "The identity provider is unavailable, or its response is invalid. The proxy's log has the details.";
 
-/// An unfinished login, which is encrypted into the `state` parameter of the authorization request.
+/// The state of an OpenID Connect login in progress, which is encrypted into the `state` parameter of the authorization
+/// request.
 #[derive(prost::Message)]
 #[prost(skip_debug)]
 struct LoginState {
@@ -25,16 +27,18 @@ struct LoginState {
     nonce: String,
     #[prost(string, tag = "2")]
     pkce_verifier: String,
-    /// The random value in the login cookie of the browser that started the login.
+    /// A random value that binds the OpenID Connect login to the browser that started it. The browser's login cookie
+    /// must hold the same value when the login completes.
     #[prost(string, tag = "3")]
     binding: String,
     /// The local path and query to which the browser returns after the login.
     #[prost(string, tag = "4")]
     return_path: String,
-    /// When the login started, in Unix seconds.
+    /// When the OpenID Connect login started, in Unix seconds.
     #[prost(uint64, tag = "5")]
     started_at: u64,
-    /// Whether this login replaces one that failed. It is then not restarted again.
+    /// Whether this OpenID Connect login is the automatic retry of one that failed. If it fails too, it is not retried
+    /// again.
     #[prost(bool, tag = "6")]
     is_retry: bool,
     /// The id of the session that the browser had when the login started; empty if it had none.
@@ -43,7 +47,8 @@ struct LoginState {
 }
 
 impl RelyingParty {
-    /// Responds to a page load without a session: redirects the browser to the provider, unless that would loop.
+    /// Responds to a browser's page request that has no OIDC session by redirecting it to the OpenID provider's login,
+    /// unless that would cause a redirect loop.
     pub async fn challenge(&self, request: &Request<'_>, reason: NoSession) -> Response {
         let cookies = self.cookies(request);
         let just_completed =
@@ -110,13 +115,15 @@ impl RelyingParty {
         }
     }
 
-    /// Returns the id of the request's session, unless that has expired or was logged out.
+    /// Returns the id of the OpenID Connect session in the request's cookies; `None` if there is none, or if it has
+    /// expired or was logged out.
     fn live_session_id(&self, request: &Request<'_>) -> Option<String> {
         let session = self.session_of(request).filter(|session| !self.is_logged_out(session))?;
         (session.validity(&self.settings, request.now) != Validity::Expired).then_some(session.id)
     }
 
-    /// Checks that the provider has sent a code. The error is the status and the text for the user.
+    /// Checks that the OpenID provider's redirect after a login carries an authorization code. The error holds the HTTP
+    /// status and the message to show to the user.
     fn check_authorization_response(&self, request: &Request<'_>) -> Result<(), (u16, String)> {
         // RFC 9207 §2.4.
         if request.parameter("iss").is_some_and(|issuer| issuer != self.settings.issuer) {
@@ -133,7 +140,8 @@ impl RelyingParty {
         request.parameter("code").map(drop).ok_or((400, "The response has no authorization code.".to_owned()))
     }
 
-    /// Redeems the authorization code, and returns the `Set-Cookie` values of the new session.
+    /// Exchanges the OAuth authorization code for tokens at the OpenID provider, and returns the `Set-Cookie` values of
+    /// the new session.
     async fn create_session(
         &self,
         request: &Request<'_>,
@@ -147,8 +155,8 @@ impl RelyingParty {
         Ok(self.session_cookies(request, &session, &sealed))
     }
 
-    /// Starts a failed login again, which the user does not notice while the provider's session lasts. If it was already
-    /// restarted, shows `text` instead.
+    /// Retries a failed OpenID Connect login by redirecting to the provider again, which needs no user input while the
+    /// user is still signed in there. If the login was already a retry, responds with an error page that shows `text`.
     async fn restart_login(&self, request: &Request<'_>, state: LoginState, text: &str) -> Response {
         match state.is_retry {
             true => self.failure_page(request, 400, text, &state.return_path),
@@ -194,7 +202,8 @@ impl RelyingParty {
     }
 }
 
-/// Returns the purpose for which login states are sealed. It binds each state to the site on which its login started.
+/// Returns the context string used to encrypt the `state` parameter of an OpenID Connect login. It contains the site's
+/// origin and path prefix, so that a `state` is valid only on the site where its login started.
 fn state_purpose(request: &Request<'_>) -> String {
     format!("state {}{}", request.origin, request.base)
 }

@@ -14,7 +14,8 @@ use crate::{
 
 /// Maximum length of an ID token that is sent as `id_token_hint`, in bytes. Servers commonly limit URLs to 8 KiB.
 const HINT_BYTES_MAX: usize = 7_000;
-/// How long a logout is remembered after its sessions have expired, in case the nodes' clocks differ.
+/// How long the record of an OpenID Connect logout is kept beyond the expiry of the sessions that it ended, to allow
+/// for clock skew between nodes.
 const CLOCK_MARGIN: Duration = Duration::from_secs(300);
 
 impl RelyingParty {
@@ -28,7 +29,8 @@ impl RelyingParty {
         self.store.is_revoked(keys, session.issued_at)
     }
 
-    /// Ends the session of a request on all nodes, and sends the browser to the provider's logout page.
+    /// Handles a logout request: ends the user's OpenID Connect session on all nodes, and redirects the browser to the
+    /// provider's logout page.
     pub(crate) async fn log_out(&self, request: &Request<'_>) -> Response {
         let is_embedded =
             request.header("sec-fetch-dest").is_some_and(|kind| !matches!(kind, "document" | "empty"));
@@ -57,7 +59,8 @@ impl RelyingParty {
         response.with_cookies(self.cookies(request).delete_all())
     }
 
-    /// Ends the sessions that the logout token in a request's form body names.
+    /// Handles an OpenID Connect back-channel logout: verifies the `logout_token` in the request's form body, and ends
+    /// the sessions that it identifies.
     pub(crate) async fn log_out_by_token(&self, request: &Request<'_>, body: &[u8]) -> Response {
         let (token, secret) =
             (form_value(body, "logout_token").unwrap_or_default(), (self.secrets)().client_secret);
@@ -82,7 +85,8 @@ impl RelyingParty {
         }
     }
 
-    /// Records the logout of the sessions with the given kind of id and id, which began at or before `issued_until`.
+    /// Records the logout of all OpenID Connect sessions that match `kind_and_id` (a type of identifier and its value)
+    /// and began at or before `issued_until`.
     pub(crate) async fn revoke(&self, kind_and_id: [&str; 2], issued_until: u64) -> Result<(), String> {
         let (key, lifetime) =
             (Digest::of(&self.settings, &kind_and_id), self.settings.session_lifetime + CLOCK_MARGIN);

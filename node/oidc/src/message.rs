@@ -1,9 +1,10 @@
-//! The HTTP requests that a relying party reads, and the responses that it generates. Performs no I/O.
+//! The HTTP request and response types of the OpenID Connect client (relying party): the browser requests that it
+//! inspects, and the responses that it generates. Performs no I/O.
 
 use openidconnect::url::form_urlencoded;
 
-/// Maximum length of the URL that a browser returns to after a login, in bytes. The URL travels in the `state`
-/// parameter, whose length providers limit. A longer one loses its query.
+/// Maximum length in bytes of the URL to which a browser is redirected after an OpenID Connect login. The URL is
+/// carried in the `state` parameter, whose length providers limit. The query of a longer URL is dropped.
 const RETURN_BYTES_MAX: usize = 2048;
 
 /// An HTTP request to a site that is protected by an OpenID Connect login.
@@ -12,7 +13,8 @@ pub struct Request<'a> {
     pub method: &'a [u8],
     /// The scheme, host and port of the site as the browser sees them, such as `https://wiki.example`.
     pub origin: &'a str,
-    /// The path prefix of the site on its host, without a trailing slash; empty if the site has the whole host.
+    /// The URL path prefix under which the site that requires the login is served, without a trailing slash; empty if
+    /// the site is served at the root of its host.
     pub base: &'a str,
     pub path: &'a str,
     /// The URL's query, without the question mark.
@@ -22,7 +24,8 @@ pub struct Request<'a> {
     pub now: u64,
 }
 
-/// A redirect or a short page that a relying party sends to the client.
+/// A response that the proxy itself sends to the browser during an OpenID Connect login or logout: a redirect or a
+/// short page.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
     pub status: u16,
@@ -67,8 +70,9 @@ impl<'a> Request<'a> {
         self.header("sec-purpose").is_some_and(|purpose| purpose.starts_with("prefetch"))
     }
 
-    /// Returns the path and query to which the browser returns after the login that this request starts. A submitted
-    /// form cannot be repeated by a redirect, so it leads to the site's home page.
+    /// Returns the path and query to which the browser is redirected after the OpenID Connect login that this request
+    /// triggers. For GET and HEAD, that is the request's own URL. For other methods it is the site's home page, because
+    /// a redirect cannot resubmit a form.
     pub(crate) fn return_path(&self) -> String {
         match (self.method, self.query) {
             (b"GET" | b"HEAD", "") => self.local_path(self.path),

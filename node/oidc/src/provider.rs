@@ -40,14 +40,15 @@ use transport::{CallError, Transport};
 
 /// How long the provider's discovery document and signing keys are used before they are fetched again.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
-/// Minimum time between two discoveries, however many tokens have an unknown signing key.
+/// Minimum interval between two fetches of the OpenID provider's discovery document and signing keys. A token with an
+/// unknown signing key triggers such a fetch, so this bounds the load that such tokens can cause.
 const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Minimum time between two log lines about failed token refreshes of one client.
+/// Minimum time between two log lines about failed token refreshes, for each OIDC client (relying party).
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Allowed clock skew between the provider and this process, in seconds.
+/// Allowed clock skew between the OpenID provider and this process, in seconds.
 const LEEWAY_SECONDS: u64 = 60;
 
-/// The provider's discovery document and its signing keys.
+/// The OpenID provider's discovery document, and the keys with which it signs tokens.
 pub(crate) type Metadata = ProviderMetadataWithLogout;
 type Client = CoreClient<
     EndpointSet,
@@ -60,16 +61,19 @@ type Client = CoreClient<
 
 type TokenResult = Result<CoreTokenResponse, CoreRequestTokenError<CallError>>;
 
-/// One client's connection to its OpenID provider, with the cached results of discovery.
+/// An OpenID Connect relying party's access to its provider, with the cached results of provider discovery.
 pub(crate) struct Provider {
     settings: Arc<Settings>,
     pub(crate) transport: Transport,
-    /// Whether the provider has accepted the client secret in the request body after rejecting it in `Authorization`.
-    /// Discovery lists the methods that the provider supports, but not the one that is registered for this client.
+    /// Whether to send the OAuth client secret in the body of token requests, because the OpenID provider accepted it
+    /// there after rejecting it in the `Authorization` header. This is found by trial: the discovery document lists the
+    /// authentication methods that the provider supports, but not the one that is registered for this client.
     needs_secret_in_body: AtomicBool,
-    /// The result of the last successful discovery, and its time.
+    /// The OpenID provider's discovery document and signing keys from the last successful fetch, and the time of that
+    /// fetch.
     metadata: watch::Sender<Option<(Arc<Metadata>, Instant)>>,
-    /// When the last discovery ended, successfully or not. The lock is held during a discovery.
+    /// When the last fetch of the OpenID provider's discovery document ended, successfully or not. This mutex is held
+    /// for the duration of a fetch.
     last_discovery: Mutex<Option<Instant>>,
     /// When a failed token refresh or UserInfo call was last logged.
     last_logged: Mutex<Option<Instant>>,
@@ -85,18 +89,20 @@ pub(crate) struct Authorization<'a> {
 /// Why an OpenID provider returned no usable tokens.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProviderError {
-    /// The provider rejected an authorization code or a refresh token.
+    /// The OpenID provider rejected an authorization code or a refresh token.
     #[error("{0}")]
     InvalidGrant(String),
     /// The provider returned an ID token that failed verification.
     #[error("invalid ID token: {0}")]
     InvalidToken(String),
-    /// The provider could not be reached, or it reported an error that is not about the user's grant.
+    /// The OpenID provider could not be reached, or it returned an error other than the rejection of the user's
+    /// authorization code or refresh token.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// What a client presents to the token endpoint in exchange for tokens.
+/// The OAuth 2.0 grant that the proxy sends to the OpenID provider's token endpoint to get tokens: an authorization
+/// code or a refresh token.
 enum Grant<'a> {
     Code(String, &'a Authorization<'a>),
     RefreshToken(RefreshToken),
@@ -114,7 +120,8 @@ impl Provider {
         }
     }
 
-    /// Whether a failed token refresh or UserInfo call may be logged now. During an outage, the refresh of every session fails.
+    /// Rate-limits log messages about failed token refreshes and UserInfo calls: returns whether one may be logged now.
+    /// Without the limit, an outage of the OpenID provider would log one for every session.
     pub(crate) fn may_log_failure(&self) -> bool {
         let Ok(mut last) = self.last_logged.try_lock() else { return false };
         let is_due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
@@ -124,7 +131,8 @@ impl Provider {
         is_due
     }
 
-    /// Returns the provider's discovery document and keys. An outdated copy is used while the provider is unavailable.
+    /// Returns the OpenID provider's discovery document and signing keys, from the cache if they are fresh. Stale
+    /// cached ones are used while the provider is unavailable.
     pub(crate) async fn metadata(&self) -> Result<Arc<Metadata>, ProviderError> {
         let cached = self.metadata.borrow().clone();
         match cached {
@@ -134,7 +142,7 @@ impl Provider {
         }
     }
 
-    /// Returns the URL of the provider's login page for one authorization request.
+    /// Builds the URL of an OpenID Connect authorization request, which takes the browser to the provider's login page.
     pub(crate) async fn authorization_url(
         &self,
         Authorization { redirect_uri, nonce, pkce_verifier }: Authorization<'_>,
@@ -172,8 +180,8 @@ impl Provider {
         Ok(tokens(&response, userinfo))
     }
 
-    /// Exchanges the refresh token of the user `subject` for new tokens. Once the provider has replied, the old refresh
-    /// token may be spent, so the new one is returned even if the user's claims cannot be updated.
+    /// Exchanges the OIDC refresh token of the user `subject` for new tokens. The old refresh token may be invalid once
+    /// the OpenID provider has replied, so the new one is returned even if the user's claims cannot be updated.
     pub(crate) async fn refresh(
         &self,
         refresh_token: String,
@@ -198,7 +206,8 @@ impl Provider {
         Ok(tokens)
     }
 
-    /// Calls the token endpoint with the client secret in `Authorization`, or in the body if the provider requires that.
+    /// Requests tokens from the OpenID provider's token endpoint. The client secret is sent in the `Authorization`
+    /// header, or in the request body if the provider requires that.
     async fn request_tokens(
         &self,
         metadata: &Metadata,
@@ -249,8 +258,8 @@ impl Provider {
         }
     }
 
-    /// Fetches the discovery document and the signing keys, unless that was just tried. Returns the last known ones if it
-    /// fails.
+    /// Fetches the OpenID provider's discovery document and signing keys, unless the previous attempt was very recent.
+    /// If the fetch fails, returns the last ones that were fetched successfully.
     async fn discover(&self) -> Result<Arc<Metadata>, ProviderError> {
         let mut last = self.last_discovery.lock().await;
         let Settings { realm, issuer, .. } = &*self.settings;

@@ -1,4 +1,5 @@
-//! Refreshes the tokens of a session once, however many requests and nodes find them due at the same time.
+//! Refreshes the OAuth tokens of an OpenID Connect session. Only one refresh runs, even if many requests on several
+//! nodes need it at the same time.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -11,13 +12,16 @@ use crate::{
     session::{Session, Validity},
 };
 
-/// How long after the start of a token refresh requests wait for it. Later ones continue with the old tokens.
+/// How long after the start of an OAuth token refresh the session's requests wait for its result. After that, requests
+/// proceed with the session's old tokens.
 const WAIT: Duration = Duration::from_secs(3);
-/// Maximum number of successive token refreshes that one request with an outdated cookie catches up with.
+/// Maximum number of successive OIDC token refreshes that one request follows. A request with an outdated session
+/// cookie reaches the current session by applying the result of each later refresh in turn.
 const CATCH_UP_MAX: usize = 16;
 
 impl RelyingParty {
-    /// Returns the session to use for a request, with its new cookie value if it was refreshed; `None` if it has ended.
+    /// Refreshes the tokens of an OpenID Connect session if that is due. Returns the session to use for the request,
+    /// with its new cookie value if it was refreshed; `None` if the session has ended.
     pub(crate) async fn keep_fresh(
         self: &Arc<Self>,
         mut session: Session,
@@ -40,8 +44,8 @@ impl RelyingParty {
         Some((session, cookie))
     }
 
-    /// Starts a session's refresh unless it has started, and waits for its outcome. It does not wait for a provider that
-    /// is known to be failing.
+    /// Starts refreshing the tokens of an OpenID Connect session, unless a refresh is already running, and waits for
+    /// the outcome. Does not wait if the OpenID provider is known to be failing.
     async fn wait_for_refresh(self: &Arc<Self>, session: &Session, now: u64) -> RefreshOutcome {
         let key = Digest::of(&self.settings, &["refresh", &session.id, &session.refresh_count.to_string()]);
         loop {
@@ -61,8 +65,9 @@ impl RelyingParty {
         }
     }
 
-    /// Refreshes a session unless another node does. A session that the provider rejects is recorded like a logout, so
-    /// that its cookie does not work again during a later outage of the provider.
+    /// Refreshes the tokens of an OpenID Connect session, unless another node is already doing so. If the provider
+    /// rejects the refresh, the session is revoked as in a logout, so that its cookie is not accepted again during a
+    /// later outage of the provider.
     async fn run_refresh(self: Arc<Self>, key: Digest, session: Session, now: u64) {
         let id = session.id.clone();
         let refresh = Box::pin(self.refresh(session, now));

@@ -1,7 +1,8 @@
-//! Records which token refreshes are in progress, and how recent ones ended. Reads no clock and performs no I/O.
+//! Records which OAuth token refreshes of OpenID Connect sessions are in progress, and how recent ones ended. Reads no
+//! clock and performs no I/O.
 //!
-//! A provider that rotates refresh tokens ends the session if one is used twice (RFC 9700 §4.14.2). So only the caller
-//! that holds a refresh's lease contacts the provider, and all others use its outcome.
+//! A provider that rotates refresh tokens ends the session if a token is used twice (RFC 9700 §4.14.2). So one caller
+//! gets an exclusive lease on each refresh and contacts the provider, and all other callers reuse its result.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -12,44 +13,52 @@ use tokio::time::Instant;
 
 use crate::Digest;
 
-/// How long the holder of a refresh lease may take before another caller gets the lease. It exceeds the timeouts of all
-/// provider calls of one refresh together.
+/// How long the lease (lock) on an OpenID Connect token refresh lasts before another caller can take it. It is longer
+/// than the sum of the timeouts of all calls to the OpenID provider in one refresh.
 pub(crate) const LEASE: Duration = Duration::from_secs(50);
-/// How long the outcome of a refresh is kept for requests that still carry the session's previous cookie.
+/// How long the outcome of an OpenID Connect token refresh is kept, so that requests that still carry the session
+/// cookie from before the refresh can use it.
 const RETENTION: Duration = Duration::from_secs(3_600);
-/// How long a session is not refreshed again after the provider was unavailable.
+/// Delay before retrying the token refresh of an OpenID Connect session after the provider was unavailable.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Maximum size of one table of token refreshes, in bytes. Beyond it, the oldest entries are evicted.
+/// Maximum size in bytes of one table that tracks the OpenID Connect token refreshes of sessions and their outcomes.
+/// Beyond it, the oldest entries are evicted.
 const BYTES_MAX: usize = 32 << 20;
-/// The approximate memory of an entry in the table of token refreshes, without its session, in bytes.
+/// The approximate size of one entry in the table of OIDC token refreshes, in bytes, excluding the refreshed session
+/// that the entry may hold.
 const ENTRY_BYTES: usize = 192;
 
-/// How one refresh of a session's tokens ended.
+/// The outcome of one attempt to refresh the tokens of an OpenID Connect session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RefreshOutcome {
     /// The tokens were refreshed. Holds the new session, encrypted as in its cookie.
     Refreshed(String),
     /// The provider rejected the refresh token, so the session has ended.
     Rejected,
-    /// The provider could not be reached, so the session continues with its old tokens.
+    /// The token refresh failed because the OpenID provider was unreachable, so the user's session continues with its
+    /// old tokens.
     Unavailable,
 }
 
-/// The reply to a caller that wants to refresh a session's tokens.
+/// The result of an attempt to acquire the lease for refreshing an OIDC session's tokens. Only the lease holder
+/// contacts the OpenID provider, so that no refresh token is used twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The caller now holds the refresh's lease, and must publish the outcome.
+    /// The caller now holds the exclusive lease to refresh the OpenID Connect session's tokens, and must publish the
+    /// outcome of that refresh.
     Granted,
-    /// Another caller has held the refresh's lease since this time.
+    /// Another caller is already refreshing this OIDC session's tokens, and has held the lease for that since the given
+    /// time.
     Busy(Instant),
     Finished(RefreshOutcome),
 }
 
-/// The leases and outcomes of token refreshes, by a digest of the session's id and its number of refreshes so far.
+/// Tracks OpenID Connect token refreshes: a lease for each one in progress, so that it runs only once, and the outcome
+/// of each finished one. The key is a digest of the session's id and its number of refreshes so far.
 #[derive(Default)]
 pub struct RefreshTable {
     entries: HashMap<Digest, Entry>,
-    /// The keys of all entries by their serial number, which is the order of eviction.
+    /// The keys of all entries in the table of token refreshes, by serial number. Entries are evicted in this order.
     order: BTreeMap<u64, Digest>,
     next_serial: u64,
     bytes: usize,
@@ -58,12 +67,13 @@ pub struct RefreshTable {
 struct Entry {
     serial: u64,
     written: Instant,
-    /// How the refresh ended; `None` while it is in progress.
+    /// The result of the OAuth token refresh; `None` while it is in progress.
     outcome: Option<RefreshOutcome>,
 }
 
 impl RefreshTable {
-    /// Takes the lease of a refresh, unless another caller holds it or the refresh has finished.
+    /// Tries to take the lease (lock) on the OpenID Connect token refresh `key`. The lease is not granted if another
+    /// caller holds it, or if the refresh has already finished, in which case its outcome is returned.
     pub fn claim(&mut self, key: Digest, now: Instant) -> Claim {
         match self.entries.get(&key).filter(|entry| !entry.is_expired(now)) {
             Some(Entry { outcome: Some(outcome), .. }) => Claim::Finished(outcome.clone()),
@@ -75,7 +85,8 @@ impl RefreshTable {
         }
     }
 
-    /// Records the outcome of a refresh, and releases its lease. A successful refresh is never overwritten.
+    /// Records the outcome of an OpenID Connect token refresh, and releases the lease that kept others from running the
+    /// same refresh. The outcome of a successful refresh is never overwritten.
     pub fn publish(&mut self, key: Digest, outcome: RefreshOutcome, now: Instant) {
         let current = self.entries.get(&key).filter(|entry| !entry.is_expired(now));
         if !current.is_some_and(|entry| matches!(entry.outcome, Some(RefreshOutcome::Refreshed(_)))) {

@@ -21,11 +21,12 @@ pub struct RelyingParty {
     pub(crate) on_event: Box<dyn Fn(Event) + Send + Sync>,
     pub(crate) tasks: tokio_util::task::TaskTracker,
     pub(crate) runtime: tokio::runtime::Handle,
-    /// The part of the cookie names that distinguishes this client from others on the same host.
+    /// The part of the cookie names that distinguishes the cookies of this OpenID Connect client from those of other
+    /// OpenID Connect clients on the same host name.
     cookie_id: String,
 }
 
-/// A URL that a relying party serves itself, below its configured path.
+/// An OpenID Connect endpoint, such as login or callback, that the proxy serves itself below the configured OIDC path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     /// `PATH/login?rd=TARGET` starts a login, after which the browser returns to the local path `TARGET`.
@@ -38,11 +39,12 @@ pub enum Endpoint {
     BackChannelLogout,
 }
 
-/// The signed-in user of a request.
+/// The user who made a request, as authenticated by an OpenID Connect session.
 pub struct User {
     /// The claims of the user's ID token and UserInfo response, as a JSON object.
     pub claims: Value,
-    /// The `Set-Cookie` values that the response must carry because the session was refreshed; usually none.
+    /// The `Set-Cookie` values to add to the response if the user's OpenID Connect tokens were refreshed during this
+    /// request; usually empty.
     pub set_cookies: Vec<String>,
     pub(crate) session: Session,
 }
@@ -52,7 +54,7 @@ pub struct User {
 pub enum NoSession {
     /// The request has no session cookie, or one that cannot be decrypted.
     Missing,
-    /// The request's session has expired, was logged out, or was ended by the provider.
+    /// The request's OIDC login session has expired, was logged out, or was ended by the OpenID provider.
     Ended,
 }
 
@@ -62,7 +64,7 @@ impl User {
         self.session.access_token.as_deref()
     }
 
-    /// Returns the user's latest ID token in compact form.
+    /// Returns the user's latest OpenID Connect ID token as a JWT in compact serialization.
     pub fn id_token(&self) -> String {
         self.session.id_token()
     }
@@ -80,8 +82,8 @@ impl User {
 }
 
 impl RelyingParty {
-    /// Creates a client, and starts discovery in the background so that a wrong issuer is logged at once. Existing
-    /// sessions do not depend on the discovery.
+    /// Creates an OpenID Connect client (relying party), and starts to fetch the provider's discovery document in the
+    /// background, so that a wrong issuer URL is logged immediately. Existing user sessions work without that document.
     pub fn start(settings: Settings, environment: Environment) -> Arc<RelyingParty> {
         let Environment { secrets, http, store, tasks, runtime, on_event } = environment;
         let cookie_id = format!("{:08x}", Digest::of(&settings, &["cookie", &settings.path]).0 & 0xffff_ffff);
@@ -98,7 +100,8 @@ impl RelyingParty {
         &self.settings
     }
 
-    /// Returns the endpoint of this client that a URL path refers to, if any, on a site with the path prefix `base`.
+    /// Returns which of this OpenID Connect client's endpoints (login, callback, logout or back-channel logout) a URL
+    /// path refers to, if any. `base` is the path prefix under which the protected site is served.
     pub fn endpoint(&self, base: &str, path: &str) -> Option<Endpoint> {
         let rest = path.strip_prefix(base)?.strip_prefix(&self.settings.path)?;
         [Endpoint::Login, Endpoint::Callback, Endpoint::Logout, Endpoint::BackChannelLogout]
@@ -106,7 +109,8 @@ impl RelyingParty {
             .find(|endpoint| endpoint.suffix() == rest)
     }
 
-    /// Responds to a request for one of this client's endpoints.
+    /// Responds to a request for one of the endpoints of this OpenID Connect client (relying party), such as login or
+    /// callback.
     pub async fn serve(&self, endpoint: Endpoint, request: &Request<'_>, body: &[u8]) -> Response {
         let not_allowed = |methods: &str| Response::empty(405).with_header("Allow", methods.to_owned());
         match (endpoint, request.method) {
@@ -123,7 +127,8 @@ impl RelyingParty {
         }
     }
 
-    /// Returns the user of a request's session. If the session's tokens are due, this waits briefly for their refresh.
+    /// Authenticates a request by its OIDC session cookie, and returns the user. If the session's tokens are due for a
+    /// refresh, this waits briefly for that refresh.
     pub async fn authenticate(self: &Arc<Self>, request: &Request<'_>) -> Result<User, NoSession> {
         let session = self.session_of(request).ok_or(NoSession::Missing)?;
         if self.is_logged_out(&session) {
@@ -143,7 +148,8 @@ impl RelyingParty {
         self.is_logged_out(&user.session)
     }
 
-    /// Returns the absolute path of one of this client's endpoints, on the site of a request.
+    /// Returns the absolute URL path of an OIDC endpoint that the proxy serves, such as the login callback. It includes
+    /// the base path under which the app received `request`.
     pub fn path_of(&self, endpoint: Endpoint, request: &Request<'_>) -> String {
         format!("{}{}{}", request.base, self.settings.path, endpoint.suffix())
     }
@@ -165,7 +171,8 @@ impl RelyingParty {
         self.sealer("session").open(sealed)
     }
 
-    /// Encrypts a session for its cookies. Fails if it does not fit into them.
+    /// Encrypts an OpenID Connect session for storage in browser cookies, across which it is split. Fails if the result
+    /// exceeds the total size limit of those cookies.
     pub(crate) fn seal_session(&self, session: &Session) -> Result<String, String> {
         let (sealed, max) = (self.sealer("session").seal(session), CHUNK_BYTES * CHUNKS_MAX);
         match sealed.len() {

@@ -1,8 +1,8 @@
-//! Encrypts and authenticates the sessions and login states that browsers keep.
+//! Encrypts and authenticates (seals) the OpenID Connect sessions and login states that are stored in browsers.
 //!
-//! A sealed message is base64url of a format byte, a random salt, and the ChaCha20-Poly1305 ciphertext. Each message has
-//! its own key, derived from the salt: any client can make the proxy seal a login state, so random nonces under one key
-//! could eventually repeat.
+//! A sealed message is the base64url encoding of a format byte, a random salt, and the ChaCha20-Poly1305 ciphertext.
+//! Each message has its own key, derived from the salt. A single key with random nonces would be unsafe: any client can
+//! make the proxy seal any number of login states, so a nonce could eventually repeat.
 
 use std::io::{Read as _, Write as _};
 
@@ -12,7 +12,7 @@ use ring::{aead, hmac, rand::SystemRandom};
 
 use crate::{Secrets, Settings, cookie::CHUNK_BYTES};
 
-/// The first byte of a sealed message whose content is not compressed.
+/// The format byte at the start of an encrypted OIDC session or login state whose content is not compressed.
 const FORMAT_PLAIN: u8 = 1;
 /// The first byte of a sealed message whose content was compressed with DEFLATE before it was encrypted.
 const FORMAT_DEFLATE: u8 = 2;
@@ -46,7 +46,8 @@ impl Sealer {
         URL_SAFE_NO_PAD.encode([header, content].concat())
     }
 
-    /// Decrypts a sealed message; `None` if it is malformed, was modified, or was sealed with other secrets.
+    /// Decrypts and decodes an OIDC session or login state that a browser has stored. Returns `None` if it is
+    /// malformed, was modified, or was encrypted with different secrets.
     pub(crate) fn open<M: prost::Message + Default>(&self, sealed: &str) -> Option<M> {
         let mut bytes = URL_SAFE_NO_PAD.decode(sealed).ok()?;
         let (header, content) = bytes.split_at_mut_checked(1 + SALT_BYTES)?;

@@ -12,12 +12,14 @@ use crate::Settings;
 /// A JSON object of OpenID Connect claims.
 pub(crate) type Claims = Map<String, Value>;
 
-/// Claims that describe the authentication itself. A UserInfo response cannot replace those of the ID token.
+/// The OpenID Connect claims that describe the authentication itself rather than the user's profile. They are always
+/// taken from the ID token, and a UserInfo response cannot override them.
 const PROTOCOL_CLAIMS: [&str; 11] =
     ["iss", "sub", "aud", "exp", "iat", "nonce", "sid", "azp", "acr", "amr", "auth_time"];
 /// The longest time before their expiry at which tokens are refreshed, so that they do not expire during a request.
 const REFRESH_MARGIN_MAX_SECONDS: u64 = 30;
-/// The longest time between two refreshes of a session, so that changed claims apply even with long-lived tokens.
+/// Maximum interval between two token refreshes of an OpenID Connect session, so that changes to the user's claims take
+/// effect even with long-lived tokens.
 const REFRESH_INTERVAL_MAX_SECONDS: u64 = 3_600;
 
 /// A signed-in user's session. Times are in seconds since the Unix epoch.
@@ -29,12 +31,13 @@ pub(crate) struct Session {
     pub(crate) id: String,
     #[prost(uint64, tag = "2")]
     pub(crate) created_at: u64,
-    /// The session lifetime that was configured at the login, in seconds. A longer setting does not extend the session,
-    /// because the record of its logout is kept no longer.
+    /// The maximum lifetime of this OpenID Connect session as configured at login time, in seconds. Raising the setting
+    /// later does not extend the session: a logout is recorded only for this long, so a logged-out session could
+    /// otherwise become valid again.
     #[prost(uint64, tag = "3")]
     lifetime: u64,
-    /// The `iat` of the session's first ID token. It is compared with the `iat` of logout tokens, which comes from the
-    /// same clock.
+    /// The issue time (`iat` claim) of the OIDC session's first ID token. It can be compared with the `iat` of logout
+    /// tokens, because both come from the OpenID provider's clock.
     #[prost(uint64, tag = "4")]
     pub(crate) issued_at: u64,
     #[prost(string, tag = "5")]
@@ -42,10 +45,12 @@ pub(crate) struct Session {
     /// The provider's id for the user's session there (the `sid` claim), if it sends one.
     #[prost(string, optional, tag = "6")]
     pub(crate) provider_session: Option<String>,
-    /// The header, payload and signature of the latest ID token. They are decoded, so that they compress well.
+    /// The header, payload and signature of the session's latest OpenID Connect ID token. They are stored
+    /// base64-decoded, so that the session compresses well for its cookie.
     #[prost(bytes = "vec", repeated, tag = "7")]
     id_token: Vec<Vec<u8>>,
-    /// The UserInfo claims that differ from those of the ID token, as JSON.
+    /// The user's claims from the OpenID provider's UserInfo endpoint, as JSON. Claims that have the same value in the
+    /// ID token are omitted.
     #[prost(bytes = "vec", tag = "8")]
     userinfo: Vec<u8>,
     #[prost(string, optional, tag = "9")]
@@ -55,24 +60,26 @@ pub(crate) struct Session {
     /// When the session's tokens are due to be refreshed.
     #[prost(uint64, tag = "11")]
     refresh_at: u64,
-    /// How often the session's tokens have been refreshed.
+    /// Number of times that the OpenID Connect session's tokens have been refreshed.
     #[prost(uint64, tag = "12")]
     pub(crate) refresh_count: u64,
 }
 
-/// The verified result of a call to the provider's token endpoint.
+/// The verified tokens from a response of the OpenID provider's token endpoint.
 pub(crate) struct Tokens {
-    /// The ID token in compact form. A refresh may return none.
+    /// The OpenID Connect ID token, as a JWT in compact serialization; `None` if the provider's response to a token
+    /// refresh did not include one.
     pub(crate) id_token: Option<String>,
     pub(crate) access_token: String,
     pub(crate) refresh_token: Option<String>,
-    /// The lifetime of the access token, if the provider states it.
+    /// The lifetime of the OAuth access token, if the OpenID provider's token response specifies one.
     pub(crate) expires_in: Option<Duration>,
-    /// The claims from the UserInfo endpoint; `None` if it gave no usable response.
+    /// The claims from the OpenID provider's UserInfo endpoint; `None` if that endpoint returned no usable response.
     pub(crate) userinfo: Option<Claims>,
 }
 
-/// What has to happen before a session can authenticate a request.
+/// Whether an OpenID Connect session is valid, must have its tokens refreshed before it can authenticate a request, or
+/// has expired.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Validity {
     Valid,
@@ -92,7 +99,8 @@ impl Session {
         session
     }
 
-    /// Returns the session with the tokens from a refresh. Those that the provider did not replace are kept.
+    /// Returns this OpenID Connect session, updated with the tokens from a refresh response. Tokens that the response
+    /// does not replace are kept.
     pub(crate) fn refreshed(mut self, tokens: Tokens, settings: &Settings, now: u64) -> Session {
         self.store_tokens(tokens, settings, now);
         self.refresh_count += 1;
@@ -103,7 +111,7 @@ impl Session {
         self.created_at.saturating_add(self.lifetime.min(settings.session_lifetime.as_secs()))
     }
 
-    /// Returns when the session's tokens are due to be refreshed; `None` if it has no refresh token.
+    /// Returns when the OpenID Connect session's tokens are due to be refreshed; `None` if it has no refresh token.
     pub(crate) fn next_refresh(&self) -> Option<u64> {
         self.refresh_token.as_ref().map(|_| self.refresh_at)
     }
@@ -119,7 +127,8 @@ impl Session {
         }
     }
 
-    /// Returns the claims of the ID token, together with those from the UserInfo endpoint.
+    /// Returns the claims about the user of this OIDC session: those in the ID token, merged with those from the
+    /// provider's UserInfo endpoint.
     pub(crate) fn claims(&self) -> Claims {
         let mut claims = self.id_token_claims();
         claims.extend(serde_json::from_slice::<Claims>(&self.userinfo).unwrap_or_default());

@@ -1,6 +1,8 @@
-//! The state that the relying parties of one process share: logouts, and token refreshes.
+//! The state that all OpenID Connect clients (relying parties) of one process share: recorded logouts, and token
+//! refreshes.
 //!
-//! A cluster extends both to all its nodes by handling [`ClusterRequest`]s. The store itself knows of no other node.
+//! This store is local to the process. To share logouts and coordinate refreshes across a cluster, the node handles the
+//! [`ClusterRequest`]s that the store emits.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -19,41 +21,53 @@ use crate::{
     refresh_table::{Claim, RefreshOutcome, RefreshTable},
 };
 
-/// Number of recorded logouts from which a process refuses further ones of realms that exceed their reserve.
+/// Soft limit on the OIDC logouts that a process stores. Once it is reached, further logouts are rejected for each
+/// realm (such as an app) that already has `REVOCATIONS_RESERVE` of them.
 const REVOCATIONS_SOFT_MAX: usize = 100_000;
-/// Number of logouts that each realm can record even if other realms have used up the shared limit.
+/// Number of OpenID Connect logouts that each realm (what a login protects, such as an app) can always record, even if
+/// other realms have used up the limit that all of them share.
 const REVOCATIONS_RESERVE: usize = 2_000;
-/// Number of recorded logouts from which a process refuses further ones of all realms.
+/// Hard limit on the number of OpenID Connect logouts that a process records. Once it is reached, every further logout
+/// is rejected, even for a realm (the app or other site that a login protects) that has not used up its reserved share.
 const REVOCATIONS_MAX: usize = 200_000;
-/// How long the cluster may take to grant the lease of a token refresh, or to replicate a logout.
+/// Timeout for two OIDC session operations in the cluster: acquiring the lease that lets only one node refresh a
+/// session's tokens, and replicating a logout.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of requests that wait for the cluster. Beyond it, refreshes are postponed and logouts fail.
+/// Maximum number of queued requests from this process's OpenID Connect clients to the cluster, each to take the lease
+/// on a token refresh or to replicate a logout. While the queue is full, refreshes are postponed and logouts fail.
 const QUEUE_MAX: usize = 1_024;
 
-/// A truncated SHA-256 digest that identifies sessions or a token refresh, without revealing a user's name.
+/// A truncated SHA-256 digest that identifies either the OpenID Connect sessions that a logout ends, or a token
+/// refresh. It does not reveal the user's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub u128);
 
 /// The record of a logout, which makes session cookies invalid before they expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Revocation {
-    /// Identifies the sessions that end: one session, those of one session at the provider, or those of one user.
+    /// Identifies the OpenID Connect sessions that this logout ends: a single session, all that belong to one session
+    /// at the provider (`sid`), or all of one user.
     pub key: Digest,
-    /// Only sessions whose first ID token was issued at or before this time end, in Unix seconds of the provider's clock.
+    /// The cutoff of this logout: it ends only the OpenID Connect sessions whose first ID token was issued at or before
+    /// this time, in Unix seconds on the provider's clock.
     pub issued_until: u64,
-    /// How long the record must be kept, which is until all affected sessions have expired.
+    /// How long this record of an OpenID Connect logout must be kept: until all sessions that the logout ends would
+    /// have expired anyway.
     pub lifetime: Duration,
 }
 
-/// A request from a relying party to the cluster that its process belongs to.
+/// A request from the proxy's OpenID Connect client (relying party) for an operation that involves the other nodes of
+/// the cluster, such as coordinating a token refresh.
 #[derive(Debug)]
 pub enum ClusterRequest {
-    /// Take the cluster-wide lease of a token refresh. The reply is `None` once this process holds the lease, or else the
-    /// outcome of the refresh that another process has made.
+    /// Acquire the cluster-wide lease that lets only one process refresh an OpenID Connect session's tokens. The reply
+    /// is `None` once this process holds the lease, or the outcome of the refresh if another process has already
+    /// performed it.
     Claim { key: Digest, reply: oneshot::Sender<Option<RefreshOutcome>> },
-    /// Pass the outcome of a token refresh to the other nodes, and release its lease.
+    /// Sends the outcome of an OpenID Connect token refresh to the other nodes, and releases the lease that kept them
+    /// from running the same refresh.
     Publish { key: Digest, outcome: RefreshOutcome, done: oneshot::Sender<()> },
-    /// Save a logout, and apply it on all nodes.
+    /// Store the logout of OpenID Connect sessions, and replicate it so that all nodes reject their cookies.
     Revoke { revocation: Revocation, done: oneshot::Sender<()> },
 }
 
@@ -69,13 +83,14 @@ pub struct SessionStore {
 
 #[derive(Default)]
 struct Revocations {
-    /// For each key of revoked sessions, the latest issue time that is revoked, and when the record may be deleted.
+    /// The recorded OpenID Connect logouts, keyed by the digest that identifies the affected sessions. Each value holds
+    /// the time up to which issued sessions are revoked, and the time at which the record may be deleted.
     by_key: HashMap<Digest, (u64, Instant)>,
     by_expiry: BTreeSet<(Instant, Digest)>,
     count_by_realm: HashMap<u128, usize>,
 }
 
-/// Why a logout could not be recorded on all nodes.
+/// Why the logout of an OIDC session could not be recorded on all nodes.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RevokeError {
     #[error("too many logouts are recorded")]
@@ -85,7 +100,8 @@ pub(crate) enum RevokeError {
 }
 
 impl Digest {
-    /// Hashes `parts` together with the identity of a client, so that no client can affect the sessions of another.
+    /// Hashes `parts` together with the realm (the name of what the login protects), issuer and client id of an OpenID
+    /// Connect client. Different clients therefore get different digests, and cannot affect each other's sessions.
     pub(crate) fn of(settings: &Settings, parts: &[&str]) -> Digest {
         let hash = |parts: &[&str]| {
             let mut context = digest::Context::new(&digest::SHA256);
@@ -99,7 +115,8 @@ impl Digest {
         Digest((hash(&[]) << 96) | (of_client >> 32))
     }
 
-    /// Returns the 32 bits that are the same in all digests of one realm.
+    /// Returns the top 32 bits of this digest. They are a hash of the realm (the name of what an OpenID Connect login
+    /// protects, such as an app), so all digests of one realm share them.
     fn realm(self) -> u128 {
         self.0 >> 96
     }
@@ -114,14 +131,16 @@ impl Revocations {
 }
 
 impl SessionStore {
-    /// Makes this store part of a cluster, and returns the requests that the cluster must handle; `None` after the first
-    /// call. Once the receiver is dropped, this process refreshes no more tokens.
+    /// Makes this OpenID Connect session store coordinate its token refreshes and logouts with a cluster. Returns the
+    /// receiver of the requests that the cluster must handle; `None` after the first call. Once the receiver is
+    /// dropped, this process refreshes no more tokens.
     pub fn join_cluster(&self) -> Option<mpsc::Receiver<ClusterRequest>> {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         self.cluster.set(sender).ok().map(|()| receiver)
     }
 
-    /// Applies logouts to this process only, such as those that another node has recorded.
+    /// Revokes OIDC sessions in this process without replicating the revocations, for example to apply logouts received
+    /// from another node.
     pub fn apply(&self, revocations: impl IntoIterator<Item = Revocation>) {
         let now = Instant::now();
         let Revocations { by_key, by_expiry, count_by_realm } =
@@ -150,7 +169,7 @@ impl SessionStore {
             && keys.into_iter().any(|key| all.by_key.get(&key).is_some_and(|(until, _)| issued_at <= *until))
     }
 
-    /// Records a logout, and returns once the cluster has passed it to the other nodes.
+    /// Records an OpenID Connect logout, and returns once it has been sent to the other nodes of the cluster.
     pub(crate) async fn revoke(&self, mut revocation: Revocation) -> Result<(), RevokeError> {
         // Deletes expired records, which must not count towards the limit.
         self.apply([]);
@@ -167,13 +186,15 @@ impl SessionStore {
         self.call(|done| ClusterRequest::Revoke { revocation, done }).await.ok_or(RevokeError::NotReplicated)
     }
 
-    /// Takes the lease of a token refresh among the requests of this process.
+    /// Tries to take the process-local lease (lock) on the OpenID Connect token refresh `key`, so that only one of
+    /// several concurrent requests in this process performs the refresh.
     pub(crate) fn claim_locally(&self, key: Digest) -> Claim {
         self.refreshes().claim(key, Instant::now())
     }
 
-    /// Runs `refresh` unless another node does, and publishes the outcome. Returns it if this process has made the
-    /// refresh. The caller must hold the local lease.
+    /// Runs `refresh`, which refreshes an OpenID Connect session's tokens, unless another node is already doing so, and
+    /// publishes the outcome. Returns the outcome only if this process ran the refresh. The caller must hold this
+    /// process's lease on `key`, which excludes concurrent local refreshes of the session.
     pub(crate) async fn refresh_once(
         &self,
         key: Digest,
@@ -193,8 +214,8 @@ impl SessionStore {
         Some(outcome)
     }
 
-    /// Sends a request to the cluster and returns its reply; `None` if there is none in time. Without a cluster, the
-    /// reply is the type's default.
+    /// Sends a request about OIDC sessions, such as for a token refresh lease, to the cluster, and returns the reply;
+    /// `None` if none arrives in time. If the proxy runs without a cluster, returns `T::default()`.
     async fn call<T: Default>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> ClusterRequest,

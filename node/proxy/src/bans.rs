@@ -184,7 +184,7 @@ impl Bans {
     }
 
     /// Subscribes to the client bans that the proxy issues automatically, for example to pass them to other proxies.
-    /// Replaces the previous subscription. While the receiver's queue is full, no client stays banned automatically.
+    /// Replaces the previous subscription. While the receiver's queue is full, new automatic bans are discarded.
     pub fn subscribe(&self) -> mpsc::Receiver<AutomaticBan> {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         self.list().subscriber = Some(sender);
@@ -226,8 +226,8 @@ impl Bans {
         }
     }
 
-    /// Prevents client bans that were lifted early from being added again automatically before they would have expired.
-    /// The caller must hold the lock on the ban list.
+    /// Exempts clients whose bans were removed early from automatic banning, until those bans would have expired but
+    /// for at most `EXEMPTION_DURATION_MAX`. The caller must hold the lock on the ban list.
     fn exempt(&self, removed: Vec<(BanKey, Instant)>) {
         let (now, mut exemptions) = (Instant::now(), BTreeMap::clone(&self.exemptions.load()));
         exemptions.retain(|_, until| *until > now);

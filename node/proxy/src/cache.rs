@@ -34,8 +34,9 @@ pub(crate) mod vary;
 use partition::Partition;
 pub use purge::{Purge, UrlPattern};
 
-/// How long a proxy that may have missed a cache purge keeps serving a cached response without revalidating it; see
-/// [`Caches::set_synced`].
+/// How long a cached response may be served without revalidation after the proxy last confirmed that it had applied all
+/// of the cluster's cache purges, or after the response was fetched, if that is later. This limits how long a proxy
+/// that is disconnected from the cluster can serve a purged response; see [`Caches::set_synced`].
 pub const PURGE_LEASE: Duration = Duration::from_secs(5);
 /// The default total memory of all HTTP caches, in bytes. If an eighth of the proxy's memory budget is less, that is
 /// the default instead.
@@ -48,7 +49,8 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum CacheResult {
     /// A cache hit: the request was served a fresh response from the HTTP cache.
     Hit,
-    /// A stale response was served, while it is revalidated or because the targets fail.
+    /// The HTTP cache served a stale response, either while it is being revalidated or because the upstream targets are
+    /// failing.
     Stale,
     /// The request was collapsed: it was served the response that the cache fetched for another, concurrent request.
     Collapsed,
@@ -102,8 +104,8 @@ pub struct Caches {
 struct Shared {
     /// The instant from which all times in the cache are measured, in milliseconds.
     epoch: Instant,
-    /// The time until which this proxy may serve any cached response, because it is known to have applied all recent
-    /// cache purges. In milliseconds since `epoch`.
+    /// The time, in milliseconds since `epoch`, until which this proxy counts as having applied all of the cluster's
+    /// cache purges. Until then it may serve any cached response; afterwards it may have missed a purge.
     synced_until: AtomicU64,
     /// Signals that a [`CachePolicy`] was dropped, so that the responses cached under that policy can be removed.
     has_retired: Notify,
@@ -133,8 +135,8 @@ pub(crate) struct AppCache {
     shared: Arc<Shared>,
 }
 
-/// The cache settings of an app or a route in one config generation. A response is served only under the policy that
-/// stored it, so a canary's responses never reach the clients of another version.
+/// The HTTP cache settings of an app or a route in one config generation. A cached response is served only under the
+/// same `CachePolicy` that stored it, so a canary's responses never reach the clients of another version.
 pub(crate) struct CachePolicy {
     pub(crate) id: u64,
     pub(crate) config: CacheConfig,
@@ -158,9 +160,9 @@ impl Caches {
     /// Records that this proxy has applied every cache purge that was issued before `at`; `None` = it may have missed
     /// any purge.
     ///
-    /// Once this has been called, a cached response is served without revalidation only for [`PURGE_LEASE`] after `at`
-    /// or after the response was requested from a target, whichever is later. A proxy that is cut off from the cluster
-    /// therefore cannot serve a purged response for longer than that.
+    /// After the first call, each cached response must be revalidated once [`PURGE_LEASE`] has passed since the later
+    /// of two times: `at`, and the time at which the response was requested from upstream. This limits how long a proxy
+    /// that is disconnected from the cluster can serve a purged response.
     pub fn set_synced(&self, at: Option<Instant>) {
         let until = at.map_or(0, |at| self.shared.millis_at(at) + millis(PURGE_LEASE));
         self.shared.synced_until.store(until, SeqCst);
@@ -296,8 +298,9 @@ impl AppCache {
         self.shared.millis_at(instant)
     }
 
-    /// Whether a cached response that was requested from the upstream at `requested_at` may still be served at `now`. A
-    /// proxy that may have missed a cache purge serves cached responses only for a limited time.
+    /// Whether a cached response that was requested from the upstream at `requested_at` may still be served at `now`.
+    /// While the proxy cannot confirm that it has received every cache purge, it serves a response only for
+    /// `PURGE_LEASE` after requesting it.
     pub(crate) fn is_within_lease(&self, requested_at: u64, now: u64) -> bool {
         now < self.shared.synced_until.load(SeqCst).max(requested_at + millis(PURGE_LEASE))
     }

@@ -63,9 +63,9 @@ pub struct AppConfig {
     pub pools: BTreeMap<String, PoolConfig>,
     /// Routes for HTTP requests, in order; the first match wins.
     pub routes: Vec<RouteConfig>,
-    /// Whether paths are matched, rewritten and forwarded exactly as the client sent them. Otherwise all decisions use
-    /// the normalised path, and a path that a target could interpret as belonging to another route is rejected with
-    /// 400.
+    /// Whether request paths are matched, rewritten and forwarded exactly as the client sent them. If false, all
+    /// decisions use the normalised path, and a request is rejected with 400 if an upstream server could interpret its
+    /// path as one that belongs to another route.
     pub raw_paths: bool,
     pub timeouts: Timeouts,
     pub limits: Limits,

@@ -106,8 +106,8 @@ pub(crate) struct ControlState {
     /// Overrides of the configured load balancing weights of upstream targets, by app name.
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
-    /// For each app, the listening ports closed during shutdown, with the state that their remaining connections use to
-    /// select a config generation.
+    /// For each app, the ports whose listeners were closed during shutdown. Each is stored with the app's binding to
+    /// that port, through which connections that are still open find the config generation to use.
     closed_ports: BTreeMap<Arc<str>, Vec<(PortKey, Arc<PortBinding>)>>,
     last_id: u64,
     /// Whether apps that share a port may have different port settings; see
@@ -278,9 +278,9 @@ impl AppState {
         }
     }
 
-    /// For a port that the app has removed from its configuration, returns the config generation whose policy now
-    /// applies to it: the app's oldest serving generation. Returns `None` if a serving generation still listens on the
-    /// port.
+    /// Returns the config generation whose request policies apply to the remaining traffic on a port that the app has
+    /// removed from its configuration. This is the oldest generation that the app still serves. Returns `None` if a
+    /// serving generation still listens on the port.
     fn successor(&self, key: PortKey) -> Option<&Arc<Generation>> {
         let serving = self.generations.values().filter(|entry| entry.phase == Phase::Serving);
         let mut serving = serving.map(|entry| &entry.generation);
@@ -313,8 +313,8 @@ impl GenerationEntry {
         })
     }
 
-    /// Whether the config generation still needs its listening ports to stay open: it is serving, or is prepared and
-    /// not superseded.
+    /// Whether this config generation (a version of an app's configuration) still needs its listening ports: it is
+    /// serving, or it is prepared to serve and has not already been replaced by another generation.
     fn holds_ports(&self) -> bool {
         match self.phase {
             Phase::Prepared => !self.is_superseded,
@@ -569,8 +569,9 @@ impl ControlState {
         if self.deferred.contains(&key.port) { None } else { port.listen() }
     }
 
-    /// Replaces the set of ports that must not start listening yet, which lets all apps of a shared port be ready
-    /// before its first client is accepted. Ports that leave the set start listening now, if an app serves them.
+    /// Replaces the set of ports on which listening is deferred. Deferring lets all apps that share a port become ready
+    /// before its first client is accepted. Ports that are no longer in the set start listening now, if an app serves
+    /// them.
     pub(crate) fn defer_listening(&mut self, ports: BTreeSet<u16>) -> Vec<Effect> {
         let before = std::mem::replace(&mut self.deferred, ports);
         let released: BTreeSet<u16> = before.difference(&self.deferred).copied().collect();

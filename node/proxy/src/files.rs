@@ -49,8 +49,8 @@ struct Directory {
 struct File {
     version: u64,
     content: Secret<Vec<u8>>,
-    /// The content of an in-memory file as an HTTP header value. It is set once a route uses the file as a header
-    /// value, and is carried over when the file is replaced.
+    /// The content of an in-memory file, such as a decrypted secret, as an HTTP header value. It is initialized when a
+    /// route first uses the file in a header, and is carried over when the file is replaced.
     header_value: OnceLock<SecretValue>,
 }
 

@@ -126,8 +126,8 @@ impl Proxy {
     }
 }
 
-/// An HTTP/3 port's datagram router, and the socket over which the new process forwards that port's QUIC datagrams to
-/// the old one during a hot restart.
+/// For one HTTP/3 port during a hot restart: the router that assigns its QUIC datagrams to workers, and the socket over
+/// which the new process forwards datagrams to the old process.
 type QuicChannel = (Arc<DatagramRouter>, Socket);
 
 impl ControlState {

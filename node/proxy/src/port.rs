@@ -75,9 +75,9 @@ pub(crate) struct ListenerState {
 }
 
 impl ListenerState {
-    /// For an HTTP/3 request, returns the app that would serve it on the TCP port with the same number, if that app has
-    /// HTTP/3 disabled. Such a request must not fall through to another app with a broader match, such as one that
-    /// serves the whole host.
+    /// For an HTTP/3 request, looks up the app that would serve the same host and path over TCP on this port number,
+    /// and returns its name if it has HTTP/3 disabled. This keeps the request from being routed to a different app that
+    /// has HTTP/3 enabled and a broader match, such as the whole host.
     pub(crate) fn app_without_http3(&self, request: &Head) -> Result<Option<Arc<str>>, PathError> {
         let Some(bindings) = self.tcp_bindings.load().as_ref().map(|cell| cell.load()) else {
             return Ok(None);
@@ -127,9 +127,9 @@ pub(crate) struct PortBinding {
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Counts and limits the app's open connections on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
-    /// Tracks the client addresses and connections, such as those of load balancers, that carry too much traffic to be
-    /// assigned as a whole to one side of a canary traffic split. Unset until traffic is first split between two config
-    /// generations.
+    /// Detects client addresses and connections with a very large share of the traffic, such as load balancers. A
+    /// canary traffic split normally sends all traffic of a client to the same config generation, which for these would
+    /// distort the percentages. Unset until the app's traffic is first split.
     heavy_hitters: OnceLock<Box<HeavyHitters>>,
     /// Whether the app was removed from the port, so that no new client is routed to it.
     pub(crate) is_removed: AtomicBool,
@@ -219,8 +219,8 @@ impl PortBindings {
 pub(crate) struct LocalPort {
     pub(crate) listener: Arc<ListenerState>,
     bindings: RefCell<Cache<Arc<BindingsCell>, Option<Arc<PortBindings>>>>,
-    /// This worker's cached state for the only app on a port, and the version of the port's app table from which it was
-    /// read. Unused if several apps share the port.
+    /// This worker's cached state for the app on a port that has only one app, together with the snapshot of the port's
+    /// app table from which it was derived. Unused if several apps share the port.
     exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
     /// This worker thread's state for each app that it has served on the port, keyed by the id of the app's binding to
     /// that port.
@@ -375,8 +375,8 @@ impl LocalPort {
         Rc::clone(known.entry(binding.id).or_insert_with(fresh))
     }
 
-    /// Releases the worker's cached table of the port's apps if it is outdated, so that an idle port does not keep an
-    /// old generation alive. The current table is loaded when the next client arrives.
+    /// Drops this worker's cached table of the apps on a listening port if it is outdated, so that an idle port does
+    /// not keep an old config generation in memory. The current table is loaded when the next client connects.
     pub(crate) fn release_stale(&self) {
         let mut cache = self.bindings.borrow_mut();
         let latest = cache.load();

@@ -293,7 +293,8 @@ impl Proxy {
         Arc::clone(&self.state().shared_limits)
     }
 
-    /// Returns the logouts and token refreshes of all OpenID Connect sessions, which a cluster shares between its nodes.
+    /// Returns the store that records the logouts and token refreshes of all OpenID Connect sessions. A cluster shares
+    /// these records between its nodes.
     pub fn oidc_sessions(&self) -> Arc<SessionStore> {
         Arc::clone(&self.0.oidc_sessions)
     }
@@ -318,10 +319,12 @@ impl Proxy {
         self.0.shared.acme_challenges.set(challenges)
     }
 
-    /// Sets the secret for QUIC stateless resets, which notify HTTP/3 clients immediately that the process that held
-    /// their connection is gone. Every later process on these ports needs the same secret. If unset, the port's private
-    /// key is used instead, and clients wait for their own timeout if that key has changed. Only the first call takes
-    /// effect, and only for ports opened after it.
+    /// Sets the secret from which QUIC stateless reset tokens are derived. With a stateless reset, a new proxy process
+    /// notifies HTTP/3 clients immediately that their connection to an earlier process is lost, which works only if
+    /// both processes have the same secret.
+    ///
+    /// If unset, the port's TLS private key is used instead; if that key has changed, clients wait for their own
+    /// timeout. Only the first call takes effect, and only for ports opened after it.
     pub fn set_reset_secret(&self, secret: [u8; 32]) {
         let _is_set = self.0.shared.reset_secret.set(Secret::new(secret));
     }
@@ -426,10 +429,12 @@ impl Proxy {
         self.0.state().reserve_path_prefixes(prefixes);
     }
 
-    /// Allows the apps on a shared port to differ in their socket options, PROXY protocol mode and trusted proxies, so
-    /// that these can be changed one app at a time. While they differ, a new connection may get the settings of any of
-    /// the apps: the caller must make sure that they end up equal. The host name ownership policy
-    /// [`NamesPolicy::NewestGeneration`] implies this.
+    /// Allows apps that share a listening port to have different socket options, PROXY protocol modes and trusted
+    /// proxies, so that these settings can be changed one app at a time. While they differ, a new connection may get
+    /// the settings of any of the apps, so the caller must make sure that they end up equal.
+    ///
+    /// This is also allowed, without this call, if the proxy assigns host names to apps by the policy
+    /// [`NamesPolicy::NewestGeneration`].
     pub fn allow_mixed_port_settings(&self) {
         self.0.state().allows_mixed_port_settings = true;
     }
@@ -473,10 +478,11 @@ impl Proxy {
         Ok(())
     }
 
-    /// Evicts `app`: its ports close within a second once its config generations are drained or removed, instead of
-    /// after the usual grace period, [`ProxyConfig::close_horizon`]. This is for an app that must not be served any
-    /// more, even at the cost of connections that are being established. Preparing a generation of the app cancels the
-    /// eviction.
+    /// Marks `app` as evicted, so that its ports close within a second after its configuration versions are drained or
+    /// removed, instead of after the usual grace period, [`ProxyConfig::close_horizon`].
+    ///
+    /// Use this when an app must stop being served even if connections that are still being established fail. Preparing
+    /// a configuration version of the app cancels the eviction.
     pub fn evict(&self, app: &str) {
         self.0.state().evict(app);
     }

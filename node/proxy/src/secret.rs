@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// A key, a password or its hash, or text from a file that may contain one. Its `Debug` and `Display` output reveals
-/// nothing, so the value cannot reach a log, an error or a response as a part of something else.
+/// A sensitive value: a key, a password or its hash, or file contents that may include one. Its `Debug` and `Display`
+/// output is redacted, so formatting a value that contains it cannot leak it into a log, an error or a response.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Secret<T>(T);
 

@@ -521,8 +521,8 @@ pub(crate) enum CopyError {
 /// Decides how a TCP session ends, from the state of its client-to-upstream and upstream-to-client directions.
 #[derive(Default)]
 pub(crate) struct CloseTracker {
-    /// The session's close reason, set once a write to one peer has failed. Data that this peer sent earlier may still
-    /// have to be forwarded.
+    /// The reason to record for closing the TCP session, set once a write to the client or the upstream has failed. The
+    /// session may not end at once, because data already received from that peer may still have to be forwarded.
     write_failure: Option<CloseReason>,
 }
 
@@ -679,9 +679,9 @@ impl<'a> Direction<'a> {
         Ok(())
     }
 
-    /// Splices from the socket into a pipe. Returns false if no bytes were moved and an ordinary read must find out
-    /// why: `splice` stops before urgent data (tcp(7), `MSG_OOB`) and reports EOF or would-block although more bytes
-    /// follow.
+    /// Moves bytes from the socket into a pipe with `splice(2)`. Returns false if none were moved, in which case the
+    /// caller must try an ordinary read. That is needed because `splice` stops before TCP urgent data (tcp(7),
+    /// `MSG_OOB`), and then reports EOF or would-block although more bytes follow.
     fn splice(&mut self, worker: &Worker, from: &TcpStream) -> io::Result<bool> {
         if self.pipe.is_none() {
             self.pipe = worker.pipes.take();

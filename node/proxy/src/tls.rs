@@ -46,10 +46,11 @@ pub(crate) struct Tls {
     pub(crate) config: TlsConfig,
     tickets: TicketScope,
     current: ArcSwap<Settings>,
-    /// The id of the current client certificate policy, which is checked on every request.
+    /// The id of the port's current mTLS client certificate policy. Every request checks it to detect a policy change.
     policy_id: AtomicU64,
-    /// The state of the port's TLS files at the last load, used to detect changes. `None` once they are no longer
-    /// reloaded, because the new process of a hot restart supplies the client certificate policy.
+    /// The state of the port's TLS files at the last load, used to detect changes. `None` if this process has stopped
+    /// reloading them: while it drains after a binary upgrade, it receives the client CAs and CRLs from the new process
+    /// instead.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
 }
 

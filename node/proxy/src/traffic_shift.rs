@@ -17,7 +17,8 @@ use crate::{
 pub enum ShiftError {
     #[error(transparent)]
     Prepare(#[from] PrepareError),
-    /// The config generation was removed while the traffic shift was waiting for it to become ready.
+    /// The app's new config generation (configuration version) was removed before it became ready, so traffic could not
+    /// be switched to it.
     #[error(transparent)]
     Removed(#[from] UnknownGeneration),
 }

@@ -65,8 +65,8 @@ const SWEEP_STEPS: usize = 10;
 /// How long the upstream socket of a finished UDP request is kept for reuse by the same client's next request, in
 /// milliseconds.
 const IDLE_SOCKET_MILLIS: u64 = 1_000;
-/// Maximum number of idle upstream UDP sockets kept for a client's next request. Clients that use a new source port for
-/// each request never reuse them.
+/// Maximum number of idle upstream UDP sockets that are kept open in case their client sends another request. A client
+/// that uses a new source port for each request never reuses its socket.
 const IDLE_SOCKETS_MAX: usize = 256;
 /// Maximum number of readable upstream UDP sockets that are handled per poll.
 const EVENTS_PER_POLL: usize = 64;

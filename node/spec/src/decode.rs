@@ -68,8 +68,8 @@ pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
 pub(crate) struct DecodeError {
     pub(crate) kind: DecodeErrorKind,
     pub(crate) span: Option<Range<usize>>,
-    /// Whether the value that caused this deserialization error was marked as skipped, so that the rest of the document
-    /// can still be deserialized.
+    /// Whether the invalid value behind this error was marked to be skipped in the spec document, so that
+    /// deserialization of the rest of the document can continue.
     is_skipped: bool,
     /// Whether this deserialization error is a consequence of one that was already reported.
     is_cascading: bool,

@@ -212,9 +212,9 @@ pub(crate) fn for_syntax_error(text: &str, at: usize, message: &str, format: For
     Some(hint.to_owned())
 }
 
-/// Removes aliases from the names suggested for a misspelled word in an app spec. Aliases are recognized by their
-/// initial capital letter; they let a spec use the config keys of another proxy (fproxy) and the registered names of
-/// JWT algorithms.
+/// Removes aliases from the names that are suggested for a misspelled word in an app spec. An alias is an alternative
+/// accepted spelling, and is recognized by its initial capital letter. Aliases exist for the config keys of another
+/// proxy (fproxy) and for the registered names of JWT algorithms.
 fn without_aliases<'a>(words: &[&'a str]) -> Vec<&'a str> {
     words.iter().copied().filter(|word| !word.starts_with(char::is_uppercase)).collect()
 }

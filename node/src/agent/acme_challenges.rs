@@ -41,8 +41,8 @@ pub(super) struct ChallengeResponder {
 /// The ports that are open only to serve ACME challenges of one type.
 #[derive(Default)]
 struct ChallengePorts {
-    /// The listeners that are open only to serve ACME challenges. `None` until they are first updated, because the
-    /// proxy may still have such ports open from before the node's agent restarted.
+    /// The listeners that are open only to serve ACME challenges; `None` before the first update. The list cannot be
+    /// assumed empty at first, because the proxy keeps its ports open when the node's control plane restarts.
     open: Option<Vec<Listen>>,
     /// The last logged error from opening the ACME challenge ports.
     error: String,

@@ -49,8 +49,8 @@ struct Activation {
     state: ActivationState,
     /// Number of times that the node crashed while the config generation was activating.
     crashes: u32,
-    /// Whether the host rebooted while this node was last activating the config generation. Crash-loop protection did
-    /// not count that reboot as a crash.
+    /// Whether the node's last attempt to activate this config generation was interrupted by a host reboot. Crash-loop
+    /// protection does not count such a reboot as a crash caused by the generation, unless it happens twice in a row.
     host_rebooted: bool,
 }
 
@@ -191,8 +191,8 @@ impl CrashJournal {
             .map(|(key, activation)| (key, activation.crashes))
     }
 
-    /// Removes the crash-loop protection records of those config generations of the given apps that this node is no
-    /// longer meant to run.
+    /// For the given apps, removes the records that detect crash loops while a config generation is being activated,
+    /// except those of generations that are still assigned to this node.
     pub(crate) fn retain_assigned(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -236,9 +236,11 @@ impl Drop for CrashJournal {
     }
 }
 
-/// Returns why a config generation that crashed the node may not be retried now; `None` if it may. `rollout` is the
-/// state of its rollout, or `None` if that has been pruned; `uptime` is how long this process has been running.
+/// Returns why the node may not yet retry loading an app configuration version that crashed it; `None` if it may retry.
 /// Performs no I/O.
+///
+/// `rollout` is the state of that version's rollout, or `None` if the rollout's record has been pruned. `uptime` is how
+/// long this process has been running.
 pub(crate) fn rejection_reason(
     crashes: u32,
     rollout: Option<RolloutState>,

@@ -26,9 +26,11 @@ pub(super) fn may_differ(fleet: &Fleet, before: &Fleet) -> bool {
     fleet.apps_changed_since(before).into_iter().any(has_prefix)
 }
 
-/// Returns the path prefixes of shared host names that `node` reserves for the apps that own them, so that no other app
-/// gets their requests. `previous` is the result of the last call. A prefix in it stays reserved while it moves between
-/// two apps, because the rollout that removes it from one may complete before the rollout that adds it to the other.
+/// Returns the URL path prefixes, such as `shop.example/api`, that `node` reserves for the apps that own them, so that
+/// their requests are never routed to another app on the same host.
+///
+/// `previous` is the result of the last call. A prefix in it stays reserved while it moves from one app to another,
+/// because the rollout that removes it from the first app may complete before the rollout that adds it to the second.
 pub(super) fn reserved(
     fleet: &Fleet,
     node: NodeId,
@@ -52,9 +54,11 @@ fn has_path_prefix(fleet: &Fleet, app: &App) -> bool {
     fleet.specs_in_use(app).any(|spec| spec.has_path_prefix())
 }
 
-/// Returns the URL path prefixes that a node reserves for this app and must not route to another app. These are the
-/// prefixes of the app's last completely rolled out version. If the node already serves a newer version, prefixes that
-/// the newer version no longer has are omitted, so that they can move to another app without a failed request.
+/// Returns the URL path prefixes that `node` reserves for `app`, so that their requests are not routed to another app
+/// on the same host name. These are the prefixes of the app's last fully rolled out version.
+///
+/// If the node already serves a newer version, the prefixes that this version has dropped are not reserved, so that
+/// another app can take them over without a failed request.
 fn reserved_by(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) -> Prefixes {
     let name = &app.spec.name;
     let prefixes_of =

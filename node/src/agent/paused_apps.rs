@@ -1,8 +1,9 @@
 //! Applies new versions of paused apps in the cases that a rollout does not cover: in a process that is draining after
 //! a stop signal or a binary upgrade, and on a node from which the app is being removed.
 //!
-//! In both cases, open sessions finish with their current configuration. But the requests that are queued for a paused
-//! app have not started yet, and must not be sent to the old targets after a failover.
+//! In both cases, open sessions finish with their current configuration. But a paused app queues new requests, for
+//! example during a failover of its upstream servers. Those requests have not started yet, so when the app resumes they
+//! must go to the new version's targets instead of the old ones.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,14 +21,16 @@ use super::{
 };
 use crate::{config::Config, security::DecryptedSecrets};
 
-/// How long a draining process waits for the upstream targets of a paused app's new version to be resolved and
-/// health-checked. After this time, it may release the app's queued requests anyway.
+/// How long a process that is draining (after a stop signal or a binary upgrade) waits for the upstream targets of a
+/// paused app's new version to be resolved and health-checked. After this time, the requests queued during the pause
+/// may be forwarded anyway.
 const WARM_UP_MAX: Duration = Duration::from_secs(2);
-/// Interval at which a draining process checks whether the targets of a paused app's new version are available.
+/// Interval at which a proxy process that is draining its connections checks whether the upstream targets of a paused
+/// app's new configuration version are available.
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Switches the paused apps of a draining proxy process to the versions that the cluster has rolled out since the drain
-/// began.
+/// Keeps paused apps up to date in a proxy process that is draining its connections: switches each to the configuration
+/// version that the cluster has rolled out since the drain began.
 pub(crate) struct PausedAppUpdater {
     proxy: Proxy,
     settings: NodeSettings,
@@ -62,9 +65,9 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Updates a paused app that is no longer assigned to this node but still has open ports here, by switching it to
-    /// the config generation that the other nodes serve. Returns whether the switch was attempted, even if it failed;
-    /// the caller then drains that generation.
+    /// Updates a paused app that is being moved off this node but still has open ports here, by switching it to the
+    /// configuration version that the other nodes serve. Returns whether the switch was attempted, even if it failed;
+    /// if so, the caller then drains that version.
     pub(super) async fn update_leaving(&mut self, fleet: &Fleet, me: NodeId, app: &AppName) -> bool {
         let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { return false };
         let (key, loaded) = ((app.clone(), generation), self.proxy.status_of([app.as_str()]));

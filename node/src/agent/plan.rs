@@ -130,12 +130,12 @@ pub(crate) fn plan(
     actions
 }
 
-/// Returns the config generation that should serve the app on this node, if any of its ports is not being served.
-/// `running` contains the app's running generations.
+/// Returns the version of the app's configuration (generation) that should be serving on this node, if any of its ports
+/// is not being served. `running` contains the app's running generations.
 ///
-/// A generation that is only being prepared opens no ports, so it normally does not count. It does count if the app was
-/// already reported as not served (`was_unserved`), because the leader may have moved the generation back from serving
-/// to preparing.
+/// A generation that the node is only assigned to prepare opens no ports, so it is normally ignored. The exception is
+/// an app that was already reported as not served (`was_unserved`), because the leader may have changed that
+/// generation's assignment from serving back to preparing.
 pub(crate) fn unserved<'a>(
     assigned: &Assignments,
     app: &AppName,
@@ -379,8 +379,9 @@ fn target_report(target: &TargetStatus) -> TargetReport {
     }
 }
 
-/// Sets the start time of the failure of each failing target: the earliest one in `previous`, which holds the app's
-/// targets in the node's previous status report, or else `now_ms`.
+/// Sets, for each failing upstream target in `targets`, the time since which it has been failing. The time is carried
+/// over from `previous`, the app's targets in this node's previous status report (the earliest, if there are several).
+/// A newly failing target gets `now_ms`.
 pub(crate) fn set_failure_times(targets: &mut [TargetReport], previous: &[&TargetReport], now_ms: u64) {
     let is_failing = |target: &&mut TargetReport| {
         let has_no_address = target.endpoints == 0 && target.resolution != Resolution::Pending;

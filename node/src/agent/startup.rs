@@ -1,8 +1,8 @@
-//! Decides which ports stay closed while the agent loads its initial apps. Performs no I/O.
+//! Decides which listening ports stay closed while a starting node loads its apps into the proxy. Performs no I/O.
 //!
-//! The agent starts apps one by one, in name order. If a shared port accepted connections as soon as its first app was
-//! loaded, clients of the other apps would get a 404 or a TLS alert. While the port stays closed, they reach the old
-//! process of a hot restart, or another node.
+//! Apps are loaded one by one, in name order. If a port that several apps share accepted connections as soon as its
+//! first app was loaded, clients of the other apps would get a 404 or a TLS alert. While the port stays closed, clients
+//! connect to another node or, during a hot restart, to the old process.
 
 use std::collections::{BTreeMap, BTreeSet};
 

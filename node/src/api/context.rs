@@ -144,8 +144,9 @@ impl NodeContext {
         }
     }
 
-    /// Returns the cluster state of this node's Raft replica if the node has rejoined under a new id but still serves
-    /// traffic from the state of its former id, which may come from a diverged Raft log. Returns `None` otherwise.
+    /// Returns the cluster state in this node's Raft replica if the node has rejoined the cluster under a new node id,
+    /// but its proxy still uses the state from before the rejoin, which may come from a diverged Raft log. Returns
+    /// `None` otherwise.
     pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
         let replica = self.membership.replica.borrow().clone()?;
         let served = self.serving.borrow().as_ref()?.desired.borrow().identity.clone();

@@ -34,9 +34,9 @@ pub(crate) fn client_address_notes(services: &[Service]) -> Vec<String> {
     hidden.map(|service| client_address_note(service).join(" ")).collect()
 }
 
-/// Returns a note that explains that an app behind a load balancer does not see client addresses, and how to enable the
-/// PROXY protocol. Its steps drop no connections, because they start with the mode `accept`, which allows connections
-/// both with and without a PROXY header.
+/// Returns a note for an exported load balancer configuration, which says that the app sees the balancer's address
+/// instead of the client's, and how to enable the PROXY protocol. Following its steps drops no connections: the app
+/// first switches to the mode `accept`, which allows connections both with and without a PROXY header.
 fn client_address_note(service: &Service) -> Vec<String> {
     if service.is_udp() {
         return vec![format!("`{}` is UDP: it sees the balancer's address, not the client's.", service.name)];

@@ -88,7 +88,7 @@ pub(crate) struct Client {
 /// The result of one attempt to update an external load balancer's configuration to the desired state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SyncOutcome {
-    /// Number of changes that one sync made to the load balancer.
+    /// Number of changes that one reconciliation pass made to the configuration of an external load balancer.
     pub(crate) changes: u64,
     pub(crate) problems: Vec<String>,
     pub(crate) servers: Vec<Server>,

@@ -30,7 +30,8 @@ pub(crate) struct LocalSyncer {
 /// State that is kept between the configuration updates of one external load balancer, which run one at a time.
 #[derive(Default)]
 struct SyncState {
-    /// The highest Raft term in which a leader requested a sync of this load balancer.
+    /// The highest Raft term in which a leader has requested that this node update the external load balancer's
+    /// configuration.
     term: u64,
     /// The generated upstream configuration that the local nginx, used as an external load balancer, last loaded.
     loaded: Option<nginx::LoadedConfig>,

@@ -92,9 +92,10 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
     by_address.into_values().map(settings).collect()
 }
 
-/// Returns the listener for an ACME challenge port that no app listens on. PROXY protocol headers are optional on it,
-/// and are accepted from the load balancers that send them to an app's HTTPS port, since those load balancers may also
-/// send them to the challenge port.
+/// Returns the listener settings for an ACME challenge port that no app listens on.
+///
+/// Load balancers that send PROXY protocol headers to an app's HTTPS port may also send them to the challenge port. The
+/// listener therefore accepts these headers from the same load balancers, but does not require them.
 fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     let behind_balancers =
         listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);

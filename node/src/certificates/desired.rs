@@ -103,8 +103,9 @@ pub(crate) fn blocking_host(
 }
 
 /// Whether each TLS listener of an app has at least one certificate, from any issuer. That is enough to restart an app
-/// version that has already served traffic, because Flotilla 0.2 did not require a particular issuer. Hosts that lack a
-/// certificate from the configured issuer wait for one, while the app's other hosts and ports are served.
+/// version that has already served traffic: it may have been started by Flotilla 0.2, which accepted certificates from
+/// any issuer. Hosts that lack a certificate from the configured issuer wait for one, while the app's other hosts and
+/// ports are served.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))

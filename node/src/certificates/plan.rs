@@ -13,9 +13,9 @@ use super::{
 use crate::security::app_certificates::INTERNAL_SUFFIX;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Minimum time between the issuance of a certificate and its renewal, indexed by how many of its predecessors in a row
-/// were replaced in the first third of their lifetime. The delay grows because Let's Encrypt issues only five
-/// certificates per name and week.
+/// Minimum time between the issuance of an ACME certificate and its renewal. The index is the number of consecutive
+/// earlier certificates that were replaced early, in the first third of their lifetime. The delay grows with that
+/// number because Let's Encrypt issues only five certificates per name and week.
 const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
 /// Maximum lead time before an imported or wildcard certificate expires at which the hosts that it covers get their own
 /// certificates. The lead time is a tenth of the certificate's lifetime, capped at this value.
@@ -165,11 +165,12 @@ impl PlanInputs<'_> {
             && !self.fleet.certificates.contains_key(&self.storage_name(host, Origin::Internal))
     }
 
-    /// Whether a host needs no certificate of its own, because it is covered by an imported or wildcard certificate
-    /// that is not close to expiry.
+    /// Whether no certificate needs to be issued for `host`, because an imported or wildcard certificate covers it and
+    /// is not close to expiry.
     ///
-    /// A wildcard counts only while the cluster renews it, and only for a host that has no certificate of its own. One
-    /// app's wildcard therefore does not affect the existing certificates of another app.
+    /// A wildcard that the cluster issued counts only while the cluster still renews it, and only if the host does not
+    /// already have its own certificate (`has_own`). Adding a wildcard for one app therefore does not affect the
+    /// existing certificates of another app.
     fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
         desired::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
             let covered_host = name.trim_end_matches(INTERNAL_SUFFIX);
@@ -277,8 +278,9 @@ pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     Retry { after: after.max(failure.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)), ends_order }
 }
 
-/// Whether to abandon a stuck ACME order and create a new one, because it failed again right after `cert renew` resumed
-/// it. `before` is the state of the host's order at the start of the attempt.
+/// Whether to abandon a stuck ACME order and create a new one. That is the case if the user retried the order with
+/// `cert renew` and this attempt has also failed with a temporary error. `before` is the state of the order at the
+/// start of the attempt.
 pub(super) fn ends_resumed_order(failure: &Failure, before: &Order) -> bool {
     // A renewal request clears `problem`.
     let is_resumed = before.is_asked_for && before.open.is_some() && before.problem.is_empty();

@@ -30,15 +30,17 @@ use crate::{
 
 /// How long a node may take to reply to a query during cluster bootstrap before it counts as unreachable.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum duration of one round of queries in the election that decides which node creates the cluster. After a longer
-/// round this node does not create it, because the process may have been suspended and the replies may be stale.
+/// Maximum duration of one round of queries in the bootstrap election, which decides which node creates the cluster. If
+/// a round takes longer, this node does not create the cluster based on its replies: the process may have been
+/// suspended, so they may be stale.
 const ROUND_MAX: Duration = Duration::from_secs(3);
 /// How long a candidate's random number in the bootstrap election, which picks the node that creates the cluster, stays
 /// valid after the candidate last sent it. That node may be about to create a cluster, or have created one, even if it
 /// does not respond now.
 const TICKET_TTL: Duration = Duration::from_secs(12);
-/// How long a node keeps reporting to other nodes that it has decided to create the cluster, if the `cluster init`
-/// client has disconnected. Counted from that decision; the new cluster's Raft store is created within this time.
+/// How long a node that has won the election to create a new cluster keeps announcing this to other nodes, if the
+/// `cluster init` client has disconnected. It is counted from the decision, and is long enough to create the new
+/// cluster's Raft store.
 const DECISION_TTL: Duration = Duration::from_secs(10);
 /// If `cluster init` runs on this node and on another within this time, both count as concurrent attempts to create the
 /// same cluster.
@@ -72,8 +74,8 @@ pub(crate) struct BootstrapReply {
     /// Whether the node that sent this reply has already decided to create the cluster, regardless of other nodes that
     /// are trying to create it at the same time.
     pub(crate) decided: bool,
-    /// The random numbers drawn by all nodes that want to create the cluster, as far as the replying node knows them,
-    /// including its own. The node with the lowest number creates the cluster.
+    /// The random numbers drawn in the bootstrap election, which decides the node that creates a new cluster: the
+    /// lowest number wins. Holds all the numbers that the replying node knows, including its own.
     pub(crate) tickets: Vec<BootstrapTicket>,
 }
 

@@ -1,7 +1,8 @@
 //! Detects two processes that run under the same node id, as happens when a machine is cloned with its data directory.
 //!
-//! A restarted process has a new incarnation, and the old incarnation never reports again. If both keep reporting,
-//! there are two processes. The leader notifies the one that started reporting later.
+//! Each process has its own id (its incarnation), which it includes in its status reports to the leader. After a normal
+//! restart, the old incarnation never reports again. If two incarnations keep reporting, two processes are running, and
+//! the leader notifies the one that started reporting later.
 
 use std::{
     collections::BTreeMap,
@@ -39,9 +40,9 @@ impl DuplicateDetector {
         first.is_some_and(|first| first.incarnation != incarnation)
     }
 
-    /// Records on the leader that a node process has sent a status report. Returns whether that process is a duplicate:
-    /// an older process with the same node id has reported again since this process first reported, so both are
-    /// running.
+    /// Records on the leader that a node process has sent a status report. Returns whether the process is a duplicate,
+    /// meaning that two processes are running with one node id. That is detected when the older process reports again
+    /// after this one's first report.
     pub(crate) fn is_duplicate(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let mut tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let tracked = tracked.entry(node).or_default();

@@ -1,9 +1,9 @@
 //! Enables mTLS in a running cluster without downtime, and rotates the cluster CA.
 //!
-//! First the cluster gets a CA, and each node issues itself a certificate. From then on nodes connect to each other
-//! over TLS where possible, but reject no caller yet. Once all nodes are reachable over TLS, they always use it. Once
-//! all nodes have applied that step, no plaintext connection between them is left, and the cluster is secured. Until
-//! then the process can be canceled.
+//! Enabling mTLS has three steps. First, the cluster gets a CA and each node issues itself a certificate; nodes then
+//! connect to each other over TLS where possible, but still accept every caller. Second, once all nodes are reachable
+//! over TLS, they stop connecting in plaintext. Third, once all nodes have applied the second step, no plaintext
+//! connection between them is left and mTLS is enforced. The change can be canceled until then.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -33,8 +33,8 @@ pub(crate) struct ObservedState {
     /// How long a node may go without reporting to the leader before it counts as lost and its app replicas are moved
     /// to other nodes; `None` means never.
     pub(crate) lost_after: Option<Duration>,
-    /// For each app and node on which a rollout is monitoring a new config generation: the traffic statistics of the
-    /// old and the new generation since that rollout stage began.
+    /// For each app and node, the traffic statistics of the old and the new configuration version, counted since the
+    /// rollout began to monitor the new version on that node.
     pub(crate) windows: BTreeMap<(AppName, NodeId), BakeWindow>,
     /// The last observed state of the external load balancers.
     pub(crate) balancers: Arc<Vec<ObservedBalancer>>,
@@ -53,8 +53,8 @@ pub(crate) struct BakeWindow {
     /// and the new config generation.
     pub(crate) node_requests: u64,
     pub(crate) baseline: Baseline,
-    /// Whether the app's traffic has also stopped on the nodes that serve only the old config generation, and not just
-    /// on the node that the rollout is updating.
+    /// Whether the app's traffic has also stopped on the nodes that a rollout has not updated yet. If so, a lack of
+    /// requests on the updated node is not attributed to the new config generation.
     pub(crate) others_silent: bool,
 }
 
@@ -66,8 +66,8 @@ pub(crate) struct Baseline {
     /// The app's lowest request rate shortly before a rollout last shifted traffic to the new config generation, in
     /// requests per minute; 0 if traffic is bursty.
     pub(crate) min_rate: u64,
-    /// The app's baseline rate of client connections rejected before a request or session began, per minute, against
-    /// which a rollout compares the new config generation.
+    /// How many of the app's client connections per minute were normally rejected before a request or session began. A
+    /// rollout compares the new config generation's rate with this baseline.
     pub(crate) rejected: u64,
 }
 
@@ -89,8 +89,8 @@ pub(crate) struct ObservedBalancer {
     pub(crate) name: String,
     /// The apps whose traffic the external load balancer is configured to forward; empty means all apps.
     pub(crate) apps: BTreeSet<AppName>,
-    /// The nodes to which the external load balancer routes, or may be routing, new sessions of each app; `None` if
-    /// unknown.
+    /// The (node, app) pairs for which the external load balancer sends, or may be sending, new sessions of the app to
+    /// the node; `None` if unknown.
     pub(crate) routes: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
 }
 

@@ -94,8 +94,11 @@ impl Rejoin {
         self.former.as_ref().unwrap_or(&self.cluster)
     }
 
-    /// Archives a rejoining node's old Raft store, unless that is already done. Returns the node's new identity if it
-    /// already has one, because the process exited between creating the new store and finishing the rejoin.
+    /// Archives the old Raft store of a node that is rejoining the cluster under a new identity, unless it is already
+    /// archived.
+    ///
+    /// If an earlier run created the new store but exited before it finished the rejoin, this finishes the rejoin and
+    /// returns the identity in that store. Otherwise it returns `None`.
     pub(crate) fn set_store_aside(&self, data_dir: &Path) -> anyhow::Result<Option<Identity>> {
         let is_old =
             |identity: &Identity| identity.cluster.0 == self.former_cluster() && identity.node.0 == self.node;
@@ -200,8 +203,9 @@ async fn attempt(membership: &MembershipHandle, rejoin: &Rejoin) -> anyhow::Resu
     Ok(response.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
-/// Finds a member of the cluster that this node is to rejoin. That cluster may meanwhile have been replaced through
-/// disaster recovery, or abandoned in favor of the node's former cluster.
+/// Finds a member of the cluster that this node is to rejoin, and returns its address and its cluster status. The
+/// cluster id may have changed since the rejoin began: disaster recovery may have replaced that cluster, or it may have
+/// been abandoned in favor of the cluster that this node belonged to before.
 async fn find_cluster(
     connector: &Connector,
     rejoin: &Rejoin,
@@ -272,8 +276,10 @@ async fn remove_old_member(connector: &Connector, address: &str, old: v1::Node) 
     }
 }
 
-/// Whether any of the addresses belongs to a member of this node's cluster that currently has a leader. Without a
-/// leader this node could not be readmitted, and its Raft store, however damaged, may be the best remaining copy.
+/// Whether any of `addresses` is a member of this node's cluster that reports a leader.
+///
+/// A node must check this before it gives up its Raft store to rejoin the cluster. Without a leader it could not be
+/// readmitted, and its store, even if damaged, may be the best remaining copy of the cluster state.
 pub(crate) async fn has_live_cluster(
     connector: &Connector,
     identity: &Identity,

@@ -9,7 +9,8 @@ use serde::Deserialize;
 
 use super::{Problems, duration};
 
-/// The shortest and the longest session lifetime. Each logout is remembered on all nodes for a whole lifetime.
+/// The allowed range for the lifetime of a dashboard single sign-on session. It has an upper bound because all nodes
+/// store each logout for a whole session lifetime.
 const LIFETIME_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(60)..=Duration::from_secs(90 * 24 * 3_600);
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(12 * 3_600);
@@ -46,7 +47,8 @@ pub struct OidcSection {
 pub struct RoleMapping {
     pub group: String,
     pub role: Role,
-    /// The team to which the group's members are confined; `None` gives them the role in the whole fleet.
+    /// The team (tenant) to which the role of this OIDC group's members is restricted; `None` grants them the role in
+    /// the whole fleet.
     pub team: Option<String>,
 }
 
@@ -72,7 +74,7 @@ pub struct OidcConfig {
 /// Where the OAuth client secret of the dashboard is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientSecretSource {
-    /// The client secret is the cluster's secret with this name.
+    /// The dashboard's OAuth client secret is stored in the cluster, as the secret with this name.
     Cluster(String),
     /// The client secret is in this file on the node's machine.
     File(PathBuf),

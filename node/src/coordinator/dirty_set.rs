@@ -1,5 +1,6 @@
-//! Tracks which apps the coordinator must plan in a round: out of 10,000 apps, only those that have changed and those
-//! that wait for a timer. Pure except for the snapshot of the previous round.
+//! Tracks which apps the rollout coordinator must plan in each round of its loop: only those that have changed or are
+//! waiting for a timer, since a cluster may have 10,000 apps. Performs no I/O; changes are detected against a snapshot
+//! from the previous round.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

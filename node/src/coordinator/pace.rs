@@ -9,9 +9,10 @@ use flotilla_spec::{AppName, MaxParallel, Rollout};
 /// Percentage of a rollout's nodes that are updated in each batch after the first, for `max_parallel = "auto"`.
 const AUTO_PERCENT: u8 = 25;
 
-/// Returns a rollout's effective `max_parallel`: how many nodes are updated at once. `auto` means one node at a time
-/// while any member is older than version 0.3: such members store `max_parallel = 1` as the default, and the rollout
-/// speed must not depend on which member is the leader.
+/// Returns how many nodes a rollout updates at once (its effective `max_parallel`).
+///
+/// `auto` resolves to one node at a time while any cluster member is older than version 0.3. Those versions default to
+/// `max_parallel = 1`, and the rollout speed must not depend on which member is the leader.
 pub(crate) fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
     match policy.parallelism() {
         MaxParallel::Auto if fleet.supported_schema_version() < SchemaVersion::V0_3 => MaxParallel::Nodes(1),
@@ -64,9 +65,9 @@ pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer: action })
 }
 
-/// Like [`expedite`], but for a paused app: returns the command that makes its rollout skip the canary steps and
-/// observation periods, which would see no requests and could outlast the pause. Returns `None` if the spec requires a
-/// manual promotion.
+/// Returns the command that makes the rollout of a paused app skip its canary steps and observation periods, as
+/// [`expedite`] does. A paused app forwards no requests, so these steps would measure nothing and could last longer
+/// than the pause. Returns `None` if the spec requires a manual promotion.
 pub(crate) fn expedite_paused(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let generation = fleet.generation(&changed.app, changed.generation).ok()?;
     expedite(fleet, changed).filter(|_| generation.spec.rollout.auto_promote)

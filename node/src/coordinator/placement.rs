@@ -162,9 +162,9 @@ impl NodeRanker<'_> {
         chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
     }
 
-    /// Returns the cost of placing an app on a node, which includes the node's load, measured in listening ports.
-    /// `chosen` holds the nodes already chosen for the app. For any other node, the app's ports are added to the load,
-    /// so that the costs are comparable.
+    /// Returns the cost of placing the app on `node`, by which candidate nodes are ranked. One component is the node's
+    /// load, measured in listening ports. The load of the nodes in `chosen` already includes this app's ports; for any
+    /// other node they are added, so that the costs are comparable.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
         let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);

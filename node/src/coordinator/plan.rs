@@ -296,7 +296,7 @@ impl<'a> AppView<'a> {
         })
     }
 
-    /// Returns the time elapsed since `since`, excluding any time before the node last came back up.
+    /// Returns the time elapsed since `since`, but at most the time for which `node` has been continuously live.
     fn elapsed_while_live(&self, since: Timestamp, node: &ObservedNode) -> Duration {
         self.now.since(since).min(node.live_for)
     }

@@ -1,8 +1,9 @@
-//! Measures the traffic of a rollout's old and new config generation since a node got its current traffic share.
+//! Measures the traffic of a rollout's old and new config generation on a node since the current step, with its traffic
+//! percentage, began.
 //!
-//! This is soft state on the leader: nodes report cumulative counters, and the rollout's canary analysis compares their
-//! increase since the step began. A new leader starts new measurement windows, and only time inside a window counts
-//! towards a step's observation period. So time that no leader observed never promotes a generation.
+//! Nodes report cumulative counters, and the rollout's canary analysis compares their increase during the step. The
+//! measurements exist only in the leader's memory, so a new leader starts them again. Only measured time counts towards
+//! a step's observation period, so a generation is never promoted on the basis of time that no leader observed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,16 +29,18 @@ struct OpenWindow {
     /// When the rollout step began. Traffic is measured separately for each step.
     since: Timestamp,
     opened_at: Timestamp,
-    /// Whether the app was paused or in maintenance while the rollout was observing the current traffic split, so that
-    /// its earlier traffic cannot serve as a baseline for comparison.
+    /// Whether the app was paused or in maintenance mode during the rollout's current observation period. If so, the
+    /// app's earlier traffic is not a valid baseline for evaluating the new config generation.
     was_suspended: bool,
     new: GenerationStats,
-    /// Traffic counters of the old config generation on every node, taken when the rollout began monitoring the current
-    /// traffic split. A node that sends all its traffic to the new generation has no baseline of its own, so it is
-    /// compared with the old generation on the other nodes.
+    /// Each node's traffic counters for the app's old configuration version, taken when the rollout began monitoring
+    /// the current traffic split.
+    ///
+    /// A rollout compares the new version with the old one. A node that sends all its traffic to the new version has no
+    /// old traffic to compare with, so the counters of the other nodes are used.
     old: BTreeMap<NodeId, GenerationStats>,
-    /// The app's lowest recent request rate on each node that the rollout had not updated yet. It is recorded as a
-    /// baseline when the rollout starts to monitor the new config generation at its current percentage of traffic.
+    /// Baseline traffic for a rollout: the app's lowest recent request rate on each node that was still running the old
+    /// config generation. It is recorded each time the rollout starts to monitor a new traffic percentage.
     untouched: BTreeMap<NodeId, u64>,
 }
 

@@ -23,9 +23,9 @@ use tracing::warn;
 use super::Transport;
 use crate::host::data_dir::replace_file;
 
-/// How long after startup the cached endpoints of unused discovery targets stay on disk, because their apps may not
-/// have started yet. They are then deleted, since the addresses may belong to other servers by the time the target is
-/// reused.
+/// How long after startup the disk cache keeps the discovered endpoints of upstream targets that no app uses, because
+/// the apps that use them may not have started yet. They are then deleted, since the addresses may belong to other
+/// servers by the time the target is used again.
 const STARTUP_PERIOD: Duration = Duration::from_secs(600);
 /// Minimum interval between two writes of a target's discovered endpoints to the disk cache.
 const WRITE_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,8 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct Cache {
     directory: PathBuf,
     created: Instant,
-    /// The entries of the discovered endpoint cache, by file name. A dropped entry belongs to a target that is no
-    /// longer used.
+    /// The entries of the on-disk cache of discovered endpoints, by file name. A weak reference that can no longer be
+    /// upgraded means that the entry's upstream target is no longer used.
     entries: Mutex<HashMap<String, Weak<Entry>>>,
 }
 

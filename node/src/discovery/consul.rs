@@ -40,9 +40,10 @@ mod recent;
 
 /// How long Consul may hold a blocking query. This bounds the time to detect a dead connection.
 const WAIT: Duration = Duration::from_secs(30);
-/// How long Consul may hold a blocking query when the result can change although Consul's index does not. That happens
-/// if instances have host names, which are resolved after each query; if the list of instances is empty, which may be
-/// due to the token's ACL policy; or if instances of unknown health are in use for a limited time.
+/// The shorter wait time for a Consul blocking query, used when a target's endpoints can change without a change of
+/// Consul's index, which would end the wait. There are three cases: instances have host names, which are resolved after
+/// each query; the list of instances is empty, possibly because of the Consul token's ACL policy; or instances of
+/// unknown health are in use for a limited time.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
 /// Minimum interval between two Consul queries, which limits the load when a service changes constantly.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(250);
@@ -57,7 +58,8 @@ pub(super) struct ConsulWatcher {
     subscription: Subscription,
     /// The Consul index of the last response that was used; 0 = none yet.
     index: u64,
-    /// How long the next Consul query waits for a change of the service; zero at the start and after a failure.
+    /// The `wait` time of the next Consul blocking query, for which Consul delays its response unless the service
+    /// changes. Zero for the first query and after a failure.
     wait: Duration,
     /// Whether the WAN addresses of the Consul instances are used; `None` until the agent's datacenter is known.
     uses_wan_address: Option<bool>,
@@ -139,8 +141,9 @@ impl Watcher for ConsulWatcher {
 }
 
 impl ConsulWatcher {
-    /// Returns the instances of the Consul service with the addresses to connect to, and updates the record of recent
-    /// instances. A blocking query waits up to `wait` for a change.
+    /// Queries the instances of the Consul service, and returns them with the addresses to connect to. Also updates the
+    /// record of recently healthy instances, which stay in use while their Consul agent restarts. A blocking query
+    /// waits up to `wait` for a change.
     async fn fetch(&mut self, client: &Client, wait: Duration) -> anyhow::Result<Vec<Instance>> {
         let mut instances = self.query(client, wait).await?;
         let uses_wan_address = match self.uses_wan_address {
@@ -336,8 +339,8 @@ mod tests {
         ConsulWatcher::new(&Arc::new(ConsulAgent::new(settings)), query, Transport::Tcp).unwrap()
     }
 
-    /// Returns the watcher's next result as text, while the server responds to each expected request target with the
-    /// given headers and body.
+    /// Test helper that returns the Consul watcher's next result as text. Meanwhile, the mock Consul server expects the
+    /// request targets in `exchanges`, and responds to each with the given headers and body.
     async fn next(watcher: &mut ConsulWatcher, server: &MockServer, exchanges: &[Exchange<'_>]) -> String {
         let respond = async {
             for (target, headers, body) in exchanges {

@@ -37,11 +37,13 @@ pub(super) trait Watcher: Sized + Send + 'static {
     /// the name of the discovery source. Performs no I/O.
     fn new(settings: &Self::Settings, query: &str, transport: Transport) -> Result<Self, String>;
 
-    /// Returns the current endpoints: without waiting for a change on the first call and after an error, and otherwise
-    /// when they may have changed. An error means that the source is unavailable, and says nothing about the endpoints.
+    /// Returns the endpoints that the service discovery source currently has for the target. The first call, and the
+    /// first after an error, fetches them immediately; other calls wait until they may have changed. An error means
+    /// that the source is unavailable, not that the endpoints are gone.
     fn next(&mut self) -> impl Future<Output = anyhow::Result<Snapshot>> + Send;
 
-    /// Returns the endpoints that the last call of [`Watcher::next`] found before it failed, if any.
+    /// Returns the partial result of a failed service discovery query: the endpoints, if any, that the last call of
+    /// [`Watcher::next`] found before it failed.
     fn take_partial(&mut self) -> Option<Snapshot> {
         None
     }
@@ -103,8 +105,8 @@ async fn publish<W: Watcher>(
     }
 }
 
-/// Returns the first result of a service discovery watcher. Publishes the cached endpoints in `stored` if that result
-/// is late or an error.
+/// Waits for the first result of a service discovery watcher, and returns it. If it is late or an error, the endpoints
+/// cached from an earlier run, `stored`, are published for use in the meantime.
 async fn first_result(
     watcher: &mut impl Watcher,
     endpoints: &Endpoints,
@@ -185,7 +187,8 @@ impl Backoff {
     }
 }
 
-/// Keeps a minimum interval between the starts of two requests. A request that follows a long one is not delayed.
+/// Enforces a minimum interval between the starts of two requests to a service discovery source. If a request takes
+/// longer than that interval, the next one is not delayed.
 #[derive(Default)]
 pub(super) struct RateLimit {
     next_at: Option<Instant>,

@@ -41,7 +41,8 @@ pub(super) struct KubernetesWatcher {
     /// The Kubernetes resource version from which the next watch resumes; `None` if the `EndpointSlices` must be listed
     /// first.
     version: Option<String>,
-    /// Whether the `EndpointSlices` have been listed since endpoints were last returned from them.
+    /// Whether a full list of the Kubernetes `EndpointSlices` has been fetched whose endpoints have not been returned
+    /// to the caller yet.
     has_new_list: bool,
     watch: Option<Watch>,
     rate_limit: RateLimit,
@@ -108,8 +109,9 @@ impl Watcher for KubernetesWatcher {
         Ok(slices::endpoints(self.slices.values(), &self.service, self.transport))
     }
 
-    /// Returns the endpoints of a list whose watch failed to start. Without the permission to watch, the retries thus
-    /// poll the Service.
+    /// Returns the endpoints from the latest list request for a Kubernetes Service, if the watch that should follow it
+    /// failed to start. Each retry lists the endpoints again, so discovery falls back to polling if the node lacks the
+    /// permission to watch.
     fn take_partial(&mut self) -> Option<Snapshot> {
         std::mem::take(&mut self.has_new_list)
             .then(|| slices::endpoints(self.slices.values(), &self.service, self.transport))

@@ -145,8 +145,8 @@ pub(super) fn assess<'a>(
     Instance { node: &member.name, state, reason, cause, faults: targets.faults }
 }
 
-/// Derives an app's health on a node from the node's recent status report. `judged` holds the config generations that
-/// are serving there, or else the newest one.
+/// Derives an app's health on a node from the node's recent status report. `judged` holds the reports of the app's
+/// configuration versions to evaluate: those that are serving on the node, or the newest one if none is.
 fn judge(
     node: &ObservedNode,
     judged: &[&GenerationReport],

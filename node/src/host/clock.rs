@@ -24,18 +24,21 @@ pub(crate) fn now() -> Timestamp {
     Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether the stored offset from cluster time to wall-clock time (`current`) differs from the measured one (`actual`)
-/// by more than the tolerated clock skew.
+/// Whether the stored offset from the cluster's monotonic clock to wall-clock time (`current`) differs from the
+/// measured offset (`actual`) by more than the tolerated clock skew.
 pub(crate) fn needs_correction(current: WallClockOffset, actual: WallClockOffset) -> bool {
     u128::from(current.0.abs_diff(actual.0)) > WALL_CLOCK_TOLERANCE.as_millis()
 }
 
-/// This node's view of the cluster-wide monotonic clock: the newest timestamp of an applied log entry, plus the time
-/// elapsed since then on the local monotonic clock. A new leader therefore continues from the previous leader's time,
-/// to within the replication delay of one entry. The clock starts at the first leader's wall-clock time, because older
-/// versions stamp entries with that: in a mixed-version cluster nothing jumps as long as the machines' clocks agree. It
-/// falls behind wall-clock time only while no node is running, so drain and rollout timers do not advance while the
-/// whole cluster is down. [`WallClockOffset`] converts it to wall-clock time for display.
+/// This node's view of the cluster-wide monotonic clock: the newest timestamp of an applied Raft log entry, plus the
+/// time elapsed since then on the local monotonic clock. A new leader therefore continues from the previous leader's
+/// time, to within the replication delay of one entry.
+///
+/// The clock starts at the first leader's wall-clock time, because older versions stamp log entries with wall-clock
+/// time. So in a mixed-version cluster, timestamps do not jump as long as the machines' clocks agree.
+///
+/// The clock falls behind wall-clock time only while no node is running, so drain and rollout timers do not advance
+/// while the whole cluster is down. [`WallClockOffset`] converts it to wall-clock time for display.
 pub(crate) struct FleetClock {
     anchor: Mutex<Option<Anchor>>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,

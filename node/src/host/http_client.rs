@@ -82,7 +82,9 @@ impl Remote {
         self.connect_with_mark(Mark::Peer, protocol).await
     }
 
-    /// Opens a connection to the remote HTTP server, whose `mark` decides which rights a node on this machine gives it.
+    /// Opens a connection to the HTTP server, and sets a socket option that marks it as proxied or node-to-node
+    /// traffic, according to `mark`. If the server is a Flotilla node on the same machine, it reads the mark to decide
+    /// which permissions the connection gets.
     pub(crate) async fn connect_with_mark(&self, mark: Mark, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
         let stream = flotilla_proxy::upstream::connect(&self.host, self.port).await?;
         stream.set_nodelay(true)?;

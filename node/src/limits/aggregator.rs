@@ -35,9 +35,9 @@ const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// aggregator, the node that allocates permits. They stay reserved because a node that has only stalled still has its
 /// sessions open at the upstream targets. This does not apply to a node that is known to be dead.
 const RESERVE_TIME: Duration = Duration::from_secs(10);
-/// How long a node grants no additional concurrency permits after it becomes the aggregator, which allocates the
-/// permits of cluster-wide limits to all nodes. After a binary upgrade, other nodes cannot connect to a node's old
-/// process, so this delay gives that process time to report the permits that it still holds.
+/// How long a node grants no additional permits for fleet-wide concurrency limits after it takes over their allocation.
+/// After a binary upgrade, a node's old process may still hold permits while it drains, but other nodes cannot connect
+/// to it. The delay gives that process time to report those permits itself.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 
 /// The state of the cluster-wide rate and concurrency limits on the node that aggregates all nodes' usage.
@@ -47,9 +47,9 @@ pub(super) struct Aggregator {
     pub(super) escrows: Escrows,
     leases: Leases,
     contacts: BTreeMap<Process, Contact>,
-    /// The nodes that have not yet reported their usage of fleet-wide limits to this node, which aggregates the
-    /// reports, although a peer can reach them. Each has a deadline for its first report. They count as reachable, and
-    /// may still hold concurrency permits from the previous aggregating node.
+    /// The nodes from which this node, as the aggregator of fleet-wide limits, still expects a first usage report, each
+    /// with a deadline for it. A peer can reach them, so they count as reachable, and they may still hold concurrency
+    /// permits that the previous aggregator granted.
     expected: BTreeMap<NodeId, Duration>,
     /// When this node, as the aggregator of cluster-wide rate and concurrency limits, last went from receiving no usage
     /// reports to receiving some.
@@ -62,26 +62,32 @@ pub(super) struct Aggregator {
     pub(super) predecessor: Option<(Process, Vec<LeaseReport>)>,
 }
 
-/// The aggregator's reply to a node's usage report, which may still lack the decisions on some rate-limited requests.
+/// An unfinished reply to a node's report of its usage of fleet-wide limits. The decisions on some rate-limited
+/// requests may be pending until other proxies have reported how many of their reserved tokens they have used.
 pub(super) struct DraftReply {
-    /// The reply so far, which rejects the requests that are not decided yet.
+    /// The reply to a node's rate limit usage report, as built so far. Requests whose decision is still pending appear
+    /// in it as rejected.
     pub(super) reply: Reply,
     from: Process,
     deferred: Vec<Deferred>,
 }
 
-/// The requests in one rate limit's report whose decision depends on a recall of escrowed tokens from other proxies.
+/// The requests in a node's usage report for one fleet-wide rate limit that cannot be allowed or rejected yet. The
+/// decision waits until other proxies have given up the tokens reserved for them, and have reported how many they used.
 struct Deferred {
-    /// The index of the rate limit in the node's report.
+    /// The position of this rate limit in the usage report that a node has sent for fleet-wide limits.
     rate_index: usize,
-    /// The index of each deferred request among the keys of the original report.
+    /// For each request whose rate limit decision has been deferred, its position in the key list of the proxy's usage
+    /// report, so that the decision can later be stored at the same position in the reply.
     key_indexes: Vec<usize>,
-    /// The rate limit's report, reduced to the deferred requests.
+    /// A proxy's usage report for a fleet-wide rate limit, reduced to the requests that cannot be allowed or rejected
+    /// until other proxies have given back their reserved tokens.
     report: RateReport,
 }
 
 impl DraftReply {
-    /// Whether all rate-limited requests in the report are decided.
+    /// Whether this reply to a proxy's usage report is ready to be sent: every request in the report that waits for a
+    /// fleet-wide rate limit has been allowed or rejected.
     pub(super) fn is_complete(&self) -> bool {
         self.deferred.is_empty()
     }
@@ -96,8 +102,11 @@ struct Contact {
 impl Aggregator {
     /// Adds a node's reported usage of fleet-wide rate and concurrency limits to the totals, and returns the reply to
     /// that node; `None` if the report is outdated, or if the node must first send its full usage rather than only
-    /// changes. A decision is deferred while it depends on a recall of escrowed tokens that is younger than
-    /// `recall_timeout`; [`Aggregator::decide_deferred`] completes the reply.
+    /// changes.
+    ///
+    /// Allowing a request may need tokens that are reserved for other proxies and must first be recalled from them.
+    /// That decision is deferred while the recall is younger than `recall_timeout`; [`Aggregator::decide_deferred`]
+    /// completes the reply.
     pub(super) fn handle(
         &mut self,
         from: Process,
@@ -161,8 +170,11 @@ impl Aggregator {
         Some(DraftReply { reply, from, deferred })
     }
 
-    /// Decides the deferred requests of a reply, except those that still depend on a recall of escrowed tokens that is
-    /// younger than `recall_timeout`. A timeout of zero decides all of them, from the usage that is known.
+    /// Allows or denies the rate-limited requests in a reply whose decision was deferred until other proxies respond to
+    /// a recall, that is, report their use of the tokens reserved for them.
+    ///
+    /// Requests whose recall is younger than `recall_timeout` stay deferred. With a timeout of zero, all are decided
+    /// from the usage known so far.
     pub(super) fn decide_deferred(
         &mut self,
         draft: &mut DraftReply,
@@ -180,7 +192,8 @@ impl Aggregator {
         });
     }
 
-    /// Applies a proxy's response to a recall of its escrowed tokens; `None` if the recall has failed.
+    /// Applies a proxy's `response` to a recall, which is a request to stop using its reserved tokens for some keys of
+    /// a fleet-wide rate limit and to report those already used. `response` is `None` if the request failed.
     pub(super) fn finish_recall(
         &mut self,
         recall: RecallId,
@@ -199,8 +212,11 @@ impl Aggregator {
         }
     }
 
-    /// Charges one rate limit's report, and recalls the keys that need the tokens in escrow. Returns the reply, and the
-    /// indexes of the requests whose decision must wait for a recall; there are none if `recall_timeout` is zero.
+    /// Charges a proxy's usage report to the token buckets of one fleet-wide rate limit. If a key needs tokens that are
+    /// reserved for other proxies, starts a recall, which makes those proxies stop using them.
+    ///
+    /// Returns the reply to the report, and the indexes of the requests that cannot be allowed or rejected until the
+    /// recall has finished. No request waits if `recall_timeout` is zero.
     fn charge(
         &mut self,
         from: Process,

@@ -37,23 +37,28 @@ pub enum Body {
     Recall(RecallRequest),
 }
 
-/// The aggregator's request that a proxy stop using its escrow (its reserved token of each bucket of a fleet-wide rate
-/// limit) for some keys.
+/// A request from the node that coordinates fleet-wide rate limits that a proxy stop using its escrow for some keys. An
+/// escrow is a lease that lets the proxy take one token from each bucket without contacting that node.
 #[derive(Clone, Debug)]
 pub struct RecallRequest {
-    /// The random id of the process that holds the escrow. Another process of the same node ignores the request.
+    /// The random id of the proxy process that is to stop using its reserved tokens (escrow) of a fleet-wide rate
+    /// limit. Any other process of the same node, such as one started by a binary upgrade, ignores the request.
     pub incarnation: u64,
-    /// The id of the escrow within its process.
+    /// Identifies, within the proxy process that holds it, the escrow being recalled. An escrow is a lease on one token
+    /// of each bucket of a fleet-wide rate limit.
     pub escrow: u64,
     pub recall: Recall,
 }
 
-/// A proxy's confirmation that it has stopped using its escrow of a fleet-wide rate limit for the recalled keys.
+/// A proxy's response to a recall: it confirms that, for the recalled keys, the proxy has stopped using its escrow, the
+/// tokens of a fleet-wide rate limit that are reserved for its local use.
 #[derive(Clone, Debug)]
 pub struct RecallResponse {
-    /// The requests that the proxy has allowed for the recalled keys and not reported yet; `None` if there are none.
+    /// The proxy's unreported usage of a fleet-wide rate limit for the recalled keys, which are the keys for which it
+    /// must stop using its reserved tokens; `None` if there is no such usage.
     pub usage: Option<RateReport>,
-    /// The sequence number of the proxy's next usage report. Earlier reports may still be on their way.
+    /// The sequence number that the proxy will give its next report of rate limit usage. Its earlier reports may still
+    /// be in transit to the node that aggregates usage.
     pub next_sequence: u64,
 }
 
@@ -86,8 +91,8 @@ pub struct BucketCopy {
     /// The token buckets of a rate limit, as pairs of a key's hash and the nanoseconds until its bucket is fully
     /// replenished.
     pub debts: Vec<(u64, u64)>,
-    /// Time in nanoseconds until all token buckets that were charged while the rate limit was temporarily lowered are
-    /// fully replenished.
+    /// Time in nanoseconds until all token buckets that were charged under a reduced rate limit are full again. A
+    /// fleet-wide rate limit is reduced while some nodes cannot reach the node that aggregates usage.
     pub reduced_for: u64,
 }
 
@@ -95,10 +100,12 @@ pub struct BucketCopy {
 #[derive(Clone, Debug)]
 pub struct Response {
     pub candidate: Candidate,
-    /// The reply of the aggregator (the node that sums the usage of fleet-wide limits) to a usage report. `None` if the
-    /// message was not a usage report, or if the sender must first report its full usage rather than only changes.
+    /// The reply to a proxy's usage report for fleet-wide limits, from the node that sums the usage of all proxies.
+    /// `None` if the received message was not a usage report, or if it held only changes and the sender must first
+    /// report its full usage.
     pub reply: Option<Reply>,
-    /// The response to a recall of escrowed rate limit tokens; `None` if the message was not a recall for this process.
+    /// A proxy's response to a recall, which is a request to stop using the rate limit tokens reserved for it (its
+    /// escrow) for certain keys. `None` if the received message was not a recall for this process.
     pub recall: Option<RecallResponse>,
 }
 
@@ -106,11 +113,12 @@ pub struct Response {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub process: Process,
-    /// Number of nodes, including this one, that report their usage of cluster-wide rate and concurrency limits to this
-    /// node; 0 unless this node has chosen itself to collect those reports.
+    /// Number of nodes, including this one, that use this node as their aggregator, to which they report their usage of
+    /// fleet-wide rate and concurrency limits; 0 unless this node has also selected itself as the aggregator.
     pub followers: u32,
-    /// Whether the node holds the token buckets of the cluster-wide rate limits. It does if it is or was the
-    /// aggregator, which maintains them for all nodes, or the aggregator's standby.
+    /// Whether the node holds the token buckets of the cluster-wide rate limits. One node, the aggregator, maintains
+    /// them for the whole cluster and replicates them to a standby node. A node holds them if it is or was in either
+    /// role.
     pub has_state: bool,
     /// Whether the node's process is shutting down, and so must not be selected as the aggregator of cluster-wide
     /// limits.

@@ -31,8 +31,8 @@ use super::{
 /// Interval at which a node with no usage to report sends a heartbeat to the node that adds up all nodes' usage of
 /// cluster-wide rate and concurrency limits.
 const HEARTBEAT: Duration = Duration::from_millis(300);
-/// How long a node waits for a reply from the aggregator of fleet-wide limits before it runs the selection of an
-/// aggregator node again.
+/// How long a node waits for a reply from the aggregator, the node that sums all nodes' usage of fleet-wide limits,
+/// before it selects an aggregator again.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long a node waits for its peers' responses when it selects the aggregator, the node that sums the usage of
 /// cluster-wide limits. Also the interval at which the aggregator polls the nodes that send it no usage reports.
@@ -70,10 +70,12 @@ pub struct Participant {
     /// Signals that this process, as the aggregator of cluster-wide rate limits, has modified buckets that must be
     /// replicated to another node.
     has_copies: Notify,
-    /// Signals that this process, as the aggregator of fleet-wide rate limits, has to recall keys from escrows.
+    /// Signals that this process, which coordinates fleet-wide rate limits, has recall messages to send. A recall stops
+    /// a proxy from using its escrow (one reserved token of each bucket) for keys that are near the limit.
     has_recalls: Notify,
-    /// Changes when this process, as the aggregator of fleet-wide rate limits, may have completed a recall from an
-    /// escrow, so that the requests that wait for it can be decided.
+    /// Wakes the rate limit decisions that wait for a recall, whenever one may have completed. In a recall, this
+    /// process, as the aggregator of fleet-wide rate limits, takes back the tokens of a rate limit key that it had
+    /// reserved for other proxies.
     recall_progress: watch::Sender<()>,
 }
 
@@ -182,7 +184,8 @@ impl Participant {
         }
     }
 
-    /// Adds a node's usage report to the aggregator's state, and returns the reply once all its requests are decided.
+    /// Handles a usage report that a node has sent to this node, which coordinates fleet-wide limits. Returns the reply
+    /// once every client request that is waiting in the report has been allowed or rejected.
     async fn handle_report(&self, from: Process, report: NodeReport) -> Option<Reply> {
         // The rest of a request's waiting time is for the report and the reply to travel.
         let recall_timeout = (self.shared.wait() * 3 / 5).min(REPLY_TIMEOUT / 2);
@@ -200,7 +203,8 @@ impl Participant {
         Some(draft.reply)
     }
 
-    /// Changes the aggregator's state at the current time, and wakes the tasks that have messages to send as a result.
+    /// Calls `change` with the current time on the state of the aggregator, which sums all nodes' usage of fleet-wide
+    /// limits. Then wakes the tasks that have messages to send as a result.
     fn update<T>(&self, change: impl FnOnce(&mut Aggregator, Duration) -> T) -> T {
         let mut state = self.state();
         let result = change(&mut state, self.started.elapsed());
@@ -245,8 +249,10 @@ struct Tasks<'a, S> {
 
 impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_, S> {
     /// Repeatedly selects the aggregator, the node that sums all nodes' usage of cluster-wide rate and concurrency
-    /// limits. The aggregator itself keeps querying the nodes that do not report to it, to detect a competing
-    /// aggregator that more nodes have selected.
+    /// limits.
+    ///
+    /// If this node is the aggregator, it keeps querying the nodes that do not report to it, to detect whether more
+    /// nodes have selected a different aggregator.
     async fn select_aggregator(&self) {
         let node = self.node;
         loop {
@@ -389,8 +395,9 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// On the node that aggregates fleet-wide rate limits, recalls the keys that are near their limit from the proxies
-    /// that hold an escrow, and charges the requests that those proxies have allowed for them.
+    /// Runs on the node that aggregates fleet-wide rate limits. A proxy that holds an escrow may use one reserved token
+    /// per rate limit key without a round trip. When a key is near its limit, this task instructs those proxies to stop
+    /// using their escrow for that key, and counts the requests that they have already allowed.
     async fn recall_escrows(&self) {
         let node = self.node;
         let mut in_flight = FuturesUnordered::new();
@@ -415,9 +422,10 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// Replicates changed buckets of cluster-wide rate limits. The aggregator (the process that coordinates these
-    /// limits) sends them to its standby; any other process sends them to the aggregator. A new recipient first gets
-    /// all buckets.
+    /// Keeps sending the changed token buckets of fleet-wide rate limits to another node, so that they survive a
+    /// failover. If this process is the aggregator, which coordinates these limits, it sends them to its standby.
+    /// Otherwise it sends the buckets that it still holds to the current aggregator. A new recipient first gets all
+    /// buckets.
     async fn copy_buckets(&self) {
         let node = self.node;
         let mut recipient = None;
@@ -448,8 +456,9 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// While this node aggregates the fleet-wide concurrency limits, keeps its standby informed of how many permits
-    /// this node itself is using. After a failover, the other nodes report their own usage to the new aggregator.
+    /// While this node is the aggregator, which divides the permits of fleet-wide concurrency limits among the nodes,
+    /// sends its own permit usage to the standby node that would take over that role. The other nodes need no such
+    /// copy, because they report their usage to the new aggregator after a failover.
     async fn copy_permits_in_use(&self) {
         let node = self.node;
         let mut sent = None;

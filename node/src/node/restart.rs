@@ -1,5 +1,6 @@
-//! Restart and recovery: a node resumes with its store, runs without it for a while, rejoins under a new id if the
-//! store is outdated, damaged or diverged, or becomes the first member of a recovered cluster.
+//! Restarts and recovers a node, depending on the state of its Raft store. The node resumes with the store, runs
+//! without it for a while, rejoins the cluster under a new id if the store is outdated, damaged or inconsistent with
+//! the cluster's log, or becomes the first member of a new cluster after a disaster recovery.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -64,8 +65,8 @@ impl Node {
         });
     }
 
-    /// Resumes this node's Raft membership after a restart, if its Raft store has opened and contains everything that
-    /// the node has acknowledged.
+    /// Makes this node take part in Raft again after a restart, provided that its Raft store was opened successfully
+    /// and has lost nothing that the node had acknowledged to other members.
     pub(super) async fn resume_membership(
         &mut self,
         result: Result<StoreOpenResult, JoinError>,
@@ -259,8 +260,9 @@ impl Node {
         self.begin_rejoin(&identity, destination).await
     }
 
-    /// Records on disk that the node rejoins the cluster under a new id, and starts the rejoin. If that write fails,
-    /// the node keeps serving, and checks its Raft store again when the store reopens.
+    /// Makes this node rejoin the cluster under a new node id, after recording that decision on disk. If the record
+    /// cannot be written, the node keeps serving traffic without its Raft store, and repeats the store's consistency
+    /// check when it reopens the store.
     async fn begin_rejoin(&mut self, identity: &Identity, destination: Destination) -> anyhow::Result<()> {
         match Rejoin::begin(&self.shared.config.data_dir, identity, destination) {
             Ok(rejoin) => self.rejoin_with_new_id(rejoin).await,

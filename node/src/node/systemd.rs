@@ -1,8 +1,9 @@
 //! Sends readiness and watchdog notifications to systemd (sd_notify(3)).
 //!
-//! The node's first process remains the service's main process across binary upgrades; see `upgrade::supervisor`.
-//! systemd neither waits for nor notices the exit of a process that it did not start, so with `MAINPID=` an upgraded
-//! node would be stopped without draining its connections.
+//! A binary upgrade starts a new node process, but the process that systemd started stays the service's main process;
+//! see `upgrade::supervisor`. Naming the new process with `MAINPID=` would not work: systemd neither waits for nor
+//! detects the exit of a process that it did not start, so it would stop an upgraded node without letting it drain its
+//! connections.
 
 use std::{
     os::{

@@ -131,8 +131,8 @@ impl UpgradeState {
 }
 
 impl Node {
-    /// Completes a binary upgrade: once this process serves everything that the old process did, it notifies the old
-    /// process, which stops accepting connections.
+    /// Completes a binary upgrade in the new process: once it serves all apps that the old process served, it notifies
+    /// the old process, which then stops accepting connections.
     pub(super) fn confirm_take_over(&mut self, mut old_process: OldProcess) {
         let shared = self.shared.clone();
         self.spawn("takeover", async move {
@@ -300,8 +300,10 @@ impl Node {
     }
 
     /// Drains the old process's sessions after a binary upgrade, while the new process accepts all new ones. Stop
-    /// signals are forwarded to the new process too. Returns the stop signal listeners if the old process must keep
-    /// running as the supervisor of its successors.
+    /// signals are also forwarded to the new process.
+    ///
+    /// The node's original process does not exit afterwards, but keeps running as the supervisor of the newer
+    /// processes. In that case this returns `signals`, for the supervisor to keep listening on; otherwise `None`.
     pub(super) async fn drain_after_upgrade(
         self,
         mut signals: StopSignals,
@@ -338,8 +340,9 @@ impl Node {
         Ok(is_supervisor.then_some(signals))
     }
 
-    /// In the old process of a binary upgrade, applies the client bans, app pauses and maintenance settings that the
-    /// new process has. A paused app is switched to its current version before its queued requests are released.
+    /// Runs in the old process after a binary upgrade, while it drains its connections: keeps applying the new
+    /// process's client bans, app pauses and maintenance settings. A paused app is first switched to its current
+    /// version, so that its queued requests use that version when it resumes.
     async fn follow_restrictions(&self) -> Infallible {
         let (config, restrictions) = (&self.shared.config, &self.shared.restrictions);
         let (mut updater, mut fleet) = (self.paused_app_updater(), Fleet::default());

@@ -81,7 +81,9 @@ impl Consistency {
         self.state().participation == Participation::Stale
     }
 
-    /// Whether this node may vote for `candidate`, whose log ends at `last`. openraft applies its own rules as well.
+    /// Whether this node may grant its Raft vote to `candidate`, whose log ends at `last`. It may not if its own store
+    /// is stale, if the candidate's history has diverged from its own, or if the candidate's log is older than the
+    /// minimum that was set when this node resumed voting. These checks are in addition to openraft's.
     pub(crate) fn may_vote_for(&self, candidate: NodeId, last: Option<LogId>) -> bool {
         let state = self.state();
         let is_recent_enough = match state.participation {
@@ -170,9 +172,11 @@ pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Acti
     }
 }
 
-/// Polls the other nodes once to detect whether this node's Raft store is stale or has diverged, and returns the action
-/// to take. Rejoining under a new id abandons the store, so that action requires a second poll in which the leader has
-/// confirmed its quorum.
+/// Polls the other nodes once to detect whether this node's Raft store is stale or has diverged from theirs, and
+/// returns the action to take.
+///
+/// The action of rejoining the cluster under a new node id abandons the local store. It is therefore returned only if a
+/// second poll, in which the leader confirms that it still has a quorum, gives the same result.
 async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase) -> Action {
     let view = poll::collect_view(replica, transport, phase, poll::Leadership::Assumed).await;
     let mut action = replica.consistency.record(decide::decide(&view));

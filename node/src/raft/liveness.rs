@@ -89,9 +89,9 @@ impl Liveness {
         leader_for >= self.timeout
     }
 
-    /// Whether `node` cannot be part of the quorum of this node, the leader of `term`: its disk is not writable, or it
-    /// has sent no heartbeat for `timeout`. For a node that has never sent one, that time starts with the first call in
-    /// the term.
+    /// Whether this node, as the Raft leader of `term`, must not count `node` toward its quorum: the disk of `node` is
+    /// not writable, or it has sent no heartbeat for `timeout`. If it has never sent one, the timeout runs from the
+    /// first call of this method in that term.
     pub(crate) fn is_unavailable(&self, node: NodeId, term: u64, timeout: Duration) -> bool {
         let leader_since = {
             let mut since = self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);

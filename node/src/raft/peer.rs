@@ -36,7 +36,7 @@ pub(crate) struct Peers {
     pub(crate) connector: Connector,
     fleet: watch::Receiver<Arc<Fleet>>,
     state: Mutex<AddressBook>,
-    /// The term whose leader has transferred leadership to this node; 0 if none has.
+    /// The Raft term in which the leader transferred leadership to this node; 0 if there has been no such transfer.
     pub(crate) transfer_term: AtomicU64,
     pub(crate) acknowledged: AckedIndexes,
     pub(crate) pending_appends: responses::PendingAppends,
@@ -71,8 +71,9 @@ impl Peers {
         })
     }
 
-    /// Records the address that `node` has announced. It is used immediately, before it is committed: otherwise a
-    /// cluster in which every address has changed could never elect a leader again.
+    /// Records the new network address that the Raft peer `node` has announced. It is used immediately, before the
+    /// address change is committed to the Raft log: otherwise a cluster in which every address has changed could never
+    /// elect a leader to commit it.
     pub(crate) fn set_announced_address(&self, node: NodeId, address: String) {
         let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         book.announced.insert(node, address);

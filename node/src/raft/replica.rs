@@ -63,8 +63,8 @@ pub(crate) struct Replica {
     /// The results of checking this node's Raft state for consistency with that of the other nodes, which detects lost
     /// or diverged logs.
     pub(crate) consistency: Consistency,
-    /// When the leader last acknowledged a status report from this node. This is needed to detect a failed leader,
-    /// because a Raft learner still regards it as the current leader.
+    /// When the leader last acknowledged one of this node's periodic status reports. This is used to detect a failed
+    /// leader: a Raft learner starts no elections, so its Raft state keeps naming the failed node as leader.
     last_report_ack: Mutex<Option<Instant>>,
     /// The most recently computed leader status: this node's current leader, if any, and when that last changed.
     pub(crate) leader_status: Mutex<LeaderStatus>,

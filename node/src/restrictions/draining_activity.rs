@@ -1,9 +1,9 @@
-//! Lets `app pause` count and abort the requests and sessions that old processes are still draining after binary
-//! upgrades.
+//! Lets `app pause` count and abort the requests and sessions of old proxy processes, which keep draining their
+//! connections after a binary upgrade has replaced them.
 //!
-//! Each draining process listens on the first free one of a few local sockets, and the serving process queries all of
-//! them. A query and its reply are one JSON value each. The processes may be of different versions, so unknown fields
-//! are ignored.
+//! Each old process listens on the first free one of a few local sockets, and the current process queries all of these
+//! sockets. A query and its reply are one JSON value each. The processes may be of different versions, so unknown
+//! fields are ignored.
 
 use std::{convert::Infallible, io, path::Path, time::Duration};
 

@@ -145,11 +145,12 @@ fn snapshot(Transaction { map, now, .. }: &mut Transaction<'_>) -> (SavedRestric
     (SavedRestrictions { saved_ms: now.wall, runs }, started.elapsed())
 }
 
-/// Reloads the bans, app pauses and maintenance settings whenever the new process of a binary upgrade saves them, until
-/// the future is dropped. The old process is no longer a cluster member, but it must still close the connections of
-/// banned clients, and forward its queued requests when a paused app resumes.
+/// Runs in the old process after a binary upgrade, and reloads the client bans, app pauses and maintenance settings
+/// whenever the new process saves them, until the future is dropped. The old process is no longer a cluster member, but
+/// while it drains it must still close the connections of banned clients, and forward its queued requests when a paused
+/// app resumes.
 ///
-/// `before_change` is called regularly, and between reading a change and applying it.
+/// `before_change` is called periodically, and also between reading a change and applying it.
 pub(crate) async fn follow(
     restrictions: &Arc<Restrictions>,
     dir: &Path,

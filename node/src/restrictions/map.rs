@@ -1,8 +1,10 @@
-//! The replicated map of bans, pauses, maintenance and OpenID Connect logouts. Performs no I/O.
+//! The map of client bans, app pauses, maintenance periods and OpenID Connect logouts that is replicated between nodes.
+//! Performs no I/O.
 //!
-//! The last writer wins, by a hybrid logical clock (Kulkarni et al., 2014): a write overrides everything that its node
-//! has received, whatever the wall clocks say. A removal is an entry that has already expired. An entry is kept for as
-//! long as any entry that it has overridden would have lasted, so a node that was absent cannot bring that one back.
+//! The last writer wins, by a hybrid logical clock (Kulkarni et al., 2014): a write overrides every entry that its node
+//! has received, regardless of wall clock skew. A removal is stored as an entry that has already expired (a tombstone).
+//! An entry is kept until every entry that it has overridden would have expired, so that a node that was offline cannot
+//! reintroduce an overridden entry.
 //!
 //! Nodes reconcile by version vectors, as in Scuttlebutt (van Renesse et al., 2008). Times are milliseconds of the
 //! local monotonic clock, and are sent as remaining durations.
@@ -33,7 +35,8 @@ pub(crate) enum Key {
     Pause(Arc<str>),
     Maintenance(Arc<str>),
     Ban(BanKey),
-    /// The OpenID Connect sessions that a logout has ended.
+    /// The key of an entry that records an OpenID Connect logout. The digest identifies the sessions that the logout
+    /// has ended.
     Logout(Digest),
 }
 

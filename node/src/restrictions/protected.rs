@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, net::IpAddr};
 use flotilla_raft_store::Fleet;
 use ipnet::{IpNet, Ipv4Net};
 
-/// Minimum prefix length for a trusted proxy network to be protected from client bans that apply to all apps; it is the
-/// length of `fc00::/7`. A wider network, such as `0.0.0.0/0`, identifies no particular proxy, and protecting it would
-/// let one app's settings block every such ban.
+/// Minimum prefix length that a trusted proxy network needs in order to be protected from client bans that apply to all
+/// apps. It is the length of `fc00::/7`. A wider network, such as `0.0.0.0/0`, identifies no particular proxy; if it
+/// were protected, one app that trusts it would prevent every such ban.
 const TRUSTED_PREFIX_MIN: u8 = 7;
 
 /// The IP networks that must not be banned by accident because that would also lock out other clients: those of nodes,

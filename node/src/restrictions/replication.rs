@@ -67,8 +67,8 @@ pub(super) struct PeerProgress {
     /// The sequence number up to which a peer node has acknowledged this process's replicated changes to client bans,
     /// app pauses and maintenance periods.
     confirmed: u64,
-    /// The highest local sequence number that the last failed replication call to this peer was meant to deliver.
-    /// Sequence numbers count this process's changes to client bans, app pauses and maintenance mode.
+    /// The sequence number up to which the last failed replication call should have brought this peer. This process
+    /// numbers its changes to client bans, app pauses and maintenance mode in sequence.
     failed: u64,
 }
 

@@ -164,9 +164,11 @@ impl KnownApps {
         app.deleted || is_new || is_recreated
     }
 
-    /// Drops the client bans, pauses and maintenance entries of deleted apps, and entries that are no longer needed.
-    /// The removals for deleted apps are replicated, so that offline nodes get them later. Only the leader replicates
-    /// them, because a removal from a lagging node could override an entry of a new app with the same name.
+    /// Drops the client bans, app pauses and maintenance entries that belong to deleted apps or are no longer needed.
+    ///
+    /// For deleted apps, the leader also replicates the removals, so that offline nodes get them later. Followers do
+    /// not: a lagging follower may not know that an app of the same name has been created since, and would remove that
+    /// app's entries.
     pub(super) fn forget(&self, transaction: &mut Transaction<'_>) {
         if self.is_leader {
             transaction.remove(|key, entry| self.is_gone(key, entry));

@@ -1,7 +1,8 @@
 //! Prevents apps from authenticating as a node or a user of the cluster.
 //!
-//! A node can read its own key, and often an admin's CLI context. A spec that uses such a file as its client
-//! certificate, with port 7400 of any node as its target, would give that identity to anyone who connects to the app.
+//! A node can read its own private key, and often an admin's CLI credentials too. An app spec could name such a file as
+//! its upstream client certificate, and the cluster port (7400) of any node as its target. Anyone who connects to the
+//! app would then act with that node's or admin's identity.
 
 use flotilla_proxy::{AppConfig, files};
 use flotilla_raft_store::Trust;

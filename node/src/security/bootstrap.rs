@@ -23,8 +23,8 @@ const BOOTSTRAP_FILE: &str = "founding.json";
 /// Name of the admin user that is created when a cluster is bootstrapped.
 const FIRST_USER: &str = "admin";
 
-/// Parameters for bootstrapping a cluster with mTLS: its first admin user, and how long the nodes listed under `[join]`
-/// in the first node's config may join without a token.
+/// Parameters for creating a cluster with mTLS: its first admin user, and the time during which nodes may join without
+/// a join token if they are listed in the `[join]` section of the first node's config.
 pub(crate) struct BootstrapAdmin {
     /// The first admin user's public key (SubjectPublicKeyInfo); `None` if the user connects from the node's own
     /// machine and so needs no client certificate.
@@ -68,8 +68,8 @@ pub(crate) fn initial_trust(
     Ok((trust, result))
 }
 
-/// Creates the CA of a new cluster, with this node as its first member. The security state is saved to a file, because
-/// it is not in the Raft log yet.
+/// Creates the CA of a new cluster, with this node as its first member. The cluster's initial security state is saved
+/// to a local file, because it has not been written to the Raft log yet.
 pub(crate) fn bootstrap_cluster(
     config: &Config,
     credentials: &Credentials,

@@ -116,8 +116,10 @@ impl Caller {
     }
 }
 
-/// Why authentication failed. Do not add variants: nodes of version 0.2 parse this in forwarded calls, and treat a call
-/// with an unknown variant as a call of the forwarding node itself.
+/// Why authentication failed.
+///
+/// Do not add variants. A node sends this value along when it forwards an API call, and a node of version 0.2 that
+/// receives an unknown variant treats the call as if the forwarding node itself had made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AuthError {
     /// Authentication failed because the caller presented no client certificate.

@@ -1,13 +1,14 @@
-//! Determines whether a connection comes from a local program, which may act with the rights of its OS user.
+//! Determines whether a connection to this node's API comes from a local program, which may act with the rights of its
+//! OS user.
 //!
-//! The uid of the client socket is not enough: a node connects to any address that a spec names, and relays untrusted
-//! traffic. So a socket is attributed to its user only if no node process holds it ([`processes`]). This excludes every
-//! connection of this process, of its predecessor in a hot restart, of other nodes and of their command probes,
-//! whatever their version.
+//! The uid of the client socket is not enough: an app can name the API port as its target, so that a node relays
+//! untrusted traffic to it from a socket of the node's own user. A socket is therefore attributed to its user only if
+//! no node process holds it ([`processes`]). This excludes every connection of this process, of its predecessor in a
+//! hot restart, of other nodes and of the probe commands that they run, whatever their version.
 //!
-//! Socket [`Mark`]s serve two further purposes. They identify proxied connections of nodes whose processes cannot be
-//! inspected, because they run as another user or in another container. They also let a node's own calls to another
-//! node opt in to the rights of the node's OS user.
+//! Nodes also label their outgoing sockets with a [`Mark`]. It identifies proxied connections of nodes whose processes
+//! cannot be inspected, because they run as another user or in another container. It also lets a node's own API calls
+//! to another node use the rights of the node's OS user.
 
 use std::net::SocketAddr;
 

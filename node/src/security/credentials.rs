@@ -1,4 +1,5 @@
-//! A node's current credentials: its certificate, which it renews itself, and its access to the cluster's data key.
+//! A node's current credentials: its mTLS certificate, which it renews itself, and its access to the key that encrypts
+//! the cluster's secrets.
 
 use std::{
     sync::{Arc, PoisonError, RwLock},
@@ -208,8 +209,8 @@ impl Credentials {
         Ok(self.own_data_key(fleet)?.open(sealed)?)
     }
 
-    /// Returns the cluster's data encryption key. Unwrapping it takes a key exchange, so callers reuse it to encrypt or
-    /// decrypt many values.
+    /// Returns the key that encrypts the cluster's secrets, after decrypting it with this node's identity. That takes a
+    /// key exchange computation, so callers should reuse the result to encrypt or decrypt many values.
     pub(crate) fn own_data_key(&self, fleet: &Fleet) -> anyhow::Result<DataKey> {
         let identity = self.identity().context("this node has no certificate yet")?;
         data_key(fleet, &identity)
@@ -302,8 +303,9 @@ impl ClientTls {
     }
 }
 
-/// Whether callers of `node` must authenticate, according to a cluster state. Returns `None` if that state predates the
-/// node's join: a new node replays the Raft log, and a later entry may have enabled mTLS.
+/// Whether clients of `node` must authenticate, according to the given cluster state. Returns `None` (not known yet) if
+/// that state has no mTLS and predates the node's join: a new node replays the Raft log from the start, and a later
+/// entry may enable mTLS.
 fn is_secured(fleet: &Fleet, node: Option<NodeId>) -> Option<bool> {
     if fleet.trust.as_ref().is_some_and(|trust| !trust.is_open) {
         return Some(true);

@@ -99,7 +99,8 @@ impl NodeSecret {
         SecretKey::from_bytes(self.derive(b"flotilla exchange key\0"))
     }
 
-    /// Derives a secret for one purpose from the key of this node.
+    /// Derives a secret by hashing the label `purpose` with this node's private key, so that each purpose gets a
+    /// different secret.
     pub(super) fn derive(&self, purpose: &[u8]) -> [u8; 32] {
         let mut hash = Sha256::new();
         hash.update(purpose);
@@ -179,7 +180,8 @@ impl Identity {
         predecessors.iter().filter(verifies).map(|ca| flotilla_api::Token::pin_of(&ca.0)).collect()
     }
 
-    /// Removes this node's certificates. The key is kept, because it is independent of the cluster.
+    /// Deletes this node's cluster mTLS certificates from its data directory. The node's private key is kept, because
+    /// it is not tied to a cluster.
     pub(crate) fn remove_certificates(data_dir: &Path) -> anyhow::Result<()> {
         let path = path(data_dir, CERTIFICATES_FILE);
         match fs::remove_file(&path) {

@@ -27,8 +27,8 @@ struct Stat {
 /// The running processes of one operating system user.
 struct Processes {
     stats: BTreeMap<u32, Stat>,
-    /// For each process inspected so far, by pid, the start time of its Flotilla control plane thread; `None` if the
-    /// process has no such thread.
+    /// Cache for recognizing Flotilla nodes among the local processes. Maps each inspected pid to the start time of
+    /// that process's Flotilla control plane thread, or to `None` if it has no such thread.
     control_planes: BTreeMap<u32, Option<u64>>,
 }
 

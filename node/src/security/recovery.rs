@@ -53,8 +53,9 @@ fn is_usable(recipient: &Recipient) -> bool {
     X25519.start().and_then(|exchange| exchange.complete(&point)).is_ok()
 }
 
-/// Encrypts the cluster's data key, which protects its secrets, to the public key `recipient` in the `age` file format.
-/// The result is bound to `body`, the encoded cluster state in a backup.
+/// Encrypts the cluster's data key, which protects its secrets, to the public key `recipient` in the `age` file format,
+/// for storage in a backup. `body` is the encoded cluster state in that backup; the result is bound to it, and is not
+/// valid for any other.
 pub(crate) fn encrypt_data_key(
     credentials: &Credentials,
     fleet: &Fleet,
@@ -114,18 +115,20 @@ impl Keyring {
         self.cluster.as_ref().is_some_and(decrypts)
     }
 
-    /// Re-encrypts a value from the backup with this cluster's data key; `None` if it cannot be decrypted.
+    /// Decrypts an encrypted value from a backup that is being restored, such as a secret, and re-encrypts it with this
+    /// cluster's data encryption key; `None` if it cannot be decrypted.
     pub(crate) fn reseal(&self, sealed: &Blob) -> Option<Blob> {
         Some(self.cluster.as_ref()?.seal(&self.open(sealed)?))
     }
 
-    /// Whether two encrypted values are known to have different plaintexts.
+    /// Whether two encrypted values can both be decrypted and have different plaintexts.
     pub(crate) fn differ(&self, one: &Blob, other: &Blob) -> bool {
         one != other && self.open(one).zip(self.open(other)).is_some_and(|(one, other)| one != other)
     }
 
-    /// Returns the certificate chain with which a client that trusts a CA of the backed-up cluster can verify the nodes
-    /// of this cluster. The first certificate is this cluster's CA, cross-signed by the newest CA in the backup.
+    /// Returns a certificate chain that lets the clients of a backed-up cluster, which trust only that cluster's CAs,
+    /// verify the nodes of the new cluster into which the backup is restored. The first certificate is the new
+    /// cluster's CA, cross-signed by the newest CA in the backup.
     pub(crate) fn cross_sign(&self, current: &Trust, backup: &Trust) -> anyhow::Result<Vec<Blob>> {
         let keys = self.cluster.as_ref().zip(self.backup.as_ref());
         let (cluster_key, backup_key) = keys.context("the recovery key is missing")?;

@@ -56,8 +56,8 @@ struct Directory {
 pub(crate) struct StagingDir(MemoryDirectory);
 
 impl DecryptedSecrets {
-    /// Creates the holder of the cluster's decrypted secrets, with an in-memory directory at the path `directory`,
-    /// which nothing else in this process may use.
+    /// Creates an empty store for the cluster's decrypted secrets. It exposes them to the proxy as files in an
+    /// in-memory directory at the virtual path `directory`, which must be unique within this process.
     pub(crate) fn new(credentials: Arc<Credentials>, directory: PathBuf) -> Self {
         let state = DecryptedState {
             source: None,
@@ -86,8 +86,8 @@ impl DecryptedSecrets {
         self.lock().secrets.files.path().to_owned()
     }
 
-    /// Whether this node has loaded the keys and secrets of a secured cluster. Until then, its cookie key differs from
-    /// that of the other nodes.
+    /// Whether this node has loaded the keys and secrets of an mTLS cluster. Until it has, the key with which it
+    /// protects cookies differs from that of the other nodes.
     pub(crate) fn is_loaded(&self) -> bool {
         self.lock().source.is_some()
     }
@@ -187,7 +187,7 @@ pub(crate) fn check_certificate(chain: &str, key: &[u8]) -> Result<(), String> {
         .map_err(|reason| reason.replace(&*file.to_string_lossy(), "the certificate"))
 }
 
-/// Removes the links to secrets that processes of version 0.2 left in `secrets/PID` of the data directory.
+/// Removes the links to secret files that Flotilla 0.2 processes left under `secrets/PID` in the node's data directory.
 pub(crate) fn remove_stale_links(data_dir: &Path) {
     let root = data_dir.join("secrets");
     for entry in fs::read_dir(&root).into_iter().flatten().flatten() {

@@ -1,9 +1,10 @@
-//! Determines when invitations and tokens expire, and which CA a token pins. Performs no I/O.
+//! Determines when invitations to join the cluster and authentication tokens expire, and which CA a token pins.
+//! Performs no I/O.
 //!
-//! [`Invitation::until`] is on the cluster's monotonic clock, which stops while no node runs. So an invitation also
-//! records its wall-clock expiry, as a note at the end of [`Invitation::by`]: `ann from 10.0.0.9 (until
-//! 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`. Nodes of version 0.2 store and display that text, whereas a new field would
-//! lock them out of the cluster.
+//! The expiry in [`Invitation::until`] uses the cluster's monotonic clock, which stops while no node runs. So an
+//! invitation also records its wall-clock expiry, as a note at the end of the text in [`Invitation::by`]: `ann from
+//! 10.0.0.9 (until 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`. Nodes of version 0.2 can store and display that text,
+//! whereas a new field would prevent them from staying in the cluster.
 
 use std::{
     net::IpAddr,
@@ -23,8 +24,8 @@ static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
 const UNTIL: &str = " (until ";
 const PIN: &str = ", CA ";
 
-/// The parsed form of [`Invitation::by`]: who issued an invitation to join the cluster, and the CA certificate that the
-/// invitation's token pins. Invitations created by Flotilla 0.2 have only an issuer.
+/// The parsed form of [`Invitation::by`]: who issued an invitation to join the cluster, and the fingerprint of the CA
+/// certificate that the join token pins. Invitations created by Flotilla 0.2 record only the issuer.
 pub(crate) struct IssuerNote<'a> {
     pub(crate) issuer: &'a str,
     expires: Option<Timestamp>,
@@ -98,9 +99,9 @@ pub(crate) fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
     })
 }
 
-/// Returns the name of the valid invitation to join the cluster that a token's secret belongs to. Only attempts with an
-/// invalid secret are rate limited, because many clients may share the address of a proxy, and a secret of 128 random
-/// bits cannot be guessed.
+/// Verifies a token's secret, and returns the name of the valid cluster invitation that it belongs to. Only attempts
+/// with an invalid secret are rate limited, so that valid clients behind a shared proxy address are not locked out.
+/// This is safe because a secret of 128 random bits cannot be guessed.
 pub(crate) fn verify_token(
     trust: &Trust,
     (secret, from): (&[u8], IpAddr),

@@ -112,7 +112,8 @@ impl ChainVerifier {
     }
 
     /// Verifies that a peer's certificate is an unexpired node certificate signed by a cluster CA. `intermediates` is
-    /// the rest of the presented chain. A node that was down during a CA rotation finds the cross-signed new CA there.
+    /// the rest of the presented chain. After a CA rotation it includes the new CA, cross-signed by the old one, so
+    /// that a node that missed the rotation can still verify the peer.
     pub(crate) fn verify_chain(
         &self,
         certificate: &CertificateDer<'_>,
@@ -126,8 +127,8 @@ impl ChainVerifier {
 
 impl ServerCertVerifier for MemberVerifier {
     /// Verifies a peer node's TLS certificate. A known member is accepted by its public key alone, so that a cluster
-    /// can form again after a month of downtime. A node that is not in the cluster state yet needs a valid certificate
-    /// from the cluster CA.
+    /// can form again after downtime long enough for its certificates to expire (a month). A node that is not in the
+    /// cluster state yet needs a valid certificate from the cluster CA.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

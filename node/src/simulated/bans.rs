@@ -16,8 +16,8 @@ use crate::restrictions::{Restrictions, file, map::Key, millis, replication::Pee
 pub struct BanList(Arc<Restrictions>);
 
 impl BanList {
-    /// Creates a simulated process's list of client bans from those that its node has saved. `origin` is the process's
-    /// unique id.
+    /// Creates the client ban list of a simulated node process, starting from the bans that the node saved earlier.
+    /// `origin` is the process's unique id.
     pub fn new(
         proxy: Proxy,
         origin: u64,

@@ -33,7 +33,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// How long traces are batched for one export request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
-/// Number of traced requests at which a batch is full. Their spans take about 2 MiB, and collectors accept 4 MiB.
+/// Maximum number of traced requests in one OTLP export batch. Their spans take about 2 MiB, and collectors accept 4
+/// MiB.
 const REQUESTS_MAX: usize = 1_000;
 /// Maximum number of metric data points in one export request, to stay below the collector's size limit.
 const POINTS_MAX: usize = 4_000;

@@ -275,7 +275,8 @@ fn sync_and_drop_page_cache(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails if sled has written a blob file, which would hold part of the log without ever having been synced.
+/// Fails if the sled database has created a blob file, in which it stores a large value separately. sled does not fsync
+/// those files, so the part of the Raft log in one would not be durable.
 fn ensure_no_blobs(dir: &Path) -> Result<(), EngineError> {
     match dir.join("blobs").read_dir()?.next() {
         Some(blob) => Err(EngineError::Blob(blob?.path().display().to_string())),

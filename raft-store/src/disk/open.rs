@@ -261,9 +261,10 @@ fn assemble(
     Ok(OpenedStore { identity, log, state_machine, fleet, status, reached: last_index, has_led })
 }
 
-/// Marks this node's vote for itself as uncommitted, so that a former leader must win a new election after a restart.
-/// Otherwise openraft would resume the stored leadership immediately, and if the directory is an old copy, it would
-/// write entries that conflict with those of its followers. Votes for other nodes are unchanged.
+/// Marks this node's stored Raft vote for itself as uncommitted, so that a former leader must win a new election after
+/// a restart. Otherwise openraft would resume as leader immediately; if the data directory was restored from an old
+/// copy, the node would then write log entries that conflict with those of its followers. Votes for other nodes are
+/// unchanged.
 fn uncommit_own_vote(vote: Vote, node: NodeId) -> Vote {
     match vote.leader_id.node_id == node {
         true => Vote { committed: false, ..vote },

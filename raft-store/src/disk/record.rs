@@ -1,4 +1,5 @@
-//! The records stored in A/B files: the node's identity and vote, and the log's high-water mark.
+//! The small records of the Raft store: the node's identity, its vote, and the high-water mark (the highest log index
+//! that it has acknowledged). Each is stored in a pair of files that are written alternately.
 
 use crate::{
     ClusterId, NodeId, codec,

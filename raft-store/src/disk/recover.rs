@@ -32,11 +32,12 @@ use crate::{
 
 const STAGING_DIR: &str = "recovered.new";
 const COMMITTED_DIR: &str = "recovered";
-/// The files and directories of a Raft store, in the order in which disaster recovery moves them. The node's identity
-/// files come last: without them the data directory counts as empty.
+/// The files and directories of a Raft store, in the order in which disaster recovery moves them. The files with the
+/// node's identity (`node.a`, `node.b`) come last, because a data directory without them is treated as having no store.
 const STORE_FILES: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
-/// Number of Raft log indexes that a disaster recovery skips. Log indexes are also used as ids, and the lost members
-/// may have assigned higher ones than this node has seen.
+/// Number of Raft log indexes that a disaster recovery skips, so that no id is reused. Node ids and config generation
+/// ids are derived from log indexes, and the lost members may have committed entries beyond the last one that this node
+/// has.
 pub const RECOVERY_INDEX_GAP: u64 = 1_000_000;
 
 impl Store {

@@ -231,8 +231,8 @@ impl Writer {
         self.wake();
     }
 
-    /// Waits until a durable snapshot covers the log id `purged`, so that the Raft log may continue after that id
-    /// without the earlier entries.
+    /// Waits until a snapshot that includes the Raft log entry `purged` is durable on disk, so that the log entries up
+    /// to it can be deleted safely.
     pub(crate) async fn wait_until_purgeable(&self, purged: &LogId) -> Result<(), PoisonedError> {
         let mut limit = self.state.purge_limit.subscribe();
         let mut poisoned = self.state.status.poisoned();

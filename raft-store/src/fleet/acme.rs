@@ -75,8 +75,8 @@ pub enum OrderChange {
     SwitchIssuer {
         settings: Acme,
     },
-    /// Stores the ACME account. An empty value means that the ACME server no longer recognizes the account or its
-    /// orders.
+    /// Stores the fleet's ACME account. An empty `account` records that the ACME server no longer recognizes the
+    /// previous account or its orders.
     Account {
         account: Blob,
     },

@@ -232,7 +232,8 @@ impl Fleet {
         Ok(self.newest_rollout(app).is_some_and(|(_, rollout)| !rollout.state.is_finished()))
     }
 
-    /// Assigns an existing config generation to one more node. A node that is still draining it keeps its ports.
+    /// Assigns an existing config generation of an app to one more node. If that node is still draining the same
+    /// generation, it keeps the ports that were allocated to it.
     pub(super) fn add_assignment(
         &mut self,
         at: LogPosition,

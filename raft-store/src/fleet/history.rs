@@ -21,13 +21,15 @@ pub struct EventId {
 /// The changes that exist in only one of two diverged copies of the cluster state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LostChanges {
-    /// Apps that were applied after two copies of the cluster state diverged, and that are missing or have a different
-    /// spec in the other copy.
+    /// The specs of apps that were applied on one Raft replica after its history diverged from another's (for example
+    /// after a disk restore), and that are missing or different on the other replica.
     pub specs: Vec<Arc<AppSpec>>,
-    /// Apps that were deleted after two copies of the cluster state diverged, and that still exist in the other copy.
+    /// The apps that this copy of the cluster state has deleted since it diverged from another copy, for example in a
+    /// disaster recovery, and that still exist in the other copy.
     pub deleted: Vec<AppName>,
-    /// The cluster events logged since two copies of the cluster state diverged, oldest first. They record changes
-    /// other than those to app specs.
+    /// The cluster events that one Raft replica logged after its history diverged from another's, for example after a
+    /// disk was restored from a snapshot. They are ordered oldest first, and record changes other than those to app
+    /// specs.
     pub events: Vec<Arc<Event>>,
 }
 
@@ -92,9 +94,9 @@ impl Fleet {
         state.digest()
     }
 
-    /// Returns the changes that exist in this copy of the cluster state but not in `current`, a copy that has diverged
-    /// from it. If the two event logs no longer reach back to the point of divergence, every app that differs is
-    /// listed.
+    /// Returns the changes that would be lost by replacing this cluster state with `current`, when the two share a
+    /// history but have since diverged. If their event logs no longer reach back to the point of divergence, every app
+    /// that differs is listed.
     pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
         let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);

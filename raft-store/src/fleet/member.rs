@@ -177,8 +177,9 @@ impl Fleet {
         Ok(Reply::Member { node })
     }
 
-    /// Records the Raft leader of a new term as the only node that may advance rollouts. The same leader may repeat the
-    /// command within its term to correct the stored offset from the cluster's clock to wall-clock time.
+    /// Records the Raft leader of a new term as the only node that may advance rollouts. `day_offset` converts the
+    /// cluster's monotonic clock to wall-clock time; the same leader may repeat this command within its term to correct
+    /// that offset.
     pub(super) fn take_control(
         &mut self,
         at: LogPosition,

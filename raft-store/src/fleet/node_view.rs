@@ -65,9 +65,10 @@ impl Fleet {
         view
     }
 
-    /// Returns this node's subset of the cluster state with its missing certificates and WebAssembly modules copied
-    /// from `other`, an earlier state of the same cluster; `None` if there is nothing to add. Certificates can be
-    /// missing because version 0.2 omitted them from [`Fleet::node_view`], and a module because its file was corrupt.
+    /// Returns a copy of this state, which is one node's subset of the cluster state, with missing certificates and
+    /// WebAssembly modules filled in from `other`, an earlier state of the same cluster; `None` if there is nothing to
+    /// add. Certificates are missing if the subset was saved by Flotilla 0.2, whose [`Fleet::node_view`] omitted them.
+    /// A module is missing if its file was corrupt.
     pub fn completed_from(&self, other: &Self) -> Option<Self> {
         if self.cluster.id != other.cluster.id {
             return None;

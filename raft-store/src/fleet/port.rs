@@ -52,10 +52,12 @@ pub struct PortOwners {
     pub apps: BTreeSet<AppName>,
     /// For each host name on a shared port, the app that receives its traffic; see [`flotilla_spec::claims`].
     pub hosts: BTreeMap<String, AppName>,
-    /// The host names on the port that are moving from one app to another. Each name maps to all apps that list it in
-    /// one of their config generations. The app with the newest such generation owns the name, both in the cluster
-    /// state and on the node. An older generation serves the name until the newest one starts serving, and again if the
-    /// newest one is removed.
+    /// The host names on this port that are being transferred from one app to another, each with all apps that list it
+    /// in one of their config generations.
+    ///
+    /// The app with the newest such generation owns the name, both in the cluster state and on the node. The previous
+    /// app keeps serving the name until that generation starts serving, and serves it again if that generation is
+    /// removed.
     pub moving: BTreeMap<String, BTreeSet<AppName>>,
 }
 
@@ -305,8 +307,9 @@ impl Fleet {
         Ok(moves)
     }
 
-    /// The apps that use a listener's UDP port in a conflicting way: for plain UDP if the listener has HTTP/3, and vice
-    /// versa. Draining generations count until they are removed, because a socket can serve only one of the two.
+    /// The apps whose use of a listener's UDP port conflicts with that listener: those that use it for plain UDP if the
+    /// listener serves HTTP/3, and vice versa. A UDP socket can serve only one of the two, so an app's draining config
+    /// generations count until they are removed.
     fn udp_conflicts<'a>(
         &'a self,
         claims: &'a PortClaims,
@@ -358,9 +361,10 @@ impl Fleet {
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
-    /// Returns the apps that will take over host names from `app`, each with one such name. `app` still serves these
-    /// names, but its latest config generation no longer lists them. Its rollout can wait for the returned apps without
-    /// a deadlock, because none of them waits for `app`.
+    /// Returns the apps that will take over host names from `app`, each with one such name. These are names that `app`
+    /// still serves, but that its latest config generation no longer lists.
+    ///
+    /// The rollout of `app` waits for the returned apps. Apps for which waiting could cause a deadlock are omitted.
     pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
         let mut next_owners = self.all_next_host_owners(app);
@@ -606,8 +610,8 @@ impl Fleet {
         }
     }
 
-    /// Recomputes which app owns each of the host names `hosts` on a shared port. `app` is a candidate even if it is
-    /// not yet recorded as using those names.
+    /// Recomputes which app receives the traffic for each of the host names `hosts` on a port that several apps share.
+    /// `app` is considered as an owner even if it is not yet recorded as using those names.
     fn reassign_hosts(&mut self, key: PortKey, app: &AppName, hosts: &BTreeSet<String>) {
         if hosts.is_empty() {
             return;

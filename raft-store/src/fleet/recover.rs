@@ -12,10 +12,12 @@ use crate::{Identity, SchemaVersion};
 /// Maximum number of previous cluster ids that a cluster retains across disaster recoveries. Nodes that still use one
 /// of these ids are redirected to the recovered cluster.
 pub const FORMER_MAX: usize = 16;
-/// How long a former member of a cluster with mTLS may rejoin with its key.
+/// How long a node that disaster recovery removed from an mTLS cluster may rejoin by authenticating with its existing
+/// node key.
 const REJOIN_BY_KEY_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How long a node with an empty disk may join from the address of a former member. An address is weaker proof of
-/// identity than a key, and may soon be reassigned to another machine.
+/// How long after a disaster recovery a node that has lost its disk may rejoin the cluster, identified only by the
+/// address of a former member. The period is short because an address is weaker proof of identity than a key, and may
+/// soon be reassigned to another machine.
 const REJOIN_BY_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 
 impl Cluster {
@@ -105,8 +107,9 @@ impl Fleet {
         }
     }
 
-    /// During a disaster recovery, pauses rollouts that need a manual promotion. Otherwise the only remaining node
-    /// would become the canary, which would complete the rollout without the promotion.
+    /// During a disaster recovery, pauses the rollouts that still need a manual promotion. The recovered cluster starts
+    /// with a single node, so updating the canary node would otherwise update all nodes and complete the rollout
+    /// without that promotion.
     fn pause_unpromoted_rollouts(&mut self, at: LogPosition) {
         for ((app, generation), rollout) in self.rollouts.clone() {
             let is_manual = self.generation(&app, generation).is_ok_and(|new| !new.spec.rollout.auto_promote);

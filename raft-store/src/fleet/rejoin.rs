@@ -83,8 +83,8 @@ pub struct ReplaceMember {
     /// Name of the invitation (a stored permission to join, such as a join token) that authorized the node to rejoin
     /// the cluster; `None` if the node needs no invitation.
     pub invitation: Option<String>,
-    /// Name of the directory to which the node moved its old Raft store, if that store had diverged from the cluster.
-    /// If set, an alarm is raised.
+    /// Name of the directory in which the rejoining node archived its old Raft store, if the history in that store
+    /// conflicted with the cluster's; otherwise `None`. If set, the cluster raises an alarm for the operator.
     pub diverged_store: Option<String>,
 }
 
@@ -144,8 +144,9 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Marks a rejoining node's old member id, `former`, as having left the cluster, and returns that member's operator
-    /// settings, such as a drain. The config generations assigned to it are not removed.
+    /// When a node rejoins under a new id, marks its old id, `former`, as having left the cluster. Returns the settings
+    /// that operators had made for the old member, such as a drain. The app configurations assigned to the old id are
+    /// not removed.
     fn retire_member(&mut self, at: LogPosition, former: NodeId) -> Result<MemberSettings, crate::Rejection> {
         if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
             let drain = (expected.availability == Availability::Draining).then_some(Drain {

@@ -9,8 +9,9 @@ use super::Fleet;
 use crate::{Rejection, SchemaVersion};
 
 const RULES: &str = include_str!("released_wording.txt");
-/// Maximum recursion depth when nested messages in an event or audit entry are reworded to match the text that older
-/// Flotilla versions in the cluster store. It bounds the work for user-supplied text.
+/// Maximum recursion depth when the text of an event or audit entry is rewritten. In a cluster that has members of an
+/// older Flotilla version, the text and any messages nested in it are rewritten to the wording that those members
+/// store. The limit bounds the work for user-supplied text.
 const DEPTH_MAX: u8 = 6;
 
 impl Fleet {
@@ -24,8 +25,9 @@ impl Fleet {
         }
     }
 
-    /// Rewords the error message of a rejected change as the oldest Flotilla version in the cluster would write it.
-    /// Replies to recent requests are part of the replicated state, so all replicas must store the same text.
+    /// Rewrites the error message of a rejected cluster state change to the wording of the oldest Flotilla version
+    /// among the members. The results of recent requests are part of the replicated state, so replicas of all versions
+    /// must store identical text.
     pub(super) fn rejection_for_members(&self, mut rejection: Rejection) -> Rejection {
         if let Rejection::CannotShare { why, .. }
         | Rejection::NoPlacement { why, .. }

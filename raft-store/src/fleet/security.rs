@@ -70,13 +70,14 @@ pub struct Trust {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Predecessor {
-    /// Id of this cluster's predecessor: an earlier cluster whose users were restored from a backup, or whose CA was
-    /// retired.
+    /// Identifies the origin of this former CA: the id of the earlier cluster whose users were restored from a backup
+    /// or, for a retired CA of this cluster, `CLUSTER_ID/retired-LOG_INDEX`.
     pub cluster: String,
     /// The Raft log index at which the restored backup was taken.
     pub index: u64,
-    /// X.509 certificates in DER that chain the CA of an earlier cluster to the CA that replaced it. Nodes present them
-    /// to clients that still trust the earlier CA, but do not trust them themselves.
+    /// X.509 certificates in DER that link the CA of an earlier cluster to the CA that replaced it. Nodes present them
+    /// so that clients that still trust only the earlier CA can verify the nodes. The nodes themselves do not trust
+    /// these certificates.
     pub chain: Vec<Blob>,
 }
 
@@ -153,7 +154,8 @@ pub enum Role {
     Admin,
 }
 
-/// A stored permission for a node or user that has no certificate yet to join or access the cluster.
+/// An invitation: a stored record that lets a new node join the cluster, or a new user access it, before either has a
+/// certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Invitation {

@@ -69,9 +69,11 @@ impl App {
                 .any(|(_, entry)| entry.address == target || may_resolve_to_target(entry))
     }
 
-    /// Returns the operator's target overrides (drains and weights) to use with the app's next spec, `next`. All
-    /// current overrides are kept. If `next` adds a port for a target that uses the listener's port (`HOST:*`), the new
-    /// port inherits the drain and weight that all current ports of that host share.
+    /// Returns the operator's overrides of upstream targets (drained or not, and weight) that apply once the app's spec
+    /// is replaced by `next`. All current overrides are kept.
+    ///
+    /// A target written as `HOST:*` stands for one address per listening port of the app. If `next` adds a port, the
+    /// new address inherits the overrides that all current addresses of that host have in common.
     pub(super) fn overrides_for(&self, next: &AppSpec) -> BTreeMap<String, TargetSetting> {
         let current: BTreeSet<_> = same_port_hosts(&self.spec).collect();
         let mut by_host = BTreeMap::new();

@@ -82,10 +82,11 @@ pub struct Owner {
     pub since: u64,
 }
 
-/// The Raft log indexes of a team's last app apply and of its last removal of a secret or certificate.
+/// The Raft log indexes at which a team last applied an app spec, and last removed a secret or certificate.
 ///
-/// Both kinds of change are authorized against an earlier cluster state, so they can race; the indexes detect that.
-/// Otherwise an app could reference a deleted secret, and receive the secret of whoever takes that name next.
+/// Each change is authorized against the cluster state before it is committed, so an apply and a removal can race;
+/// these indexes detect that. Otherwise an app could reference a deleted secret, and then receive another team's secret
+/// that is later created under the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fence {

@@ -117,7 +117,8 @@ impl ApiServer {
         .await
     }
 
-    /// Creates or replaces an object in the namespace `default`, given as YAML or JSON. Unknown fields are errors.
+    /// Creates or replaces a Kubernetes object, given as YAML or JSON, in the namespace `default` of the test API
+    /// server. Unknown fields are errors.
     pub(super) async fn apply(&self, text: &str) {
         let object = flotilla_spec::parse_untyped_yaml(text).unwrap();
         let [version, kind, name] = [&object["apiVersion"], &object["kind"], &object["metadata"]["name"]]

@@ -1,4 +1,5 @@
-//! Tests which requests a login admits, what the target receives, and how failed logins end.
+//! Tests OpenID Connect login: which requests are allowed, what the upstream target receives, and how failed logins are
+//! handled.
 
 use std::net::SocketAddr;
 
@@ -190,7 +191,8 @@ async fn check_large_sessions(site: &Site) {
     assert!(site.fleet.node(0).log().contains("request fewer claims"));
 }
 
-/// Checks `notes`, an app below a path prefix with a login on one route.
+/// Tests OIDC login with the test app `notes`, which serves only a path prefix of its host and requires a login on one
+/// route.
 async fn check_path_prefix(site: &Site) {
     let notes = format!(
         r#"hosts = ["wiki.example/notes"]

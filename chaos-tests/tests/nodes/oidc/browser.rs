@@ -78,7 +78,8 @@ async fn a_browser_signs_in_with_a_large_token_while_its_node_is_killed() {
     assert_eq!(browser.evaluate(FETCH_ALL).await, json!([401]));
 }
 
-/// Returns the spec of an HTTPS app with a login. `pem` holds its certificate and its key.
+/// Returns the spec of an HTTPS test app that requires an OpenID Connect login. `pem` holds the app's TLS certificate
+/// and private key.
 fn app(site: &Site, pem: &str) -> String {
     let file = site.fleet.file("wiki.pem", pem);
     let listen = format!(
@@ -117,7 +118,7 @@ async fn wait_for_balancer(address: Ipv4Addr, ca: &str) {
         .await;
 }
 
-/// Returns the cookies that the browser has for the app, sorted by name.
+/// Returns the cookies that the test browser has stored for the origin of the app under test, sorted by name.
 async fn cookies(browser: &mut Browser) -> Vec<Value> {
     let reply = browser.call("Network.getCookies", json!({ "urls": [ORIGIN] })).await;
     let mut cookies = reply["cookies"].as_array().unwrap().clone();

@@ -50,9 +50,10 @@ pub(crate) struct Client {
     pub(crate) id: String,
     pub(crate) redirect_uris: Vec<String>,
     pub(crate) post_logout_redirect_uris: Vec<String>,
-    /// The URL to which the provider posts logout tokens. Its host must be an IP address of the test.
+    /// The URL to which the test's OpenID provider posts back-channel logout tokens. Its host must be one of the test's
+    /// IP addresses.
     pub(crate) backchannel_logout_uri: Option<String>,
-    /// Whether the provider issues no refresh tokens to this client.
+    /// Whether the test's OpenID provider issues no refresh tokens to this OAuth client.
     pub(crate) lacks_refresh_tokens: bool,
 }
 
@@ -64,11 +65,12 @@ pub(crate) enum Mode {
     Down,
     /// The provider responds to every request with 503.
     Failing,
-    /// The provider accepts requests, and neither processes them nor responds.
+    /// The test's OpenID provider accepts requests, but neither processes them nor responds.
     Hanging,
     /// The provider delays the responses of its token endpoint, so that concurrent refreshes overlap.
     SlowTokens,
-    /// The provider processes token requests, but does not respond to them.
+    /// The test's OpenID provider processes requests to its token endpoint but never responds, so the tokens that it
+    /// issues are lost.
     LosingTokens,
 }
 
@@ -81,14 +83,17 @@ pub(crate) struct Counters {
     pub(crate) refreshes: u64,
     /// The number of token requests that were rejected, for example for a reused refresh token.
     pub(crate) rejected: u64,
-    /// The number of logout tokens that a client has accepted.
+    /// The number of back-channel logout requests from the test's OpenID provider that a client (relying party) has
+    /// accepted.
     pub(crate) backchannel_logouts: u64,
-    /// The number of requests that got no response because of [`Mode::Hanging`] or [`Mode::LosingTokens`].
+    /// The number of requests that the test's OpenID provider deliberately left without a response, in
+    /// [`Mode::Hanging`] or [`Mode::LosingTokens`].
     pub(crate) stalled: u64,
 }
 
 impl Client {
-    /// Returns the registration of a client with one redirect URI.
+    /// Returns the settings with which an OAuth client with one redirect URI is registered at the test's OpenID
+    /// provider.
     pub(crate) fn new(id: &str, redirect_uri: &str) -> Self {
         Self { id: id.to_owned(), redirect_uris: vec![redirect_uri.to_owned()], ..Self::default() }
     }
@@ -111,8 +116,9 @@ impl Client {
 }
 
 impl Provider {
-    /// Starts a provider with the issuer `http://ADDRESS`. The address must belong to the test, such as a spare address
-    /// of its fleet. Returns `None` if the test is skipped because Node.js or the package is not installed.
+    /// Starts a test OpenID provider with the issuer URL `http://ADDRESS`. The address must be reserved for this test,
+    /// such as an unused address of its test cluster. Returns `None` if the test is skipped because Node.js or the
+    /// provider's package is not installed.
     pub(crate) async fn start(address: SocketAddr, clients: &[Client]) -> Option<Self> {
         Self::spawn(address, format!("http://{address}"), None, clients).await
     }
@@ -136,7 +142,7 @@ impl Provider {
         self.call(json!(["setTokenLifetime", seconds])).await;
     }
 
-    /// Creates an account, or replaces its groups.
+    /// Creates a user account at the test's OpenID provider, or replaces the groups of an existing one.
     pub(crate) async fn set_account(&self, name: &str, groups: &[&str]) {
         self.call(json!(["setAccount", name, groups])).await;
     }
@@ -152,7 +158,7 @@ impl Provider {
         self.set_account(name, &groups.iter().map(String::as_str).chain(["staff"]).collect::<Vec<_>>()).await;
     }
 
-    /// Deletes an account, so that the provider rejects its refresh tokens.
+    /// Deletes a user account at the test's OpenID provider, which then rejects the account's refresh tokens.
     pub(crate) async fn delete_account(&self, name: &str) {
         self.call(json!(["deleteAccount", name])).await;
     }

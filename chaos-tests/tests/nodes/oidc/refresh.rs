@@ -55,8 +55,8 @@ async fn a_refresh_applies_the_changes_of_an_account() {
     assert_eq!((counters.refreshes, counters.rejected), (3, 1));
 }
 
-/// Repeats a request of a signed-in user until the response renews the session cookie, and returns that response. A
-/// request does not wait for a slow refresh.
+/// Repeats a signed-in user's request until a response renews the session cookie, and returns that response. Repeating
+/// is needed because the proxy responds without waiting for a slow token refresh.
 pub(super) async fn renew(agent: &mut UserAgent) -> Page {
     let page = eventually("the session cookie is renewed", SOON, async || {
         let page = agent.get(FIELDS, &[]).await;
@@ -68,8 +68,8 @@ pub(super) async fn renew(agent: &mut UserAgent) -> Page {
     page
 }
 
-/// Sends concurrent requests to `nodes` for each of `sessions`, which must be due, and checks that each session is
-/// refreshed once.
+/// Sends concurrent requests to `nodes` for each OIDC session in `sessions`, whose tokens must be due for a refresh,
+/// and checks that each session is refreshed exactly once.
 async fn check_parallel_requests(site: &Site, nodes: &[usize], sessions: &[UserAgent]) {
     site.provider.set_mode(Mode::SlowTokens).await;
     let before = site.provider.counters().await;
@@ -86,7 +86,8 @@ async fn check_parallel_requests(site: &Site, nodes: &[usize], sessions: &[UserA
     site.provider.set_mode(Mode::Up).await;
 }
 
-/// Checks that a cookie from before two refreshes is replaced by the newest one, without a call to the provider.
+/// Checks that a request with an OpenID Connect session cookie that is two token refreshes out of date gets the newest
+/// cookie, without a call to the provider.
 async fn check_old_cookie(site: &Site) {
     let [old] = site.log_in_until_due(["ann"]).await;
     let mut current = site.via(0, &old);

@@ -96,7 +96,8 @@ async fn check_logout(site: &Site) -> UserAgent {
     copy
 }
 
-/// Signs a user out at the provider only. Returns the cookies of the session that this ends.
+/// Tests OpenID Connect back-channel logout: signs a user out at the provider only, and checks that the user's session
+/// at the proxy ends too. Returns the test browser with the cookies of that ended session.
 async fn check_backchannel_logout(site: &Site) -> UserAgent {
     let (mut agent, before) = (site.log_in(1, "ann").await, site.provider.counters().await);
     let form = agent.open(&format!("{}/session/end", site.provider.issuer)).await;
@@ -109,7 +110,8 @@ async fn check_backchannel_logout(site: &Site) -> UserAgent {
     agent
 }
 
-/// Sends forged logout tokens, and then a valid one for all sessions of a user. Returns the cookies of one of them.
+/// Tests OIDC back-channel logout: forged logout tokens are rejected, and a valid one ends all sessions of a user.
+/// Returns a test user agent with the cookies of one of the ended sessions.
 async fn check_logout_tokens(site: &Site) -> UserAgent {
     let sessions = [site.log_in(0, "bob").await, site.log_in(1, "bob").await];
     let (token, of_eve) =

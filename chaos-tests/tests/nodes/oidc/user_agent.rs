@@ -13,7 +13,7 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 
-/// The request header by which a server recognises that a browser loads a page.
+/// The request header that marks a request as a browser's page navigation.
 pub(crate) const NAVIGATION: (&str, &str) = ("accept", "text/html");
 /// Maximum size of a cookie's name and value that browsers store, in bytes.
 const COOKIE_BYTES_MAX: usize = 4_096;

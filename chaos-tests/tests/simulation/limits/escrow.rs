@@ -1,4 +1,6 @@
-//! The bounds of small fleet-wide rate limits while the nodes see so many new keys that they hold escrows.
+//! Tests that small fleet-wide rate limits stay within their bounds while the nodes see so many new keys that they hold
+//! escrows. An escrow lets a node take one token from each bucket without contacting the node that coordinates the
+//! limit.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -33,7 +35,8 @@ struct NewClients {
 }
 
 impl NewClients {
-    /// Starts the load on all nodes, and waits until they have had the time to get their escrows.
+    /// Starts sending requests from new clients to all simulated nodes. Then waits one second, so that each node can
+    /// obtain its escrow: reserved tokens of the fleet-wide rate limit, which it may use without a round trip.
     async fn start(fleet: &LimitFleet) -> Self {
         let mut clients = Self::default();
         fleet.running().into_iter().for_each(|id| clients.add(fleet.node(id)));
@@ -61,13 +64,15 @@ fn per_minute(requests: u32) -> RateConfig {
     RateConfig { per: SECOND * 60, ..per_second(requests, requests) }
 }
 
-/// Returns the number of nodes that allow a request of a new client without waiting for the aggregator.
+/// Returns the number of simulated nodes that hold reserved tokens of the fleet-wide rate limit (an escrow). Such a
+/// node allows a new client's request without a round trip to the node that tracks the limit.
 fn holders(fleet: &LimitFleet) -> u64 {
     let is_holder = |id: &u64| fleet.node(*id).rate.allows(new_client()).now_or_never() == Some(true);
     fleet.running().into_iter().filter(is_holder).count() as u64
 }
 
-/// Sends a request of `client` to a node, and returns 1 if it is allowed. Panics if it waits too long.
+/// Checks one request from `client` against the rate limit on a simulated node. Returns 1 if it is allowed and 0
+/// otherwise. Panics if the decision takes longer than `AGGREGATOR_TIMEOUT`.
 async fn request(fleet: &LimitFleet, node: u64, client: IpAddr) -> u64 {
     let start = Instant::now();
     let is_allowed = fleet.node(node).rate.allows(client).await;

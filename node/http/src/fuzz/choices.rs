@@ -1,4 +1,5 @@
-//! Turns the bytes of a fuzz input into decisions. The fuzz targets of `flotilla-proxy` include this file too.
+//! Derives a fuzz target's pseudo-random choices from the bytes of its input. The fuzz targets of `flotilla-proxy`
+//! include this file too.
 
 /// A source of pseudo-random decisions for a fuzz target, read from the bytes of the fuzz input. Yields zeroes once the
 /// input is exhausted.

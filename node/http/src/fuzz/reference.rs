@@ -1,5 +1,6 @@
-//! Slow and simple decoders that follow the RFCs line by line, for comparison with the real ones. They share only the
-//! constant tables, which the differential target checks against the `h2` crate.
+//! Slow and simple reference decoders that follow the HTTP RFCs line by line, for fuzz targets to compare with the
+//! production decoders. The two share only their constant tables, which the differential fuzz target checks against the
+//! `h2` crate.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! The server side of one stream, with the interface of a connection.
+//! The server side of one HTTP/2 stream, with the same read and write interface as a connection.
 //!
 //! An HTTP/2 request therefore goes through the same checks, limits, deadlines, routes and metrics as an HTTP/1.1
 //! request. Heads are passed as header lists and bodies as plain bytes; nothing is serialized as HTTP/1.1.

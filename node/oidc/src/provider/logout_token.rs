@@ -14,17 +14,19 @@ use crate::{
 
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 
-/// The sessions that a verified logout token ends.
+/// The sessions to end for a verified OpenID Connect back-channel logout token.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LoggedOut {
-    /// The sessions that came from the provider's session with this id (`sid`).
+    /// The logout ends the local sessions that were created from one login session at the OpenID provider. Holds the id
+    /// of that session (the `sid` claim).
     ProviderSession(String),
-    /// All sessions of the user with this id (`sub`).
+    /// The OIDC logout token ends all sessions of the user with this id (the `sub` claim).
     Subject(String),
 }
 
 impl Provider {
-    /// Verifies a logout token, and returns the sessions that it ends and the time at which it was issued.
+    /// Verifies an OIDC back-channel logout token, and returns the user sessions that it ends and the time at which it
+    /// was issued.
     pub(crate) async fn verify_logout_token(
         &self,
         token: &str,

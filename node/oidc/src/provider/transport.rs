@@ -17,10 +17,11 @@ use crate::{HttpClient, session::Claims};
 
 /// Timeout for fetching a document from the OpenID provider, including the wait for a free slot.
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a token request. It is longer than that of other calls, because a dropped response loses the new refresh
-/// token.
+/// Timeout for a request to the OpenID provider's token endpoint. It is longer than for other requests, because the new
+/// refresh token is lost if the response is not received.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent HTTP calls from one client to its OpenID provider. Further calls wait.
+/// Maximum number of concurrent HTTP calls from one OpenID Connect client (relying party) to its provider. Further
+/// calls wait.
 const CALLS_MAX: usize = 64;
 /// How long an OpenID provider counts as failing after a failed call, unless a later call succeeds.
 const FAILURE_MEMORY: Duration = Duration::from_secs(20);
@@ -29,7 +30,7 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(20);
 pub(crate) struct Transport {
     http: HttpClient,
     calls: Semaphore,
-    /// When the last discovery or token request failed; `None` if it succeeded.
+    /// When the most recent discovery or token request to the OpenID provider failed; `None` if that request succeeded.
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -84,8 +85,8 @@ impl<'c> AsyncHttpClient<'c> for Transport {
     }
 }
 
-/// Converts the `expires_in` of a token response to a number if it is a string, as some providers send it; `None` for any
-/// other body.
+/// Repairs an OAuth token response in which `expires_in` is a string, as some providers send it, by converting it to a
+/// number. Returns `None` for any other response body.
 fn with_numeric_expiry(body: &[u8]) -> Option<Vec<u8>> {
     let mut fields: Claims = serde_json::from_slice(body).ok()?;
     let expires_in = fields.get_mut("expires_in")?;

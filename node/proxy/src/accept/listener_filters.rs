@@ -263,9 +263,11 @@ async fn establish_tls(
     ))
 }
 
-/// Selects the config generation again once a PROXY header has supplied the client address, so that a traffic split is
-/// keyed on the client rather than on the load balancer. It never switches to a generation without listener filters
-/// (steps such as PROXY header parsing and TLS), because that one would treat the bytes already read as session data.
+/// Selects the config generation for a connection again once its PROXY header has supplied the client address, so that
+/// a rollout's traffic split hashes the client's address rather than the load balancer's.
+///
+/// It never switches to a generation that has no listener filters (PROXY header parsing or TLS) on this port: such a
+/// generation would forward all bytes as session data, and the PROXY header has already been consumed.
 fn rechoose_generation(
     worker: &Worker,
     binding: &LocalBinding,

@@ -342,7 +342,8 @@ impl RecordBuilder {
         self.commit();
     }
 
-    /// Converts the access log record of a request into that of a tunnel, which is finished later.
+    /// Converts the access log record of an HTTP request into that of a tunnel, such as a WebSocket. The record stays
+    /// open until the tunnel closes.
     pub(crate) fn start_tunnel(
         &mut self,
         status: u16,

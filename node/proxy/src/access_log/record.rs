@@ -93,8 +93,8 @@ reasons! {
 }
 
 impl Reason {
-    /// Returns the access log's reason for the end of a session: a ban if one aborted the session's `timer`, and
-    /// otherwise `close_reason`.
+    /// Returns the close reason to write to the access log for a session: `Banned` if the session's `timer` records
+    /// that a client ban aborted it, and otherwise `close_reason`.
     pub(crate) fn of_session(close_reason: CloseReason, timer: &Timer) -> Reason {
         if timer.is_banned() { Reason::Banned } else { close_reason.into() }
     }
@@ -472,8 +472,8 @@ impl<'a> Record<'a> {
         &self.record_text()[self.entry.text_lengths.iter().copied().map(usize::from).sum::<usize>()..]
     }
 
-    /// Returns all text of this access log record. It is the only accessor for the batch's text buffer, which records
-    /// of all apps share.
+    /// Returns the text fields of this access log record as one slice. The batch's text buffer holds the records of all
+    /// apps, and is read only through this method.
     fn record_text(&self) -> &'a [u8] {
         &self.batch.text[self.entry.text.start as usize..self.entry.text.end as usize]
     }

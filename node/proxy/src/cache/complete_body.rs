@@ -11,7 +11,8 @@ use crate::runtime::mapping::Mapping;
 /// smaller body, creating the mapping and rounding it up to whole pages cost too much.
 const MAPPED_BYTES_MIN: u64 = 64 * 1024;
 
-/// A complete response body, whose memory is accounted for as long as anything refers to its bytes.
+/// A fully received response body in the HTTP cache. Its size counts toward the cache's memory use until the last
+/// reference to its bytes is dropped.
 #[derive(Clone)]
 pub(crate) struct CompleteBody {
     pub(super) bytes: Bytes,
@@ -19,7 +20,8 @@ pub(crate) struct CompleteBody {
     pub(super) mapping: Option<Arc<Mapping>>,
 }
 
-/// The owner of the bytes of a [`CompleteBody`], and of their share of the cache's memory budget.
+/// Holds the bytes of a fully cached response body ([`CompleteBody`]), together with their reservation in the cache's
+/// memory budget.
 struct Owner {
     storage: Storage,
     _memory: Reservation,
@@ -31,8 +33,9 @@ enum Storage {
 }
 
 impl CompleteBody {
-    /// Joins the `parts` of a body. Takes over `memory`, which must cover their length, and resizes it to what the body
-    /// needs. A large body falls back to the heap if it cannot be mapped.
+    /// Joins `parts` into the complete body of a cached response. `memory` is a reservation of cache memory of at least
+    /// their total length; the body takes ownership of it and resizes it as needed. A large body is stored in a memory
+    /// mapping, or on the heap if mapping fails.
     pub(super) fn new<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone, mut memory: Reservation) -> Self {
         let length: u64 = parts.clone().map(|part| part.len() as u64).sum();
         let may_map = cfg!(target_os = "linux")

@@ -70,8 +70,9 @@ impl Conditions {
         range.zip(length).and_then(|(range, length)| select_range(range, length)).unwrap_or(Selection::Whole)
     }
 
-    /// Whether the target would have responded with 304 instead of `response`, had it received the client's conditional
-    /// headers. Unlike for a stored response, `Date` does not stand in for `Last-Modified`.
+    /// Whether the upstream server would have sent 304 Not Modified instead of `response`, if the proxy had forwarded
+    /// the client's conditional headers. `If-Modified-Since` is compared only with `Last-Modified`; the fallback to
+    /// `Date` that applies to cached responses is not used.
     pub(crate) fn matches_validators(&self, response: &Head) -> bool {
         let can_compare = self.if_none_match.is_some() || first_date(response, b"last-modified").is_some();
         matches!(response.status(), 200..300) && can_compare && self.is_not_modified(response)

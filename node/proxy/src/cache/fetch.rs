@@ -18,8 +18,8 @@ use super::{
 };
 use crate::runtime::clock::millis;
 
-/// How long requests for a URL do not wait for each other after it had an uncacheable response, in milliseconds. A
-/// cacheable response ends this at once.
+/// How long request collapsing (making concurrent cache misses wait for one upstream response) stays disabled for a URL
+/// after an uncacheable response, in milliseconds. A cacheable response re-enables it immediately.
 const UNCACHEABLE_MILLIS: u64 = 60_000;
 /// Maximum number of purged cache tags that an in-progress upstream fetch records, to compare them with the tags of its
 /// response. If more tags are purged during the fetch, the response is not stored.
@@ -58,8 +58,8 @@ pub(crate) struct Lookup<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Collapse {
     Never,
-    /// The request may wait for a concurrent upstream fetch of the same URL, but no other request may wait for its
-    /// fetch, because it is a range request.
+    /// Request collapsing mode for a range request that missed the cache: it may wait for another request's upstream
+    /// fetch of the same URL, but other requests may not wait for its own fetch.
     OnlyJoin,
     /// Concurrent cache misses for a URL share one upstream request if they have the same values for these request
     /// headers, which are known from the `Vary` header of the URL's responses.
@@ -279,7 +279,8 @@ impl Fetch {
         });
     }
 
-    /// Ends the fetch without storing a response, and removes the cached response that it has shown to be outdated.
+    /// Ends an upstream fetch for the HTTP cache without storing its response, and removes the cached response
+    /// `outdated`, which the upstream's response has superseded.
     pub(crate) fn remove_outdated(self, outdated: &Arc<CachedResponse>) {
         self.publish(Outcome::Private);
         self.partition.update(&self.partition.fetches(), &self.key, |resource| {

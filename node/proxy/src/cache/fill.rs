@@ -48,8 +48,8 @@ struct State {
     memory: Reservation,
 }
 
-/// The handle through which a response body from the upstream is written into a [`Fill`]. If it is dropped before the
-/// body has ended, the readers get an error.
+/// The handle that writes a response body from the upstream into a [`Fill`], the buffer from which clients read the
+/// body while it is being cached. If the handle is dropped before the body has ended, those readers get an error.
 pub(crate) struct FillWriter(Arc<Fill>);
 
 /// Whether the rest of a response body that is being fetched for the cache is still needed, and whether by clients or
@@ -143,9 +143,9 @@ impl FillWriter {
         self.0.state().bytes_max.is_some()
     }
 
-    /// Returns who still needs the rest of a response body that is being read into the cache: clients, only the cache,
-    /// or nobody. It may instead report that a slow client blocks further buffering. The calling task is woken when the
-    /// result may have changed.
+    /// Returns the demand for the rest of a response body that is being read from the upstream into the cache: clients
+    /// need it, only the cache needs it, nothing needs it, or buffering is blocked by a slow client. The calling task
+    /// is woken when the result may have changed.
     pub(crate) fn demand(&self, cx: &Context<'_>) -> Demand {
         let mut state = self.0.state();
         state.writer = Some(cx.waker().clone());
@@ -160,8 +160,9 @@ impl FillWriter {
         }
     }
 
-    /// Fails the slowest clients of a response body whose buffer is full, if another client is waiting for more of that
-    /// body. A client that delays no other is left to its own timeout.
+    /// When several clients read one upstream response through a shared buffer that is full, fails the responses of the
+    /// slowest clients if another client is waiting for more data. A slow client that delays no other is left to its
+    /// own timeout.
     pub(crate) fn detach_stalled_readers(&self) {
         let state = &mut *self.0.state();
         let Some(first_end) = state.chunks.front().map(|(offset, bytes)| offset + bytes.len() as u64) else {
@@ -218,9 +219,9 @@ impl Drop for FillWriter {
 }
 
 impl BodyCursor {
-    /// Starts reading the bytes of a cached `body` in `range`, which may extend beyond the body's end. Returns `None`
-    /// if receiving the body has failed, or if the body cannot be stored, in which case its first bytes may already
-    /// have been discarded.
+    /// Creates a cursor over `range` of a cached response `body`, which may still be arriving from the upstream. The
+    /// range may extend beyond the body's end. Returns `None` if receiving the body has failed, or if the body turned
+    /// out not to be storable, because its first bytes may then have been discarded.
     pub(crate) fn new(body: &Body, range: Range<u64>) -> Option<BodyCursor> {
         match body {
             _ if range.is_empty() => Some(BodyCursor::default()),

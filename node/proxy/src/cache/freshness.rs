@@ -60,8 +60,9 @@ pub(crate) struct Freshness {
     /// How long the cached response may be served stale if no upstream target responds, in milliseconds (RFC 9111
     /// §4.2.4).
     pub(crate) if_unreachable: u64,
-    /// The highest level of credentials (none, a cookie, or authentication) that a request may carry and still have
-    /// this response stored in the cache, or be served it from the cache.
+    /// The most identifying kind of client credentials (none, a cookie, or authentication) for which this response may
+    /// be cached. If a request carries a more identifying kind, the response is neither stored for it nor served to it
+    /// from the cache.
     pub(crate) credentials_max: Credentials,
 }
 

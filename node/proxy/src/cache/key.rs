@@ -13,7 +13,8 @@ const APP_BYTES: usize = size_of::<u64>();
 /// response only if these are equal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selector {
-    /// The id of the cache policy, which differs between config generations.
+    /// The id of the cache settings that apply to the request. It differs between config generations, so that they do
+    /// not share cached responses.
     pub(crate) policy: u64,
     pub(crate) route: Option<usize>,
     pub(crate) pool: usize,

@@ -34,13 +34,14 @@ const HEADROOM_DIVISOR: u64 = 8;
 /// Bytes of memory per shard of a cache partition: a larger partition gets more shards, each with its own lock. All
 /// responses for one URL must fit into a single shard.
 const SHARD_BYTES: u64 = 64 << 20;
-/// Maximum number of shards of a cache partition. A response may take half a shard, so more shards would lower the size
-/// limit for responses below a tenth of the partition.
+/// Maximum number of shards in one partition of the HTTP cache. A cached response may fill at most half a shard, so
+/// with more shards the largest cacheable response would be less than a tenth of the partition's size.
 const SHARDS_MAX: usize = 4;
 /// Maximum number of attempts to evict responses for one memory reservation. Each attempt evicts from one shard. If the
 /// memory is still short afterwards, the new response is not stored.
 const EVICTION_ATTEMPTS_MAX: u8 = 8;
-/// Bytes of memory that are freed for a part of a response body in addition to its length, to cover its bookkeeping.
+/// Extra bytes that cache eviction frees when it makes room for a chunk of a response body, to cover the chunk's
+/// metadata.
 const EVICTION_SLACK_BYTES: u64 = 1024;
 /// The typical size of a cached response, in bytes. It is used to size the cache's history of evicted keys.
 const TYPICAL_RESPONSE_BYTES: u64 = 8 << 10;
@@ -70,9 +71,11 @@ pub(crate) struct Resource {
     /// For each kind of [`Credentials`], the time until which responses for this URL are expected to be uncacheable.
     /// Until then, concurrent requests with such credentials are not collapsed into one upstream request.
     pub(super) uncacheable_until: [u64; Credentials::COUNT],
-    /// The cache memory reserved for the URL's key and for this structure; `None` until it is stored.
+    /// The cache memory reserved for this URL's entry and its cache key; `None` until the entry is inserted into the
+    /// cache.
     reservation: Option<Arc<Reservation>>,
-    /// The weight in bytes of the placeholder with which [`Partition::make_room`] forces evictions; zero for a URL.
+    /// If this cache entry is a placeholder that [`Partition::make_room`] inserts to force evictions, the number of
+    /// bytes that it counts as; zero for an ordinary entry, which holds the responses of a URL.
     placeholder_bytes: u64,
 }
 
@@ -151,8 +154,9 @@ impl Partition {
         (self.budget.limit() / HEADROOM_DIVISOR).min(self.resources.shard_capacity() / 2)
     }
 
-    /// Evicts responses until `bytes` more fit into the memory budget, which bodies that are being received or sent may
-    /// have used up. No shard is emptied by more than half, so that slow clients cannot flush the cache.
+    /// Evicts cached responses until `bytes` more fit into the cache's memory budget. Bodies that are still being
+    /// received from upstream or sent to clients also count against the budget. At most half of each cache shard is
+    /// evicted, so that slow clients that hold such bodies cannot flush the whole cache.
     pub(super) fn make_room(&self, bytes: u64) {
         for attempt in 0..EVICTION_ATTEMPTS_MAX {
             let shortfall = self.budget.shortfall(bytes + EVICTION_SLACK_BYTES);
@@ -204,7 +208,8 @@ impl Partition {
         }
     }
 
-    /// Whether a hard purge that has not finished its scan applies to the cached `response` with this `key`.
+    /// Whether the cached `response` under `key` matches a cache purge that is still scanning the cache for responses
+    /// to remove. Only hard purges count, not soft ones, which merely mark responses as stale.
     pub(super) fn is_being_purged(&self, key: &[u8], response: &CachedResponse) -> bool {
         self.running_purges().iter().any(|(app, purge)| {
             split_key(key, *app)

@@ -26,8 +26,8 @@ impl Vary {
         Vary::with_names(directives::list(response, b"vary"), request)
     }
 
-    /// Records those of `Authorization`, `Client-Cert` and `Cookie` that `request` has, so that [`Vary::matches`] can
-    /// detect a later change to them.
+    /// Records the values of the credential headers (`Authorization`, `Client-Cert` and `Cookie`) that are present in
+    /// `request`, so that [`Vary::matches`] can detect whether they have been changed later.
     pub(crate) fn of_credentials(request: &Head) -> Vary {
         let is_present = |name: &&[u8]| request.get_all_named(name).next().is_some();
         Vary::with_names(CREDENTIAL_HEADERS.into_iter().filter(is_present), request)

@@ -74,14 +74,14 @@ pub struct OidcClientConfig {
     pub params: BTreeMap<String, String>,
     /// The URL path below which the proxy serves the login, callback and logout endpoints, such as `/oauth2`.
     pub path: String,
-    /// The longest time from a login to the end of its session, however often the tokens are refreshed.
+    /// Maximum lifetime of an OpenID Connect session, counted from the login. Token refreshes do not extend it.
     pub session_lifetime: Duration,
-    /// The URL path to which the browser returns after a logout; `None` leaves it on the provider's page.
+    /// The URL path to which the browser returns after an OIDC logout; `None` leaves it on the OpenID provider's page.
     pub logout_redirect: Option<String>,
     /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
     pub uses_userinfo: bool,
-    /// The key that encrypts session cookies, together with the client secret. Proxies that share both accept each
-    /// other's sessions.
+    /// Secret key material that is combined with the OAuth client secret to encrypt OpenID Connect session cookies.
+    /// Proxies that share both values accept each other's sessions.
     pub key: StickyKey,
 }
 

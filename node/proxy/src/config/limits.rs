@@ -103,9 +103,9 @@ impl Limits {
     }
 }
 
-/// The default of [`Limits::max_requests_per_connection`]. With this value, only HTTP/1 connections are limited,
-/// because some HTTP/2 and HTTP/3 clients fail requests after a GOAWAY. The same holds if the value is set explicitly,
-/// because stored app specs do not distinguish that from the default.
+/// The default of [`Limits::max_requests_per_connection`]. This value limits only HTTP/1 connections, because some
+/// HTTP/2 and HTTP/3 clients fail requests after a GOAWAY. Setting the same value explicitly has the same effect,
+/// because stored app specs do not distinguish it from the default.
 pub(crate) const HTTP1_REQUESTS_PER_CONNECTION: u32 = 10_000;
 
 impl Default for Limits {

@@ -84,8 +84,8 @@ impl ProxyConfig {
 /// [`ProxyConfig::names`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NamesPolicy {
-    /// If two apps configure the same host name on a port, the first keeps it until it stops using it; preparing the
-    /// second app's config generation fails.
+    /// If two apps configure the same host name on a port, the app that had the name first keeps it until it no longer
+    /// uses it. Until then, the other app's new configuration is rejected when it is prepared.
     #[default]
     FirstHolder,
     /// If two apps configure the same host name on a port, both configurations are accepted, and the name's traffic

@@ -25,7 +25,7 @@ impl StickyKey {
         self.0.store(Arc::new(tag.as_ref().try_into().expect("SHA-256 has 32 bytes")));
     }
 
-    /// Returns the bytes of the current cookie key.
+    /// Returns the bytes of the key that currently authenticates sticky session cookies.
     pub fn current(&self) -> [u8; 32] {
         **self.0.load()
     }

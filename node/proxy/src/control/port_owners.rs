@@ -58,8 +58,8 @@ pub(super) enum PortStage {
     Releasing,
 }
 
-/// The state of one app on a listening port. Its host names are kept in hash sets, because most apps have only one, for
-/// which a B-tree takes twice the memory.
+/// The state of one app on a listening port. Its host names are kept in hash sets rather than B-trees: most apps have
+/// only one host name, and a B-tree with one entry takes twice the memory.
 pub(super) struct PortOwner {
     pub(super) binding: Arc<PortBinding>,
     pub(super) stage: OwnerStage,
@@ -88,8 +88,8 @@ pub(super) struct ServingClaims {
 /// the highest priority gets its traffic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimRank {
-    /// Whether every serving config generation of the app lists the host name, so that all its clients can be served
-    /// while traffic is split between generations.
+    /// Whether the host name is configured in every config generation of the app that is serving traffic. If so, a
+    /// client of that host can be served by either generation while a rollout splits traffic between them.
     pub(super) is_claimed_by_all: bool,
     /// The newest of the app's config generations that is configured to serve the host name.
     pub(super) generation: u64,
@@ -311,9 +311,9 @@ impl Port {
         }
     }
 
-    /// Atomically routes an app's traffic on this port to the given configuration. Returns the apps that were already
-    /// leaving the port and are now removed from it, because they have no host names left or conflict with the new port
-    /// settings.
+    /// Atomically routes an app's traffic on this shared port to the given configuration. Other apps that were already
+    /// being removed from the port are removed at once if they have no host names left or conflict with the new port
+    /// settings. Returns the names of those apps.
     pub(super) fn route_to(
         &mut self,
         active: ActiveConfig,

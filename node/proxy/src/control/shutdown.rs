@@ -31,8 +31,8 @@ impl ControlState {
             .collect()
     }
 
-    /// During the proxy's shutdown, makes an app's open connections use a new config generation, without opening a
-    /// port. Does nothing if the app had no open port.
+    /// During the proxy's shutdown, switches an app's remaining open connections to a new version of its configuration,
+    /// without opening a listening port. Does nothing if the app had no open port before the shutdown.
     pub(crate) fn serve_remaining(
         &mut self,
         compiled: &Compiled,

@@ -126,9 +126,9 @@ impl Filter {
         self.started.subscribe()
     }
 
-    /// Takes an instance of the WebAssembly filter for a worker, and starts a new spare if none is left. Returns `None`
-    /// if no instance is ready yet. Starting can be slow, so it runs on a blocking thread, one instance at a time: a
-    /// filter that always fails ties up no more than that thread.
+    /// Takes a pre-started instance of the WebAssembly filter for a worker thread, and starts another in the background
+    /// if none is left. Returns `None` if no instance is ready yet. Starting can be slow, so it runs on a blocking
+    /// thread, one instance at a time; a filter that always fails to start therefore occupies only that thread.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Instance> {
         let mut spares = self.spares();
         let instance = spares.ready.pop();

@@ -1,8 +1,9 @@
 //! Detects heavy hitters: addresses and connections that carry too much of the traffic to be a single client.
 //!
-//! Used only while the traffic of a port is split between two generations. All workers share one table, because with
-//! many workers each has too small a sample. A worker that finds the table locked skips the update, so no worker
-//! blocks.
+//! Used only while a rollout splits a port's traffic between two config generations. The split normally hashes the
+//! client address, but a heavy hitter is split per connection or per request instead. All worker threads share one
+//! table of counts, because each alone may have too small a sample. A worker skips its update if the table is locked,
+//! so it never blocks.
 
 use std::sync::{
     Mutex,

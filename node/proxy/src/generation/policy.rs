@@ -36,8 +36,9 @@ pub(crate) struct Policy {
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
     /// The auth providers that check a request: first the app's, then the route's.
     pub(crate) auth: Vec<(Arc<Auth>, AuthPools)>,
-    /// Whether the access phase has work for the request: auth providers, WebAssembly filters, or an OpenID Connect
-    /// login anywhere in the app, whose endpoints and cookies concern all routes.
+    /// Whether the request must pass through the pipeline's access control phase. That is the case if it has auth
+    /// providers or WebAssembly filters, or if any route of the app uses an OpenID Connect login, because the login's
+    /// endpoints and cookies are handled on all routes.
     pub(crate) needs_access_phase: bool,
     /// Maximum size of a request body, in bytes; 0 = no limit.
     pub(crate) max_body_bytes: u64,
@@ -286,8 +287,8 @@ impl Builder<'_> {
         Ok(auth.map(|auth| (auth, pools)))
     }
 
-    /// Returns the names of the request headers that forward auth copies from the authorization service's response on
-    /// other routes of the app, but not on the route with the given policy.
+    /// Returns the names of the request headers that forward auth sets (from the authorization service's response) on
+    /// other routes of the app, but does not set on the route whose policy is `own`.
     fn foreign_auth_headers(&self, own: Option<&RoutePolicy>) -> Vec<String> {
         let set_here = access_in_effect(self.config, own).flat_map(copied_headers).collect();
         self.auth_headers.difference(&set_here).map(|name| (*name).to_owned()).collect()
@@ -313,8 +314,9 @@ fn access_in_effect<'a>(
     inherited.into_iter().chain(own.map(|own| &own.access))
 }
 
-/// Returns the names of the request headers that forward auth or a login sets. Headers that carry the client's own credentials are
-/// omitted, because the target or another auth provider verifies them.
+/// Returns the names of the request headers that the proxy sets from a forward auth response or an OpenID Connect
+/// login. `Authorization` and `Cookie` are omitted: they carry the client's own credentials, which the upstream target
+/// or another auth provider verifies.
 fn copied_headers(access: &AccessConfig) -> impl Iterator<Item = &str> {
     let of_login = access.oidc.iter().flat_map(|oidc| oidc.headers.keys());
     let names = access.forward.iter().flat_map(|forward| &forward.copy).chain(of_login).map(String::as_str);

@@ -53,8 +53,8 @@ impl AdmittedConnection {
         }
     }
 
-    /// Restarts the statistics of a TCP session that waited for its paused app to resume, so that it counts as just
-    /// accepted by the config generation of `config`.
+    /// Resets the accept time of a TCP session that was queued while its app was paused, and attributes the session's
+    /// statistics to the config generation `config`, as if that generation had just accepted it.
     pub(crate) fn restart_stats(&mut self, config: &WorkerConfig) {
         (self.stats, self.accepted_at) = (config.stats.clone(), Instant::now());
     }

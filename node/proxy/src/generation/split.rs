@@ -11,7 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::generation::heavy_hitters::HeavyHitters;
 
-/// Identifies the client of a connection or request for a traffic split.
+/// The information about a client's connection or request that a traffic split uses to choose between the old and the
+/// new version of an app's configuration.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SplitKey {
     /// The client address by which a traffic split chooses between two config generations: the connection's peer
@@ -41,9 +42,10 @@ impl SplitKey {
         SplitKey { address, kind: AddressKind::Peer, is_request: false }
     }
 
-    /// Returns the key that is hashed to split traffic between two config generations. The key is normally the client
-    /// address. If that address sends a large share of the traffic, the key is the address and port. If a single
-    /// connection does, the key is the per-request value `random`.
+    /// Returns the key that is hashed to split traffic between two config generations during a rollout. It is normally
+    /// the client's IP address. If that address sends a large share of all traffic, the key is the address and source
+    /// port, so that its connections are split. If a single connection sends a large share, the key is `random`, so
+    /// that its requests are split.
     fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
         let address = address_bits(self.address.ip());
         if self.kind == AddressKind::Forwarded {

@@ -57,8 +57,9 @@ pub(crate) struct Generation {
     /// A process-wide unique id of the config generation, which differs even between generations with the same app and
     /// generation number.
     pub(crate) uid: u64,
-    /// The app's configuration without its routes and pools, which are stored separately in compiled form. This saves
-    /// memory: an empty `BTreeMap` allocates nothing, while a map with one entry allocates as much as one with eleven.
+    /// The app's configuration without its routes and pools, which are stored separately in compiled form. Removing
+    /// them saves memory, because an empty `BTreeMap` allocates nothing, while one with a single entry allocates space
+    /// for eleven.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
     /// SHA-256 digest of the app's whole configuration in this config generation.
@@ -93,7 +94,8 @@ impl Generation {
     }
 }
 
-/// Number of sessions, requests and tunnels that use a generation: one counter per worker, each with a single writer.
+/// Number of sessions, requests and tunnels that use one config generation (version of an app's configuration). Each
+/// worker thread has its own counter, which only it writes.
 #[derive(Debug)]
 pub(crate) struct UserCount(Box<[PaddedCount]>);
 

@@ -165,7 +165,8 @@ impl Auth {
         self.config == without_address_rules(config)
     }
 
-    /// Returns the rule for users of an OpenID Connect login, which is checked before [`Auth::check_access`] runs.
+    /// Returns the access rule for users who have logged in with OpenID Connect, if there is one. It is checked before
+    /// the request's other access checks in [`Auth::check_access`].
     pub(super) fn login_rule(&self) -> Option<&LoginRule> {
         self.login_rule.as_ref()
     }

@@ -319,8 +319,8 @@ impl MessageWriter {
         &mut self.prefix
     }
 
-    /// Replaces the buffered request head. No part of the request may have been sent on the current connection yet.
-    /// Body bytes that are queued after the head are kept.
+    /// Replaces the HTTP request head that is buffered for sending upstream, and keeps any body bytes queued after it.
+    /// Must be called before any part of the request is sent on the current connection.
     pub(crate) fn replace_request_head(&mut self, request: &Head) {
         let Some(end) = memchr::memmem::find(&self.prefix, b"\r\n\r\n") else { return };
         let mut head = Vec::with_capacity(end);

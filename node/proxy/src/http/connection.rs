@@ -184,7 +184,8 @@ pub(crate) enum CloseAction {
 /// A connection that has switched protocols (101, or a 2xx to CONNECT), and from now on only relays bytes.
 pub(crate) struct Tunnel {
     pub(crate) upstream: UpstreamIo,
-    /// Bytes that the endpoint sent immediately after its response head.
+    /// Bytes that the upstream server sent immediately after the response head that opened the tunnel, and that must
+    /// still be relayed to the client.
     pub(crate) buffered_upstream: Bytes,
     /// Idle timeout of the tunnel that the HTTP connection becomes after a protocol upgrade or CONNECT.
     pub(crate) idle_timeout: Duration,

@@ -1,5 +1,5 @@
 //! Recognises authentication schemes that authenticate a connection instead of a request: NTLM, Negotiate (RFC 4559)
-//! and their relatives. Pure.
+//! and related schemes. Performs no I/O.
 
 use flotilla_http::head::{Head, KnownHeader};
 

@@ -72,8 +72,9 @@ struct ChainEntry {
     is_bypassed: bool,
     /// Whether the WebAssembly filter has been called with the request headers.
     has_seen_request: bool,
-    /// For each [`Direction`] (request or response), `Some` while the WebAssembly filter has paused that body. The
-    /// inner value is what follows the buffered bytes: more data, trailers or the end of the body.
+    /// For each [`Direction`] (request or response), `Some` while the WebAssembly filter has paused that body, so that
+    /// its bytes are buffered. The inner value says what comes after the buffered bytes: more data, trailers or the end
+    /// of the body.
     paused: [Option<NextPart>; 2],
 }
 

@@ -166,7 +166,8 @@ struct Exchange {
     is_connect: bool,
     /// The content coding that the client prefers, if the app has compression enabled.
     accept_encoding: Option<ContentCoding>,
-    /// The HTTP/3 port to advertise, as seen by the client; `None` if HTTP/3 is not available.
+    /// The HTTP/3 port to advertise in the `Alt-Svc` response header, as seen by the client; `None` if HTTP/3 is not
+    /// available.
     http3_port: Option<u16>,
     /// The state of this request's WebAssembly filter chain; `None` if the app has no filters.
     filter_chain: Option<Box<FilterChain>>,

@@ -145,8 +145,9 @@ enum CloseMode {
     Immediate(CloseReason),
     /// Close the HTTP/2 connection with a lingering close: all frames were written, but the client may still send some.
     Lingering(CloseReason),
-    /// The HTTP/2 connection is closed only after its remaining input has been read: a write has failed, but the socket
-    /// may still hold the end of an upload from a client that has disconnected.
+    /// The HTTP/2 connection is to be closed after its remaining input has been read. A write to the client has failed,
+    /// but the socket's receive buffer may still hold the end of a request body that the client sent before it
+    /// disconnected.
     AfterReading(CloseReason),
 }
 

@@ -284,8 +284,8 @@ struct RequestTracker {
 }
 
 impl RequestTracker {
-    /// Records how a request has ended, and closes the connection of a client that keeps cancelling requests before
-    /// their responses start.
+    /// Records how an HTTP/3 request has ended. Closes the connection if the client has cancelled too many requests
+    /// before their responses started (a rapid reset flood).
     fn record_end(&self, worker: &Worker, index: u32, has_responded: bool) {
         let (streams, now) = (&self.stream_guard.0, worker.clock.now());
         if has_responded || streams.is_old(index, now) {
@@ -378,8 +378,8 @@ fn send_goaway(control: &mut SendStream, stream_id: u64) {
     try_write(control, &frame);
 }
 
-/// Writes a few bytes to the control stream without waiting. They normally fit, because little else is sent there. They
-/// are dropped if the client grants no flow-control credit.
+/// Writes a few bytes to the HTTP/3 control stream without waiting. They normally fit into its flow-control window,
+/// because little else is sent on that stream. They are dropped if the client grants no flow-control credit.
 fn try_write(stream: &mut SendStream, bytes: &[u8]) {
     let _written = pin!(stream.write(bytes)).poll(&mut Context::from_waker(Waker::noop()));
 }

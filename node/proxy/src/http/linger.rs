@@ -161,7 +161,8 @@ fn start(worker: &Worker, timer: &Timer) -> Linger {
     Linger::started_before(worker.clock.now(), Duration::ZERO)
 }
 
-/// Ready once the lingering close of a client connection has waited long enough, or is aborted.
+/// Returns `Ready` when the proxy should stop reading and discarding client data before it closes the connection (a
+/// lingering close, as in nginx), because the wait has timed out or was aborted.
 fn poll_expired(
     linger: &mut Linger,
     io: &impl Downstream,

@@ -31,11 +31,13 @@ const RAPID_RESET_MILLIS: u64 = 500;
 pub(super) struct SharedStreamState {
     /// How many streams are open on the HTTP/2 or HTTP/3 client connection.
     open: Cell<usize>,
-    /// Number of HTTP/2 or HTTP/3 stream resets that are exempt from the rapid reset limit. It counts the requests,
-    /// since the client last sent data, that got a response or were cancelled too late to be part of an attack.
+    /// Number of additional HTTP/2 or HTTP/3 stream resets that the client may send without counting towards the limit
+    /// that stops rapid reset attacks. Since the client last sent data, one is added for each request that got a
+    /// response or was cancelled too late to be part of an attack.
     pub(super) reset_credits: Cell<u32>,
-    /// Two checkpoints for estimating the age of an HTTP/2 or HTTP/3 stream, the older one first. Each is a time in
-    /// milliseconds and the id of the stream that started then; all streams with lower ids are older.
+    /// Two checkpoints for estimating the age of the streams of an HTTP/2 or HTTP/3 connection, the older one first.
+    /// Each holds a time in milliseconds and the id of the stream that started at that time, so any stream with a lower
+    /// id is older than the checkpoint.
     checkpoints: Cell<[(u64, u32); 2]>,
     /// The timer for timeouts of the connection as a whole, as opposed to those of its streams.
     pub(super) timer: Timer,
@@ -63,8 +65,9 @@ impl SharedStreamState {
         self.open.get() == 0
     }
 
-    /// Records an HTTP/2 or HTTP/3 stream's id and start time as a checkpoint for estimating the age of streams, at
-    /// most once every [`RAPID_RESET_MILLIS`].
+    /// Records that the HTTP/2 or HTTP/3 stream `stream` started at `now`, at most once every [`RAPID_RESET_MILLIS`].
+    /// Stream ids only increase, so these samples give the approximate age of any stream, which rapid reset detection
+    /// needs.
     pub(super) fn record_start(&self, stream: u32, now: u64) {
         let [_, last] = self.checkpoints.get();
         if now >= last.0 + RAPID_RESET_MILLIS {

@@ -36,9 +36,9 @@ use crate::{
     tcp::socket::LazySocket, worker::Worker,
 };
 
-/// How long a connection is idle before it is parked (kept open without a task). Short, so that memory follows the
-/// number of active clients, but longer than the pauses of a client that sends one request per second: parking and
-/// unparking cost four system calls, an allocation and a task.
+/// How long a keep-alive connection is idle before it is parked (kept open without a task). It is short so that memory
+/// use depends on the number of active clients. It is longer than the pauses of a client that sends one request per
+/// second, because parking and unparking cost four system calls, an allocation and a task.
 pub(crate) const PARK_AFTER: Duration = Duration::from_secs(2);
 /// Number of open connections on the node above which new keep-alive connections are parked as soon as they are idle,
 /// instead of after [`PARK_AFTER`]. A parked connection stays open without a task.

@@ -11,9 +11,10 @@ use std::borrow::Cow;
 
 use flotilla_http::{byte_set::ByteSet, head::Head};
 
-/// Maximum number of ways in which upstream servers may interpret one request path. A path that exceeds this limit, or
-/// `INTERPRETATION_BYTES_MAX` for the total size of the resulting paths, counts as ambiguous. Each interpretation is
-/// matched against the routes, so without these limits a short request could cost as much as hundreds.
+/// Maximum number of interpretations of one request path, that is, of the different paths that upstream servers might
+/// normalize it to. A path that exceeds this limit, or `INTERPRETATION_BYTES_MAX` for their total size, counts as
+/// ambiguous. Each interpretation is matched against the routes, so without these limits one short request could use as
+/// much CPU time as hundreds of normal ones.
 const INTERPRETATIONS_MAX: usize = 64;
 const INTERPRETATION_BYTES_MAX: usize = 256 * 1024;
 
@@ -108,13 +109,14 @@ pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
         .then_some(path)
 }
 
-/// Whether a request path differs from its normalised form only in percent-encoding, so that upstream servers can
-/// interpret both in the same ways.
+/// Whether the request path as sent differs from its normalised form only in percent-encoding. If so, the two forms
+/// have the same set of possible interpretations by upstream servers.
 pub(crate) fn has_same_interpretations(sent: &str, normalized: &str) -> bool {
     sent == normalized || normalize_escapes(sent) == normalized
 }
 
-/// Like [`str::strip_prefix`], but a character equals its percent-encoded form, except that `%2F` does not equal `/`.
+/// Strips `prefix` from a URL path like [`str::strip_prefix`], but treats a character and its percent-encoded form as
+/// equal. The exception is `%2F`, which does not match `/`.
 pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let (mut rest, mut prefix) = (path.as_bytes(), prefix.as_bytes());
     while let Some((expected, expected_len)) = next_byte(prefix) {
@@ -127,17 +129,17 @@ pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     path.get(path.len() - rest.len()..)
 }
 
-/// Whether a configured path or pattern contains something, such as `%2f`, that normalisation or an upstream server's
-/// path decoding would change. Such a pattern is meant literally, so it is also compared with the path as the client
-/// sent it.
+/// Whether a route's configured path or pattern contains something, such as `%2f`, that normalisation or an upstream
+/// server's path decoding would change. Such a pattern might never match the normalised request path, so it is also
+/// compared with the path as the client sent it.
 pub(crate) fn contains_non_normal_spelling(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
 }
 
-/// Whether a route's path pattern contains a percent-encoded `~`, the only unreserved character that URL encoders still
-/// escape, as RFC 1738 required. An escape of any other unreserved character, such as `%2e`, matches only that escape
-/// and not a literal dot.
+/// Whether a route's path pattern contains `%7E`, a percent-encoded `~`. It needs special handling because `~` is the
+/// only unreserved character that URL encoders still escape, as RFC 1738 required. In a pattern, any other escaped
+/// unreserved character matches only the escape: `%2e` does not match a literal dot.
 pub(crate) fn contains_encoded_tilde(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| ["%7E", "%7e", "%7[Ee]", "%7[eE]"].iter().any(|tilde| part.contains(tilde)))

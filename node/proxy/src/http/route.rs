@@ -58,8 +58,8 @@ pub(crate) struct Router {
     accepts_connect: bool,
     /// Whether any of the app's routes has a match condition that may depend on the request path.
     depends_on_path: bool,
-    /// Whether requests are rate-limited separately for each route. If so, it matters which route a request matches,
-    /// even between routes that are otherwise equivalent.
+    /// Whether the app's rate limit counts requests separately for each route. If so, two routes with identical
+    /// settings are still not interchangeable, because they count against different token buckets.
     has_per_route_rate_limit: bool,
 }
 
@@ -92,8 +92,9 @@ pub(crate) struct RouteFilters {
     pub(crate) request: HeaderEdits,
     pub(crate) response: HeaderEdits,
     pub(crate) mirror: Option<Mirror>,
-    /// Whether the route has its own access control, limits or CORS policy. If so, it is never treated as equivalent to
-    /// another route that an ambiguous request path could match.
+    /// Whether the route has its own access control, limits or CORS policy. A request path that upstream servers could
+    /// interpret in several ways may match several routes; a route with such a policy is never treated as
+    /// interchangeable with the others.
     has_security_policy: bool,
 }
 

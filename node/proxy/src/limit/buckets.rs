@@ -13,8 +13,8 @@ pub(super) const WAYS: usize = 8;
 /// burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
-    /// The time in which a rate limit replenishes one request. Each request adds this much to the time that its bucket
-    /// needs to refill.
+    /// The time that a rate limit's token bucket takes to regain one token. Each allowed request adds this much to the
+    /// time until the bucket is full again.
     pub interval: u64,
     /// The burst allowance of a GCRA rate limit, expressed as a duration in nanoseconds: the burst size times the
     /// interval per request. A request is allowed only if the bucket would then need at most this long to refill.
@@ -63,8 +63,8 @@ pub(super) struct Table<T> {
     /// The sets of buckets in the rate limiter's set-associative hash table; their number is 0 or a power of two.
     sets: Vec<[Bucket<T>; WAYS]>,
     sets_max: usize,
-    /// When the last of the evicted rate limit buckets would have been fully replenished. Until then, a key that is not
-    /// in the table may have used tokens.
+    /// The time by which all token buckets that were evicted from this rate limit table would have refilled completely.
+    /// Until then, a key that is missing from the table cannot be assumed to have a full bucket.
     pub(super) evicted_until: u64,
 }
 

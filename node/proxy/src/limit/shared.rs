@@ -88,9 +88,9 @@ pub enum Extent {
     Full,
 }
 
-/// A proxy's usage report for fleet-wide limits that awaits the aggregating node's reply. If it is dropped without a
-/// reply, its request counts are reported again, and the next report must list all concurrency permits
-/// ([`Extent::Full`]).
+/// A proxy's usage report for fleet-wide limits that has been sent to the node that sums all usage, and has no reply
+/// yet. If it is dropped without a reply, its request counts are reported again, and the next report must list all
+/// concurrency permits that the proxy holds ([`Extent::Full`]) rather than only the changes.
 pub struct PendingReport {
     shared: Arc<SharedLimits>,
     rates: Vec<ReportedRate>,
@@ -170,8 +170,11 @@ impl SharedLimits {
         (report, PendingReport { shared: Arc::clone(self), rates })
     }
 
-    /// Stops using the escrow `id` (this proxy's reserved token of each bucket of a fleet-wide rate limit) for the
-    /// recalled keys. Returns its unreported uses for them, which no later report repeats; `None` if there are none.
+    /// Handles a recall: stops using the escrow `id` for the keys in `recall`. An escrow is one token per bucket of a
+    /// fleet-wide rate limit, reserved for this proxy's local use.
+    ///
+    /// Returns the tokens used for those keys that have not been reported yet, or `None` if there are none. Later usage
+    /// reports do not repeat them.
     pub fn recall(&self, id: u64, recall: &Recall) -> Option<RateReport> {
         self.escrows.get(id)?.recall(recall, self.nanos_at(Instant::now()))
     }
@@ -191,15 +194,17 @@ impl SharedLimits {
         self.wait.get().copied().unwrap_or_default()
     }
 
-    /// Updates the round-trip time to the aggregator. It falls at once and rises slowly, because large reports and busy
-    /// CPUs delay single replies.
+    /// Updates the estimated round-trip time to the aggregator, the node that coordinates fleet-wide limits. The
+    /// estimate falls at once and rises slowly, because large usage reports and busy CPUs delay single replies.
     fn record_round_trip(&self, sample: u64) {
         let before = self.round_trip.load(Relaxed);
         self.round_trip
             .store(sample.min(before.saturating_add(sample.saturating_sub(before) / 256)), Relaxed);
     }
 
-    /// Whether a request can wait for two round trips to the aggregator, which a recall from escrows takes.
+    /// Whether a rate-limited request may wait long enough for two round trips to the aggregator, the node that sums
+    /// the usage of all nodes. The second round trip is needed when the aggregator must first recall tokens that it has
+    /// reserved for other proxies.
     fn has_time_for_recalls(&self) -> bool {
         self.round_trip.load(Relaxed) <= nanos(self.wait()) / 5 * 2
     }

@@ -17,9 +17,9 @@ use tokio::{
 
 use crate::net::stream::Stream;
 
-/// Idle time before the first TCP keep-alive probe to a half-closed client. If the client has closed its socket, its
-/// kernel responds with a reset, but only after the minute for which it keeps the half-closed connection
-/// (`net.ipv4.tcp_fin_timeout`).
+/// Idle time before the first TCP keep-alive probe to a client that has half-closed its connection. The probes detect
+/// whether the client has closed its socket completely: its kernel then responds with a reset, but only once it has
+/// dropped the connection's state, after a minute (`net.ipv4.tcp_fin_timeout`).
 pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(30);
 
 /// Interval between TCP keep-alive probes.

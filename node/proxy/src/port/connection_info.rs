@@ -119,8 +119,8 @@ impl DownstreamInfo {
     }
 }
 
-/// Returns the hash key that assigns a connection to the old or the new config generation while traffic is split
-/// between them, for a connection of which only the peer address is known.
+/// Returns the hash key that assigns a connection to the old or the new version of an app's configuration while a
+/// rollout splits traffic between them. Used when only the connection's peer address is known.
 pub(crate) fn peer_split_key(worker: &Worker, address: SocketAddr) -> SplitKey {
     let is_balancer = worker.shared.admission.is_balancer(address.ip());
     let kind = if is_balancer { AddressKind::Balancer } else { AddressKind::Peer };

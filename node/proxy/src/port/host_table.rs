@@ -27,7 +27,7 @@ pub(crate) struct HostTable {
     exact: ShardedMap<Arc<PortBinding>>,
     /// The apps for wildcard host names like `*.example.com`, keyed by `example.com`.
     by_suffix: ShardedMap<Arc<PortBinding>>,
-    /// The apps for wildcard host names like `api.*`, keyed by `api`.
+    /// The apps that serve host names with a trailing wildcard, keyed by the part before it: `api` for `api.*`.
     by_prefix: ShardedMap<Arc<PortBinding>>,
     /// The apps that serve a path prefix of a host, such as `example.com/api`, keyed by the host name (`example.com`).
     by_path: ShardedMap<PathPrefixes>,

@@ -1,8 +1,10 @@
-//! The client of a TLS connection, and whether the client certificate policies of its apps still admit it.
+//! Checks that the client of an open TLS connection still satisfies the client certificate (mTLS) policies of the apps
+//! that it uses.
 //!
-//! A handshake satisfies the policy of one app at one point in time. The connection may outlive that policy, and on a
-//! shared port its requests may be for other apps. So each request is checked against the policy of its app, and each
-//! worker periodically closes the connections that an app no longer admits.
+//! The handshake verifies the client against the policy of one app at one point in time. The policy may change while
+//! the connection is open, and on a shared port the connection may carry requests for other apps. So each request is
+//! checked against the current policy of its app, and each worker periodically closes the connections that no longer
+//! pass.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -39,8 +41,8 @@ pub(crate) struct TlsClient {
     certificate_requested: bool,
     /// The id of the client certificate policy that allowed the last request on this connection.
     last_policy: Cell<u64>,
-    /// The apps that this TLS connection has been used for, each with the id of that app's client certificate policy
-    /// under which the connection was last allowed. The first app in the list handled the TLS handshake.
+    /// The apps that this TLS connection has been used for. Each is paired with the id of its client certificate policy
+    /// (mTLS settings) that last accepted the connection. The first app in the list handled the TLS handshake.
     apps: RefCell<Vec<(Arc<PortBinding>, u64)>>,
     abort_handle: RefCell<Option<AbortHandle>>,
     identity: OnceCell<Box<Identity>>,

@@ -1,8 +1,8 @@
 //! QUIC connection IDs that encode the worker and the process that own the connection.
 //!
 //! A client may migrate to another address during a connection (RFC 9000 §9). Its datagrams can then reach any worker,
-//! which finds their owner in the connection ID. Without the key an ID looks random, so two IDs of one client cannot be
-//! linked.
+//! which reads their owner from the connection ID. The owner is encrypted, so an ID looks random to an observer, who
+//! cannot link two IDs of one client.
 
 use std::sync::{
     Arc,
@@ -29,8 +29,9 @@ const SAMPLE_BYTES: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) worker: u16,
-    /// The process id encoded in a QUIC connection ID. It distinguishes this process from the old one, which may still
-    /// have connections on the port after a hot restart.
+    /// A one-byte id of the proxy process that owns a QUIC connection, encoded in the connection ID. After a hot
+    /// restart, it distinguishes the new process's connections from those that the old process still has on the same
+    /// port.
     pub(crate) process: u8,
 }
 
@@ -72,8 +73,9 @@ impl CidKey {
         (zero == 0).then(|| Owner { worker: u16::from_be_bytes([high, low]), process })
     }
 
-    /// Returns the process and worker that own a QUIC datagram, as encoded in the destination connection ID of its
-    /// first packet. `None` if this proxy did not issue the ID, so the datagram may start a new connection.
+    /// Returns the proxy process and worker thread that must handle a QUIC datagram; two processes run during a hot
+    /// restart. Both are encoded in the destination connection ID of the datagram's first packet. `None` if this proxy
+    /// did not issue the ID, so the datagram may start a new connection.
     pub(crate) fn owner(&self, datagram: &[u8]) -> Option<Owner> {
         /// The QUIC header form bit. It is set in long header packets, which carry both connection IDs with their
         /// lengths (RFC 8999 §5.1).
@@ -104,9 +106,9 @@ impl ConnectionIdGenerator for CidGenerator {
         ConnectionId::new(&self.key.encode(self.owner, nonce))
     }
 
-    /// Decides whether a QUIC packet with an unknown connection ID gets a stateless reset. The ID itself is not
-    /// checked, because an earlier proxy process may have issued it with another key. No reset is sent while a new
-    /// process is taking over in a hot restart.
+    /// Decides whether a QUIC packet with an unknown connection ID gets a stateless reset (`Ok`) or not (`Err`). The ID
+    /// itself is not checked, because an earlier proxy process may have issued it with another key. No reset is sent
+    /// once a hot restart has started a new process, because the connection may belong to that process.
     fn validate(&self, _: &ConnectionId) -> Result<(), InvalidCid> {
         if self.has_new_process.load(Relaxed) { Err(InvalidCid) } else { Ok(()) }
     }

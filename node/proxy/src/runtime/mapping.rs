@@ -23,7 +23,8 @@ pub(crate) struct Mapping {
     _slot: Slot,
 }
 
-/// Bytes that lie within a [`Mapping`], and may therefore be passed to `vmsplice(2)`.
+/// Bytes within an immutable memory [`Mapping`]. They are safe to pass to `vmsplice(2)`, because their pages are never
+/// overwritten while a socket still refers to them.
 #[derive(Clone, Copy)]
 pub(crate) struct MappedBytes<'a>(&'a [u8]);
 

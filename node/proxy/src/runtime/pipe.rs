@@ -65,8 +65,9 @@ impl PipePool {
         }
     }
 
-    /// Takes a pipe and fills it with references to the start of `bytes`; `None` if no pipe is available, or if the
-    /// kernel rejects `vmsplice(2)`, as some seccomp profiles make it do.
+    /// Takes a pipe from the pool, and uses `vmsplice(2)` to fill it with as much of the memory-mapped `bytes` as fits,
+    /// without copying. Returns `None` if no pipe is available or the kernel rejects the call, as it does under some
+    /// seccomp profiles.
     pub(crate) fn take_filled(&self, bytes: MappedBytes<'_>) -> Option<Pipe> {
         let mut pipe = self.take()?;
         if pipe.fill_from_mapping(bytes).is_ok_and(|n| n > 0) {

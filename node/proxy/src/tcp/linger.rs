@@ -25,8 +25,9 @@ pub(crate) fn undelivered(to: &TcpStream) -> u32 {
     if left == 0 || to.peer_addr().is_err() { 0 } else { left }
 }
 
-/// Bytes in a session's socket send queues, as sampled at its last idle timeout. A session that copies no bytes is not
-/// idle while a slow peer still reads what the kernel has queued for it.
+/// Number of bytes in the kernel send queues of a TCP session's sockets when its idle timeout last expired. It is used
+/// to detect a slow peer that is still reading queued data, in which case the session is not idle although the proxy
+/// copies no bytes.
 #[derive(Default)]
 pub(crate) struct SendQueues(u32);
 

@@ -285,8 +285,9 @@ impl<'a> Direction<'a> {
 /// Lets an HTTP/2 stream be the upstream side of a relayed byte stream. An incomplete HTTP/2 stream is reset when it is
 /// dropped (RFC 9113 §5.4.2).
 impl UpstreamIo for ClientStreamIo {
-    /// During a proxy shutdown, waits until the data written to the HTTP/2 stream is delivered. Otherwise returns
-    /// immediately: RST_STREAM follows the data in order, so data can be lost only when the process exits.
+    /// During a proxy shutdown, waits until the data written to the upstream HTTP/2 stream is delivered, because
+    /// exiting would lose it. At other times, returns immediately: dropping the stream loses no data, because its
+    /// RST_STREAM is sent after the data.
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
         if worker.is_stopping() {
             let delivered = poll_fn(|cx| self.poll_delivered(cx));

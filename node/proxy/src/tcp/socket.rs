@@ -35,8 +35,9 @@ struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
-    /// The tick of the worker's clock at which this socket first had to wait for I/O, if it has. Its registration with
-    /// the tokio reactor is deferred until the next tick, because most responses are ready before then.
+    /// The tick of the worker's clock at which this socket first had to wait for I/O; `None` if it has not had to. The
+    /// socket is registered with the tokio reactor only at the next tick, because most responses are ready before then,
+    /// which makes the registration unnecessary.
     first_polled_tick: Option<u64>,
 }
 

@@ -66,9 +66,10 @@ pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<
 }
 
 /// Returns the CRLs to pass to the client certificate verifier, or an error if they do not belong to the CA bundle.
-/// `parsed_crls` is sorted newest first. A CRL whose issuer is not in the bundle may be from an intermediate CA that
-/// clients send, or from a CA that is being added or removed. Such a CRL is kept if another CRL in the file is signed
-/// by a CA of the bundle.
+/// `parsed_crls` is sorted newest first.
+///
+/// A CRL whose issuer is not in the bundle is kept, provided that another CRL in the file is signed by a CA in the
+/// bundle. Its issuer may be an intermediate CA that clients send, or a CA that is being added or removed.
 fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Vec<ParsedCrl<'a>>, String> {
     let mut usable: Vec<ParsedCrl<'_>> = Vec::new();
     for crl in parsed_crls {
@@ -263,8 +264,8 @@ struct BundleVerifier {
     /// The client certificate verifier built from all CAs and CRLs. If two CAs have the same subject name, it may find
     /// the CRL of the wrong CA first and then reject a valid client.
     all: Verifier,
-    /// One client certificate verifier for each trusted CA that shares its name with another, as during a key rollover.
-    /// Each verifier omits the CRLs of the other CAs of that name.
+    /// Separate client certificate verifiers for trusted CAs that have the same subject name, as during a CA key
+    /// rollover. There is one for each such CA, and it omits the CRLs of the other CAs with that name.
     same_name_cas: Vec<Verifier>,
     self_signed: Vec<SelfSigned>,
 }

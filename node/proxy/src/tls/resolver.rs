@@ -174,9 +174,11 @@ impl Resolver {
 }
 
 impl StoreHosts {
-    /// Selects the stored certificates for the TLS server name `name`. Certificates from ACME or the internal CA are
-    /// looked up by the host name in the app's configuration. An app with a wildcard host therefore serves the wildcard
-    /// certificate, even if other apps have certificates for its subdomains.
+    /// Selects certificates from the certificate store for the TLS server name (SNI) `name`.
+    ///
+    /// Certificates from ACME or the internal CA are looked up by the app's configured host name that matches `name`.
+    /// An app configured for `*.example.com` therefore serves the wildcard certificate, even if another app has a
+    /// certificate for `a.example.com`.
     fn select(&self, name: &str, now: i64) -> Ranked {
         if self.request == Request::Any || self.set.contains(name) {
             return self.store.select(name, self.request, now);

@@ -54,7 +54,8 @@ pub(crate) struct TicketScope {
     pub(crate) keys: Arc<TicketKeyStore>,
 }
 
-/// Issues and decrypts the session tickets of one app under one client certificate policy.
+/// Issues and decrypts TLS session tickets for one app and one client certificate policy (client CAs, CRLs and
+/// authentication mode).
 pub(super) struct Ticketer {
     keys: Arc<TicketKeyStore>,
     context: [u8; 32],

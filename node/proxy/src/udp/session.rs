@@ -25,8 +25,9 @@ pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The local address that the client sent its datagrams to, if the UDP port listens on several addresses.
     pub(super) local: Option<LocalAddr>,
-    /// The upstream endpoint and config generation, as part of the key of a UDP session that covers only one request
-    /// datagram and its responses. `None` if the session forwards all datagrams of its client.
+    /// The upstream endpoint and config generation that the client's datagram was sent to. They are part of the
+    /// session's lookup key when each UDP session covers only one request datagram and its responses. `None` if one
+    /// session forwards all datagrams of the client.
     pub(super) route: Option<(usize, u64)>,
 }
 

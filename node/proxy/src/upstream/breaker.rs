@@ -1,5 +1,5 @@
 //! A circuit breaker: closed while an endpoint's error rate is low, open after it exceeds the threshold, and half-open
-//! to test for recovery. Pure.
+//! to test for recovery. Performs no I/O.
 //!
 //! Errors are counted in a sliding window of ten buckets, which advances one bucket at a time.
 
@@ -71,7 +71,8 @@ pub(super) enum Transition {
 }
 
 impl Circuit {
-    /// Returns the time by which the circuit breaker's state must next be updated.
+    /// Returns when the circuit breaker next needs a timer update: the end of its open period, or else the start of the
+    /// next time bucket in which it counts requests.
     pub(super) fn next_update_at(&self) -> Option<Instant> {
         match self.state {
             CircuitState::Open { until } => Some(until),

@@ -1,9 +1,9 @@
 //! Concurrency limits for the requests and sessions of an app and of each upstream address, with their wait queues.
 //!
-//! Everything is counted per node, across all workers and generations of the app. If a small limit were divided among
-//! the workers, admission would depend on which worker a client happens to reach. So there is one atomic counter per
-//! limit, updated once when a request starts and once when it ends. A fleet-wide limit is also capped by this node's
-//! lease. An app without such limits has none of this state.
+//! Usage is counted per node, across all worker threads and config generations of the app. If a small limit were
+//! divided among the workers, admission would depend on which worker a client happens to reach. So each limit has one
+//! atomic counter, updated when a request starts and when it ends. Under a fleet-wide limit, a node may also use no
+//! more than the permits currently allocated to it. An app without such limits has none of this state.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -26,8 +26,8 @@ use crate::{
     net::address::Address,
 };
 
-/// How long after a paused app resumes its wait queue keeps a larger capacity and a longer timeout, for the requests
-/// and sessions that were held during the pause.
+/// How long the wait queue of an app's concurrency limit keeps a larger capacity and a longer timeout after the app
+/// resumes from a pause. This makes room for the requests and sessions that were held during the pause.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The concurrency limit state of one app: its in-flight and pending requests and sessions, across all config
@@ -39,9 +39,9 @@ pub(crate) struct ConcurrencyLimits {
     pub(crate) requests: Arc<Semaphore>,
     /// Counts all of an app's queued requests and sessions, whichever concurrency limit they are waiting on.
     pending: Arc<Semaphore>,
-    /// The app's largest fleet-wide concurrency limit. The request queue may exceed its configured size (`max_pending`)
-    /// by this many entries, because those requests may be within the limit and only waiting for this node to be
-    /// granted permits.
+    /// The largest of the app's fleet-wide concurrency limits. The app's request queue may exceed its configured size
+    /// (`max_pending`) by this many entries, because a request within a fleet-wide limit is also queued while this node
+    /// obtains a permit for it from the coordinating node.
     fleet_limit_max: AtomicUsize,
     pools: Mutex<BTreeMap<String, Arc<PoolLimits>>>,
     backlog: Mutex<Option<Backlog>>,

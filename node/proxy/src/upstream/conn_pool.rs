@@ -65,8 +65,9 @@ impl LocalEndpoints {
     }
 }
 
-/// How long before their idle timeout preconnected connections are replaced, in milliseconds: two maintenance
-/// intervals, or a quarter of the timeout if that is shorter.
+/// Idle upstream connections that were opened in advance are replaced this many milliseconds before their idle timeout
+/// expires. The value is two of the worker's maintenance intervals; a quarter of the idle timeout is used instead if
+/// that is shorter.
 const RENEWAL_MILLIS: u64 = 1_000;
 /// How long preconnecting is suspended after a failed preconnect, in milliseconds. Requests still try the endpoint.
 const PRECONNECT_BACKOFF_MILLIS: u64 = 2_000;
@@ -124,7 +125,7 @@ impl EndpointSettings {
         }
     }
 
-    /// Returns the version of HTTP for connections that are opened in advance.
+    /// Returns the HTTP version for upstream connections that are opened before any request needs them (preconnecting).
     fn preconnect_protocol(&self) -> UpstreamProtocol {
         self.protocol(if self.is_grpc { UpstreamProtocol::Http2 } else { UpstreamProtocol::Auto })
     }
@@ -164,7 +165,7 @@ pub(crate) struct LocalEndpoint {
     /// Time until which this address is avoided, because another address of the same host won a Happy Eyeballs race
     /// against it.
     slow_until: Cell<u64>,
-    /// Number of connections that are being opened in advance.
+    /// Number of upstream connections that are being opened before any request needs them (preconnects).
     pending_preconnects: Cell<usize>,
     /// Time until which preconnecting is suspended, because the last preconnect failed.
     preconnect_backoff_until: Cell<u64>,
@@ -341,7 +342,7 @@ impl LocalEndpoint {
         self.preconnect_backoff_until.set(if is_open { 0 } else { now + PRECONNECT_BACKOFF_MILLIS });
     }
 
-    /// Returns the version of HTTP for connections that are opened in advance.
+    /// Returns the HTTP version for upstream connections that are opened before any request needs them (preconnecting).
     pub(crate) fn preconnect_protocol(&self) -> UpstreamProtocol {
         self.settings.preconnect_protocol()
     }

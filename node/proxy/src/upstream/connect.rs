@@ -294,8 +294,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Lifts the restriction to one endpoint that [`Attempts::restrict_to`] set, after the first pick, so that a failed
-    /// connect can be retried on another endpoint.
+    /// Lets the next load balancer pick choose any endpoint again, after [`Attempts::restrict_to`] has limited the
+    /// first pick to one endpoint. A failed connection attempt can then be retried on another endpoint.
     pub(crate) fn lift_restriction(&mut self) {
         self.tried.clear();
     }
@@ -401,12 +401,14 @@ impl<'a> Attempts<'a> {
         self.pick_bypassing_queue(services).ok()
     }
 
-    /// Sets the deadline for connecting to an upstream endpoint that was picked only after the request had to wait.
+    /// Sets the deadline for connecting to an upstream endpoint. Used when the request had to wait before an endpoint
+    /// could be picked for it.
     pub(crate) fn set_deadline(&mut self, deadline: u64) {
         self.deadline = deadline;
     }
 
-    /// Returns the token that is cancelled when the picked endpoint becomes unhealthy; `None` if sessions stay open then.
+    /// Returns the cancellation token that closes a session when its upstream endpoint, `picked`, becomes unhealthy;
+    /// `None` if sessions are configured to stay open in that case.
     pub(crate) fn session_token(&self, picked: &PickedEndpoint) -> Option<&Arc<CancellationToken>> {
         self.view.set.endpoints[picked.index as usize].down_token.as_ref()
     }
@@ -607,8 +609,8 @@ impl<'a> Attempts<'a> {
         self.pick_bypassing_queue(services).ok()
     }
 
-    /// Returns the deadline of the next connection attempt. An unresponsive endpoint must leave time for the others, so
-    /// the attempt gets half of the remaining time while untried endpoints remain.
+    /// Returns the deadline of the next upstream connection attempt. While untried endpoints remain, the attempt gets
+    /// only half of the remaining time, so that one unresponsive endpoint cannot use up the whole timeout.
     fn attempt_deadline(&self, now: u64, concurrent: usize) -> u64 {
         let all = self.view.set.available.len() + self.view.set.reserve.len();
         let others = all.saturating_sub(self.tried.len() + concurrent);

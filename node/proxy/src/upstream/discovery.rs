@@ -12,8 +12,9 @@ use super::{
 
 /// Name of the service discovery source that resolves targets such as `docker:app=web`.
 const DOCKER: &str = "docker";
-/// Prefixes of the upstream targets that are looked up in Kubernetes or Consul. Each prefix, including its colon, is
-/// also the name of the discovery source, so that `custom:consul:QUERY` still refers to a custom source named `consul`.
+/// Prefixes of the upstream targets that are looked up in Kubernetes or Consul. The built-in discovery sources are
+/// registered under these strings, including the colon. Their names therefore do not collide with a custom source named
+/// `consul`, which is used as `custom:consul:QUERY`.
 const REGISTRY_PREFIXES: [&str; 2] = ["k8s:", "consul:"];
 /// Prefix of targets that use a custom service discovery source: `custom:NAME:QUERY`.
 const CUSTOM_PREFIX: &str = "custom:";

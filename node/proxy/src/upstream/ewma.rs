@@ -5,8 +5,9 @@
 /// Decay time of the peak EWMA of response times, in milliseconds: a latency peak has lost 63 % of its weight after
 /// this time, unless there is a new one (Finagle's default).
 const DECAY_MILLIS: f64 = 10_000.0;
-/// Minimum response time recorded for a failure, in microseconds. A failure also counts as at least twice the expected
-/// time, so that it is penalized even where every response is slow.
+/// Minimum response time, in microseconds, that a failed request adds to an endpoint's moving average for load
+/// balancing. A failure also counts as at least twice the endpoint's expected response time, so that it is penalized
+/// even where every response is slow.
 const FAILURE_MICROS: f64 = 1e6;
 /// Upper bound, in microseconds, on the response time that is recorded for a failed request. A failure is recorded as
 /// twice the endpoint's expected response time, so without this bound the endpoint could need minutes to receive

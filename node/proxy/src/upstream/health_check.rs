@@ -47,7 +47,8 @@ pub(super) struct Probe {
     pub(super) host: Arc<str>,
     /// Timeout of the whole health check, including the connect, the request and the response.
     pub(super) timeout: Duration,
-    /// PROXY header that the endpoint expects at the beginning of every connection.
+    /// The version of the PROXY protocol header that a health check sends at the start of each connection to the
+    /// endpoint; `None` if the endpoint expects none.
     pub(super) send_proxy: Option<ProxyVersion>,
     pub(super) transport: Option<Arc<UpstreamTransport>>,
 }

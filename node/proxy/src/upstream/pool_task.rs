@@ -164,8 +164,8 @@ struct EndpointState {
     /// Set when service discovery removes the endpoint, so that its UDP sessions end; `None` for static addresses and
     /// addresses from DNS.
     is_removed: Option<Arc<AtomicBool>>,
-    /// When service discovery added the endpoint, as long as its server may still be starting and is therefore checked
-    /// more often; `None` once it has passed a health check.
+    /// When service discovery added the endpoint. While this is set, its server may still be starting, so it is
+    /// health-checked more often. `None` once it has passed a health check.
     starting_since: Option<Instant>,
     ejection: Ejection,
     circuit: Circuit,
@@ -321,9 +321,9 @@ impl PoolTask {
         self.remove_replaced();
     }
 
-    /// Removes the endpoints that service discovery has replaced (those with [`REPLACED_PRIORITY`]) once another
-    /// endpoint of the same target is usable, or all its other endpoints have been health-checked. Returns whether any
-    /// were removed.
+    /// Removes the old endpoints that service discovery no longer lists, but that were kept as a last resort (with
+    /// [`REPLACED_PRIORITY`]). They are removed once another endpoint of the same target is usable, or all its other
+    /// endpoints have been health-checked. Returns whether any were removed.
     fn remove_replaced(&mut self) -> bool {
         let is_replaced = |address: &TargetAddress| address.priority == REPLACED_PRIORITY;
         let mut has_changed = false;
@@ -759,8 +759,9 @@ impl PoolTask {
             .unwrap_or(0)
     }
 
-    /// Returns the target's dual-stack hosts that use their preferred IP address family, either because that family has
-    /// an available endpoint or because neither family has one.
+    /// Returns the upstream target's hosts that have both IPv4 and IPv6 addresses and should be reached over their
+    /// preferred address family. That is the case if the preferred family has an available endpoint, or if neither
+    /// family has one.
     fn hosts_on_preferred_family(&self, target: &Target) -> HashSet<u16> {
         if target.addresses.iter().all(|target_address| target_address.family != FamilyPreference::Fallback) {
             return HashSet::new();
@@ -1001,9 +1002,10 @@ async fn next_name_update(
     (name, target)
 }
 
-/// Builds the transport for health checks. They use HTTP/1.1, or HTTP/2 for gRPC servers, over TLS if the pool uses it.
-/// A connect-only check offers no ALPN protocol, as the server might not support it. Errors in the TLS files were
-/// already reported when the generation was prepared.
+/// Builds the connection settings (HTTP version and TLS) for a pool's health checks. Checks use HTTP/1.1, or HTTP/2 for
+/// gRPC, over TLS if the pool uses it. A check that only connects offers no ALPN protocol, because the server might not
+/// support it. Invalid TLS files are not reported here, because that already happened when the config generation was
+/// loaded.
 pub(super) fn health_check_transport(config: &PoolConfig) -> Option<Arc<UpstreamTransport>> {
     let (protocol, is_http) = match config.check.kind {
         CheckKind::Grpc { .. } => (UpstreamProtocol::Http2, true),

@@ -72,8 +72,8 @@ pub(super) enum QueryKind {
     Host,
     /// A service name, whose SRV records point to host names.
     Srv,
-    /// The name to resolve is the whole address of an upstream target. It is resolved not by DNS but by a service
-    /// discovery source that the embedding program has registered.
+    /// The upstream target is resolved by a service discovery source that the embedding program has registered, instead
+    /// of by DNS. The query's name is the target's whole address.
     Source,
 }
 
@@ -140,9 +140,11 @@ impl NameState {
     }
 }
 
-/// Selects which addresses of a DNS answer to use. The resolve mode `First` uses a single host, with one address of
-/// each IP family if it has both, so that one is a fallback for the other. DNS servers rotate their answers, so the
-/// current addresses are kept for as long as they are part of the answer.
+/// Selects which addresses of a DNS answer to use.
+///
+/// In the resolve mode `First`, only one host is used, with one IPv4 and one IPv6 address if it has both, so that each
+/// is a fallback for the other. DNS servers rotate their answers, so the addresses in use are kept for as long as the
+/// answer includes them.
 pub(super) fn select_addresses(
     mode: ResolveMode,
     answer: &[ResolvedAddress],

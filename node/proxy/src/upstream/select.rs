@@ -21,8 +21,8 @@ pub(super) struct Candidate {
     pub(super) slow_start_tenths: u32,
 }
 
-/// The value that stands for an endpoint's full load balancing weight, counted in tenths. An endpoint in slow start
-/// gets fewer tenths of its configured weight.
+/// The multiplier for an endpoint at its full load balancing weight. Configured weights are scaled in tenths, so that
+/// an endpoint in slow start can get a fraction of its weight through a smaller multiplier.
 pub(super) const FULL_WEIGHT_TENTHS: u32 = 10;
 
 /// The endpoints of a pool that the load balancer may choose from.
@@ -37,8 +37,8 @@ pub(super) struct Selection {
     pub(super) is_panic: bool,
 }
 
-/// Overprovisioning factor in percent, as in Envoy: the local zone keeps all of its traffic until more than about 29 %
-/// of its weight is unavailable.
+/// Overprovisioning factor for zone-aware load balancing, in percent, as in Envoy. The proxy sends all traffic to the
+/// endpoints in its own zone until more than about 29 % of their total weight is unavailable.
 const OVERPROVISIONING_PERCENT: u64 = 140;
 /// The total to which endpoint weights are scaled when traffic is split between the proxy's own zone and the other
 /// zones.

@@ -271,7 +271,7 @@ async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_cha
     assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
 }
 
-/// A key pair: the private key signs tokens, and the public key goes into the JWKS.
+/// A test key pair: the private key signs JWTs, and the public key is published in the JWKS.
 struct JwtSigner {
     algorithm: Algorithm,
     private: EncodingKey,

@@ -561,7 +561,8 @@ impl Cached {
         assert!(tokio::join!(self.get(path, MANUAL), respond).0 == body.trim());
     }
 
-    /// Requests a stored response with a small receive buffer, and reads only its head.
+    /// Requests a cached response over a socket with a small receive buffer, and reads only the response head, to
+    /// simulate a slow client.
     async fn begin_slow_hit(&self, path: &str) -> TcpStream {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(32 << 10).unwrap();

@@ -1,8 +1,9 @@
-//! Decides whether `check = { path = "/" }` in an app spec means an HTTP health check. The default path is also `/`, so
-//! only the source text shows that the path was set.
+//! Decides whether `check = { path = "/" }` in an app spec selects an HTTP health check. `/` is also the default path,
+//! so only the spec's source text shows whether the user set it.
 //!
-//! On a pool, the setting selects an HTTP check, as any other path does. On the app, the check stays a TCP check, as in
-//! versions 0.1 and 0.2, which rejected all other paths without `type = "http"`.
+//! In the `check` of an upstream pool, an explicit `/` selects an HTTP check, like any other path. In the app's
+//! top-level `check`, it leaves the check a TCP check. This keeps the behavior of versions 0.1 and 0.2, where `/` was
+//! the only path accepted without `type = "http"`.
 
 use crate::{AppSpec, Check, CheckKind, document::Node};
 

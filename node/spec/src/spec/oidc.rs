@@ -41,7 +41,8 @@ pub struct Oidc {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OidcHeaderPart {
     Text(String),
-    /// The placeholder `{claim.NAME}`, with the claim's name.
+    /// The placeholder `{claim.NAME}` in a header value, which expands to a claim about the user who has logged in with
+    /// OIDC. Holds the claim's name.
     Claim(String),
     AccessToken,
     IdToken,
@@ -67,12 +68,14 @@ impl Default for Oidc {
 }
 
 impl Oidc {
-    /// Returns the table that has this login's client settings: the app's table if this one names no issuer.
+    /// Returns the `oidc` table that holds the OpenID Connect client settings to use: this table if it sets an issuer,
+    /// and otherwise the app-level table, if there is one.
     pub fn client<'a>(&'a self, app: &'a AppSpec) -> &'a Oidc {
         app.access.oidc.as_ref().filter(|_| self.issuer.is_empty()).unwrap_or(self)
     }
 
-    /// Returns the login's client settings alone, without `require` and `headers`.
+    /// Returns a copy of these OpenID Connect settings with only the client configuration: the required claims
+    /// (`require`) and the upstream request headers (`headers`) are cleared.
     pub(crate) fn without_rules(&self) -> Oidc {
         Oidc { require: BTreeMap::new(), headers: BTreeMap::new(), ..self.clone() }
     }

@@ -206,9 +206,11 @@ impl Target {
 }
 
 impl Balance {
-    /// Sentinel value meaning that the app spec sets no panic threshold for load balancing. It must differ from an
-    /// explicit 0: the default used to be 30, so specs stored back then include an explicit 0 in their canonical form
-    /// and digest.
+    /// Sentinel value meaning that the app spec sets no panic threshold for load balancing, which turns panic mode off
+    /// like an explicit 0.
+    ///
+    /// 0 cannot be the default, because a spec's canonical form omits default values. Specs that were stored when the
+    /// default was 30 may contain an explicit 0, and omitting it would change their digest.
     pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
 
     /// Returns the load balancer's panic threshold in percent: 0 (off) unless the app spec sets it.

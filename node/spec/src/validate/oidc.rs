@@ -12,7 +12,8 @@ use crate::{
 
 /// The longest session lifetime of an OpenID Connect login. Each logout is remembered on all nodes for this long.
 const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3_600);
-/// The parameters of an authorization request that the proxy sets itself, or that would change the flow.
+/// The query parameters of an OpenID Connect authorization request that an app spec may not set, because the proxy sets
+/// them itself or because they would change the login flow.
 const RESERVED_PARAMS: [&str; 9] = [
     "client_id",
     "code_challenge",

@@ -54,7 +54,8 @@ pub(crate) struct AdminStream {
     stream: TryMaybeDone<BoxFuture<'static, io::Result<Stream>>>,
 }
 
-/// Looks up a certificate of the cluster on each handshake, so that an import or a renewal takes effect immediately.
+/// Resolves the admin listener's TLS certificate by name among the cluster's certificates. The lookup runs on each
+/// handshake, so that an import or a renewal takes effect immediately.
 struct FleetCertificate {
     shared: NodeContext,
     name: String,

@@ -39,8 +39,8 @@ pub(crate) struct Access {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Credential {
-    /// The API call is authenticated by its connection to the cluster port. The peer is either the user or a node that
-    /// forwards the call.
+    /// The API call is authenticated by the connection on which it arrived at the node's cluster port. The peer of that
+    /// connection is either the user, or another node that forwards the user's call.
     Connection(ConnectionInfo, Caller),
     /// The id of the bearer token with which an API call was authorized.
     Token(String),

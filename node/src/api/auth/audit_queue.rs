@@ -13,8 +13,8 @@ use tracing::{debug, warn};
 use super::audit::send_to_leader;
 use crate::raft::replica::Replica;
 
-/// Maximum number of audit log records that are queued for the leader. Further changes are recorded only in the node's
-/// own log.
+/// Maximum number of audit log records that a node queues for sending to the leader. While the queue is full, further
+/// audited changes are recorded only in the node's local log.
 const RECORDS_MAX: usize = 1_024;
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -112,7 +112,8 @@ fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<
 }
 
 impl AuthzLayer {
-    /// Whether the caller on this connection may do more than join the cluster or request a certificate.
+    /// Whether the peer of this API connection is trusted for regular API calls. An untrusted peer may only join the
+    /// cluster or request a certificate.
     pub(crate) fn is_trusted(&self, connection: &ConnectionInfo) -> bool {
         match self.authenticate_peer(connection) {
             Caller::Anyone
@@ -224,8 +225,9 @@ impl AuthzLayer {
     }
 }
 
-/// Rejects API calls that arrive through the proxy's data plane if they would be authorized without credentials, merely
-/// by reaching the API port or by coming from this machine's address.
+/// Rejects an API call that an app on this machine has proxied, if the call would be authorized without credentials:
+/// just because it reached the API port, or because it comes from this machine's address. Otherwise any client of that
+/// app would get this access.
 fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Status>> {
     match (peer, method) {
         (Caller::Anyone, Some(_)) | (_, Some(Method::ClusterAdmit)) => Err(Box::new(status(

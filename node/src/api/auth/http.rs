@@ -1,8 +1,8 @@
 //! Authenticates callers of the HTTP API.
 //!
 //! A caller presents a user's bearer token or an OpenID Connect session, or connects from the node's machine, where the
-//! kernel reports its uid. An insecure cluster has no users, so remote callers cannot authenticate; unlike port 7400,
-//! this port does not give them full access.
+//! kernel reports its uid. A cluster without mTLS has no users, so remote callers cannot authenticate. They get full
+//! access on such a cluster's gRPC port (7400), but not through the HTTP API.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -38,8 +38,8 @@ pub(crate) struct HttpAuthRequest<'a> {
     pub(crate) token: Option<&'a str>,
     /// The OpenID Connect session in the request's cookies, if it has one that has passed the CSRF check.
     pub(crate) session: Option<&'a Arc<OidcSession>>,
-    /// Whether the API request was not forwarded by a proxy and cannot be a cross-site request, so that it can be
-    /// attributed to the local user who owns the client socket.
+    /// Whether the API request came directly from a client: no proxy forwarded it, and it cannot be a browser's
+    /// cross-site request. Only such a request may be authenticated as the local OS user who owns the client's socket.
     pub(crate) is_direct: bool,
 }
 

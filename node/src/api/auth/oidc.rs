@@ -32,7 +32,8 @@ use crate::{
 
 /// The URL path below which the dashboard's login, callback and logout endpoints are served.
 pub(crate) const PATH: &str = "/oauth2";
-/// The realm of the dashboard's sessions. App names cannot contain a colon, so no app's session is valid here.
+/// The realm of the dashboard's OpenID Connect sessions; a session is valid only in the realm that created it. This
+/// realm contains a colon, which app names cannot, so no app's session is valid for the dashboard.
 const REALM: &str = "flotilla:dashboard";
 /// Maximum size of a response from the OpenID provider, in bytes. A hundred signing keys take about 100 KiB.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -61,11 +62,13 @@ pub(crate) struct OidcSession {
     pub(crate) caller: Caller,
     user: User,
     login: Arc<OidcLogin>,
-    /// The client secret at the time when the session's cookie was read. Changing the secret ends the session.
+    /// The dashboard's OAuth client secret at the time when this login session's cookie was read. The session ends if
+    /// the secret changes.
     client_secret: Option<String>,
 }
 
-/// Reads the dashboard's OAuth client secret. One that the cluster stores follows later changes; a file is read once.
+/// Reads the dashboard's OAuth client secret. If it is stored as a cluster secret, later updates take effect; if it is
+/// in a file, the file is read only once.
 struct ClientSecret {
     source: ClientSecretSource,
     from_file: OnceLock<String>,
@@ -111,7 +114,8 @@ impl OidcLogin {
         Arc::new(Self { config, party: RelyingParty::start(settings, environment), secret, shared })
     }
 
-    /// Returns the OpenID Connect client, if this node is able to encrypt and decrypt its sessions.
+    /// Returns the OpenID Connect client (relying party) for the dashboard's single sign-on. Fails if the cluster does
+    /// not use mTLS, or if this node does not have the secrets needed to encrypt and decrypt session cookies.
     pub(crate) fn relying_party(&self) -> Result<&Arc<RelyingParty>, LoginUnavailable> {
         // Anyone who reaches an insecure cluster can read the id from which its cookie key is derived.
         if !self.shared.is_secured() {
@@ -148,8 +152,8 @@ impl OidcSession {
             && !matches!(&self.caller, Caller::User { team: Some(team), .. } if !has_team(fleet, team))
     }
 
-    /// Returns the time until the session's tokens and claims are due to be refreshed; `None` if they cannot be
-    /// refreshed, or if their refresh has just failed.
+    /// Returns the time until the OpenID Connect tokens and claims of a dashboard session are due to be refreshed;
+    /// `None` if they cannot be refreshed, or if their refresh has just failed.
     pub(crate) fn time_until_refresh(&self) -> Option<Duration> {
         Duration::from_secs(self.user.refresh_at()?).checked_sub(Duration::from_millis(clock::now().0))
     }

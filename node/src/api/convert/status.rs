@@ -76,8 +76,9 @@ pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
     nodes
 }
 
-/// Returns the applied Raft log index to show in a node's status. Log entries after the last change to the cluster
-/// state are internal to Raft, so a node that has applied that change is shown as up to date.
+/// Returns the applied Raft log index to show in a node's status. If the node has applied the last entry that changed
+/// the cluster state, this is at least the commit index, so that the node is shown as up to date: the later entries are
+/// internal to Raft.
 pub(super) fn effective_applied_index(reported: u64, changed: u64, commit: u64) -> u64 {
     if reported >= changed { commit.max(reported) } else { reported }
 }

@@ -1,4 +1,5 @@
-//! Checks the resource limits of a node's host. [`HostInfo::read`] reads them, and [`check_host`] is pure.
+//! Checks the resource limits of a node's host. [`HostInfo::read`] reads them, and [`check_host`] evaluates them
+//! without I/O.
 
 use std::{fs, ops::Range, path::Path};
 

@@ -33,8 +33,8 @@ const REORDER_WINDOW: Duration = Duration::from_millis(300);
 /// How long a node may take to respond and send its past log records. After that, the merged log stream continues
 /// without waiting for it.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to keep reading after the past log records have been sent, if the request does not follow the log: a worker
-/// may buffer newer records for up to one timer tick.
+/// For a log request without `follow`: how long the node keeps reading access log records after it has sent the stored
+/// ones. This includes the newest records, which a worker thread may buffer for up to one timer tick.
 const FLUSH_GRACE: Duration = Duration::from_millis(250);
 /// Maximum number of log records that are buffered while the log streams of several nodes are merged. The oldest are
 /// dropped first.
@@ -249,8 +249,9 @@ pub(super) fn merged(
     Ok(futures_util::stream::unfold(merging, MergedLogStream::next))
 }
 
-/// Narrows a log request's `since_ms` to the time after the last record that the caller received (`after_us`). The
-/// result is a relative age, which each node applies to its own clock. Performs no I/O.
+/// Returns a copy of a log request that selects only records after the last one that the caller has received, whose
+/// timestamp is `after_us`. The timestamp is converted to a maximum age (`since_ms`), which each node applies to its
+/// own clock. Performs no I/O.
 fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     let age_ms = now_us.saturating_sub(request.after_us).div_ceil(1000);
     let since_ms = match (request.after_us, request.since_ms) {
@@ -308,8 +309,8 @@ struct MergedLogStream {
     after_us: u64,
     /// The tasks that read log records from the nodes. They are aborted when the merged stream is dropped.
     _tasks: JoinSet<()>,
-    /// Number of nodes that have not sent all their existing access log records yet; `usize::MAX` if the client has not
-    /// requested a live stream of new records.
+    /// Number of nodes that have yet to send all their past access log records for a merged log stream. It is
+    /// `usize::MAX` if the client requested only past records, without following the log.
     pending_sources: usize,
     /// When the merged access log stream stops waiting for nodes that have not sent all their past records.
     deadline: Instant,

@@ -1,4 +1,5 @@
-//! The `PeerOidc` gRPC service, through which members lease the token refreshes of OpenID Connect sessions.
+//! The `PeerOidc` gRPC service, through which a cluster member obtains a lease before it refreshes the tokens of an
+//! OpenID Connect session, so that only one member does so.
 
 use flotilla_api::v1::{self, peer_oidc_server::PeerOidc};
 use tonic::{Request, Response, Status};

@@ -110,9 +110,10 @@ async fn propose(
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Checks which apps and certificates would exceed their team's permissions, or conflict with others, after a change to
-/// `team`. Violations are returned as warnings. If `hint` is given, a violation by `team` itself is an error instead,
-/// with `hint` as its help text.
+/// Checks which apps and certificates would exceed their team's permissions, or conflict with others, if `change` were
+/// applied to `team`. Returns these violations as warnings.
+///
+/// If `hint` is set, a violation by `team` itself is returned as an error instead, with `hint` as its help text.
 async fn check_consequences(
     caller: &CallerContext,
     team: &str,

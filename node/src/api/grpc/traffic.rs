@@ -23,7 +23,8 @@ use crate::{
 
 /// How long a peer may take to send its traffic history. After that, the reply is sent without that peer's traffic.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much later a traffic sampling interval may end on another node because of clock skew.
+/// Allowance for clock skew between nodes: how much later than on this node the same traffic sampling interval may end
+/// on another node.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_millis(500);
 
 struct TrafficWatch {

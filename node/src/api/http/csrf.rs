@@ -23,8 +23,8 @@ pub(super) enum RequestSource<'a> {
     /// The HTTP API request is neither forwarded by a proxy nor cross-site, so the peer of the connection can be taken
     /// as the caller.
     Direct,
-    /// The HTTP API request was forwarded by a proxy, or may be a cross-site forgery through DNS rebinding, so it must
-    /// not be authenticated as the connection's peer.
+    /// The HTTP API request was forwarded by a proxy, or may be a cross-site request that uses DNS rebinding. The owner
+    /// of the client's socket may therefore not be the real caller, and must not be used for authentication.
     Indirect,
     /// The HTTP request is cross-origin: a page on another website triggered it.
     CrossOrigin,

@@ -39,7 +39,8 @@ impl Problem {
         )
     }
 
-    /// Returns the error for a request with a session cookie that no page at the dashboard's `origin` has sent.
+    /// Returns the API error for a cross-origin request: one that carries the dashboard's session cookie, but does not
+    /// come from a page at the dashboard's `origin`.
     pub(super) fn not_from_dashboard(origin: &str) -> Self {
         Self { help: format!("open the dashboard at {origin}, or use a token"), ..Self::cross_origin() }
     }

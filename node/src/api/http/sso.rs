@@ -24,9 +24,9 @@ use crate::{
     host::clock,
 };
 
-/// Maximum size of the body of a back-channel logout request, in bytes.
+/// Maximum body size of an OpenID Connect back-channel logout request to the dashboard, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// How long the provider may take to send the body of a back-channel logout request.
+/// Timeout for receiving the body of a back-channel logout request from the OpenID provider.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn router() -> Router<HttpApi> {

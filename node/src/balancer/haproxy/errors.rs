@@ -91,8 +91,8 @@ impl CommandError {
     }
 }
 
-/// Whether no error in `failures` explains why an HAProxy runtime API command had no effect, that is, none concerns the
-/// command's backend. Called for commands that are still needed after a sync.
+/// Whether an HAProxy runtime API command had no effect for an unknown reason, that is, no error in `failures` concerns
+/// the command's backend. Called for commands that are still needed after HAProxy's backends were updated.
 pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
     failures.iter().all(|failure| failure.backend() != backend(command))
 }

@@ -133,9 +133,11 @@ impl Backend<'_> {
         }
     }
 
-    /// Finds the HAProxy server that has an endpoint's address or its node's name, and removes it from `free`, the list
-    /// of unmatched servers. A server that was added with a different PROXY protocol setting does not match, and is
-    /// deleted after its replacement has been added.
+    /// Finds the HAProxy backend server that corresponds to an endpoint, by address or by node name, and removes it
+    /// from `free`, the list of servers not yet matched.
+    ///
+    /// A server that was added with a different PROXY protocol setting does not match. It is deleted after its
+    /// replacement has been added.
     fn take_server<'a>(&self, free: &mut Vec<&'a Server>, endpoint: &Endpoint) -> Option<&'a Server> {
         let [name, other] = [self.sends_proxy_header, !self.sends_proxy_header]
             .map(|sends| self.dynamic_server_name(endpoint, sends));
@@ -147,8 +149,8 @@ impl Backend<'_> {
         Some(free.remove(at))
     }
 
-    /// Returns the name for a server that is added to HAProxy at run time. Its options cannot be changed later, so the
-    /// name records whether it sends a PROXY header.
+    /// Returns the name for a backend server that is added to HAProxy at run time. HAProxy cannot change a server's
+    /// options afterwards, so the name has a `.proxy` suffix if the server was added with the PROXY protocol enabled.
     fn dynamic_server_name(&self, endpoint: &Endpoint, sends_header: bool) -> String {
         let suffix = if sends_header { ".proxy" } else { "" };
         format!("{}-{}{suffix}", self.settings.prefix, endpoint.node_name)

@@ -1,6 +1,7 @@
-//! Derives events from two successive reports of a node: a probe of a serving generation fails or recovers, a target
-//! goes down or recovers (by health checks or by ejection after consecutive failures), or configuration drift was
-//! repaired. Pure except for its rate-limiting state.
+//! Derives cluster events by comparing two successive status reports of a node. Events are created when a readiness or
+//! liveness probe of a serving config generation fails or recovers, when an upstream target goes down or recovers (by
+//! health checks or by ejection after consecutive failures), and when configuration drift was repaired. Performs no
+//! I/O; the only state is for rate limiting the events.
 //!
 //! A rollout records its own events; this module covers the time after it has finished.
 

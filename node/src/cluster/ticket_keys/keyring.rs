@@ -26,14 +26,14 @@ const RETIREMENT_AGE: Duration = Duration::from_secs(6 * 3600);
 const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// How long before a TLS session ticket key stops encrypting new tickets its successor is generated.
 const SUCCESSOR_LEAD: Duration = Duration::from_secs(600);
-/// A TLS session ticket key that expires within this time is not sent to peers, so that it cannot return to a peer that
-/// has just deleted it.
+/// A TLS session ticket key that expires within this time is not sent to peers. Otherwise a peer that has just deleted
+/// the key as expired could receive it again.
 const SEND_MARGIN: Duration = Duration::from_secs(60);
 /// How long the cluster member with the lowest id waits for a TLS session ticket key from its peers before it generates
 /// one.
 const GENERATION_DELAY: Duration = Duration::from_secs(1);
-/// Staggers the generation of TLS session ticket keys, so that usually only one cluster member generates a key. Each
-/// member waits this long for every member with a lower id.
+/// The delay per cluster member with a lower id that a member waits before it generates a new TLS session ticket key.
+/// Staggering the members in this way means that usually only one of them generates the key.
 const GENERATION_STAGGER: Duration = Duration::from_millis(500);
 /// Interval between exchanges of TLS session ticket keys with a peer. A change of the keys triggers an earlier
 /// exchange.
@@ -87,7 +87,7 @@ pub(super) enum Sharing {
     /// The node shares its TLS session ticket keys with no other node.
     Alone,
     /// The node shares its TLS session ticket keys with the other cluster members. `rank` is the number of members with
-    /// a lower id, by which the nodes stagger key generation.
+    /// a lower node id. It staggers the times at which the nodes generate a new key.
     WithPeers { rank: u32 },
 }
 

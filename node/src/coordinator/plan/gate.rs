@@ -122,8 +122,8 @@ fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     })
 }
 
-/// Returns the number of connections rejected while a rollout was monitoring the new config generation, minus twice the
-/// number expected from the earlier rejection rate; never below 0.
+/// Returns how many more connections than usual were rejected while a rollout was observing the new config generation:
+/// the actual count minus twice the count that the app's earlier rejection rate predicts, but at least 0.
 fn excess_rejections(window: &BakeWindow) -> u64 {
     window.new.rejected.saturating_sub(Baseline::expected_count(window.baseline.rejected, window.age) * 2)
 }

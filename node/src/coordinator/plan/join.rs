@@ -30,8 +30,8 @@ impl Join {
         matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
     }
 
-    /// Whether this plan, which adds a node to an app's unfinished rollout, deploys the given config generation to the
-    /// given node.
+    /// Whether this plan deploys config generation `generation` to `node`. The plan adds one node to an app whose
+    /// rollout is still in progress.
     pub(super) fn assigns(&self, node: NodeId, generation: GenerationId) -> bool {
         self.next.is_ok() && (self.node, self.generation) == (node, generation)
     }
@@ -45,8 +45,8 @@ impl Join {
 }
 
 /// Plans which additional nodes, such as new cluster members, start running an app while its rollout to the config
-/// generation `new` is unfinished. Returns none during an app's first rollout, which has no canary; such nodes get the
-/// app when it completes.
+/// generation `new` is unfinished. Such a node first gets the previous, stable generation. An app's first rollout has
+/// no stable generation, so the result is then empty, and such nodes get the app after the rollout completes.
 pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
     let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
     let record = |generation| view.fleet.generation(view.name, generation);

@@ -21,16 +21,17 @@ use crate::{
     coordinator::pace,
 };
 
-/// Minimum interval between restarts of the period for which a rollout monitors a node before advancing. Each restart
-/// is a Raft log entry, so this limits the entries that a flapping upstream target causes.
+/// Minimum interval between two restarts of a rollout's observation period, during which it monitors the new version on
+/// a node before advancing. Each restart writes a Raft log entry, so this limits the entries that a flapping upstream
+/// target causes.
 const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a rollout's observation period on a node, as a multiple of its normal length. The period is
 /// extended while there are too few requests to evaluate the new version. At this limit the rollout decides from the
 /// requests seen so far, so that it also finishes when there is little traffic.
 const BAKES_MAX: u32 = 3;
 /// Minimum time for which a rollout must monitor a new config generation on a node before a lack of traffic can fail
-/// the rollout. Nodes send their traffic counters to the leader about once per second, so in a shorter period the
-/// latest counters may predate the traffic.
+/// the rollout. Nodes send their traffic counters to the leader only about once per second, so after a shorter time the
+/// leader may not have seen the generation's first requests yet.
 const SILENT_BAKE_MIN: Duration = Duration::from_secs(3);
 /// Delay before the leader records in the Raft log that a node is ready to serve a rollout's new config generation. If
 /// the node can start shifting traffic to that generation sooner, the log entry is skipped.
@@ -273,8 +274,9 @@ impl ActiveRollout<'_> {
         fleet.next_host_owners(self.view.name).into_iter().filter_map(newest).collect()
     }
 
-    /// Returns the reason to roll back a rollout that hands a host name over to another app, if that app's rollout has
-    /// failed or was rolled back. The original app then keeps the host name.
+    /// Checks whether this app's rollout must be rolled back because it hands a host name over to another app whose own
+    /// rollout has failed or was rolled back. If so, returns the reason. The rollback lets this app keep serving the
+    /// host name.
     fn failed_handover(&self, next_owners: &[NextOwner<'_>]) -> Option<String> {
         let is_rolled_back = |owner: &&NextOwner<'_>| match owner.rollout.state {
             RolloutState::RollingBack | RolloutState::RolledBack | RolloutState::Failed => {
@@ -295,9 +297,9 @@ impl ActiveRollout<'_> {
         !self.is_expedited && self.rollout.from.is_some() && !self.record.spec.rollout.min_healthy.is_zero()
     }
 
-    /// Returns the next rollout action for a node on which the new config generation's traffic is being observed. Only
-    /// the time that this leader has observed counts. With too few requests the observation is extended, unless the app
-    /// has no traffic at all.
+    /// Returns the next rollout action for a node on which the new config generation is in its observation period: it
+    /// serves traffic and is monitored before the rollout advances. Only time monitored by the current leader counts
+    /// towards the period. The period is extended if there are too few requests, unless the app has no traffic at all.
     fn bake(&self, node: NodeId, since: Timestamp, percent: u8) -> NodeAction {
         let Some(from) = self.rollout.from.filter(|_| self.has_bake()) else {
             return NodeAction::Passed { percent, observation: None };
@@ -536,10 +538,11 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a node is still shifting traffic to the new config generation, and so counts against the rollout's
-    /// `max_parallel` limit. A node that went down while shifting keeps counting until it is back and has reported its
-    /// status, because the new generation may have crashed it. That rule does not apply to an app's first rollout, in
-    /// which all nodes shift together, or to a rollout that skips its canary checks.
+    /// Whether a rollout is still moving a node's traffic to the new config generation or monitoring the result, so
+    /// that the node counts against the rollout's `max_parallel` limit. A node that went down at that stage keeps
+    /// counting until it is back and has reported its status, because the new generation may have crashed it. It does
+    /// not keep counting in an app's first rollout, in which all nodes switch together, or in a rollout that skips its
+    /// canary checks.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {

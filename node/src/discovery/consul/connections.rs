@@ -23,20 +23,22 @@ use crate::{config::ConsulSection, discovery::follow::RateLimit};
 
 /// Maximum number of Consul targets that have their own blocking query. Further targets share a [`ChangeFeed`].
 const DEDICATED_MAX: usize = 32;
-/// Maximum number of concurrent queries by the Consul targets that share a [`ChangeFeed`]. Further queries wait.
+/// Maximum number of concurrent Consul queries by the targets that have no blocking query of their own, and instead
+/// query whenever a shared [`ChangeFeed`] signals a change in their datacenter. Further queries wait.
 const SHARED_QUERIES_MAX: usize = 4;
 /// Minimum interval between two queries by a Consul target that shares a [`ChangeFeed`]. It bounds the load on Consul
 /// while unrelated services change constantly.
 const SHARED_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The Consul API paths whose index advances when any service or any health check changes. Only the index is used, so
-/// the filter excludes all checks from the response.
+/// The Consul API paths that are watched to detect a change to any service or health check. Only the response's
+/// blocking query index is used, so the health path has a filter that matches no check, to keep the response small.
 const CHANGE_PATHS: [&str; 2] =
     ["/v1/catalog/services?", "/v1/health/state/any?filter=CheckID%3D%3D%22-%22&"];
 
 /// The settings for the Consul agent, and the connections to it that all `consul:` targets of a process share.
 pub(in crate::discovery) struct ConsulAgent {
     pub(super) settings: ConsulSection,
-    /// One permit for each Consul target that may have its own blocking query.
+    /// Limits how many Consul upstream targets have their own blocking query, each of which occupies a connection to
+    /// the Consul agent. Each such target holds one permit.
     dedicated: Arc<Semaphore>,
     /// The change feed of each Consul datacenter; the key `None` is the datacenter of the agent.
     feeds: Mutex<HashMap<Option<String>, Weak<ChangeFeed>>>,
@@ -44,19 +46,22 @@ pub(in crate::discovery) struct ConsulAgent {
 
 /// How the watcher of one Consul target waits for a change of its service.
 pub(super) enum Subscription {
-    /// The watcher sends its own blocking queries.
+    /// The watcher of a Consul service sends its own blocking queries for that service, on a dedicated connection.
     Dedicated { _permit: OwnedSemaphorePermit },
-    /// The watcher sends a query that does not block whenever any service in the datacenter has changed.
+    /// The watcher of a Consul service has no blocking query of its own. It subscribes to a shared feed of all changes
+    /// in the datacenter, and reads its service with a non-blocking query after each change.
     Shared { feed: Arc<ChangeFeed>, changes: watch::Receiver<()> },
 }
 
 /// Notifies its subscribers when any service or health check in one Consul datacenter may have changed.
 pub(super) struct ChangeFeed {
     changed: watch::Sender<()>,
-    /// One permit for each query that the subscribers of the change feed may have in flight.
+    /// Limits how many Consul queries the service watchers that share this change feed may have in flight at once; one
+    /// permit per query.
     queries: Arc<Semaphore>,
-    /// The tasks that run the feed's blocking queries. A query is never cancelled while the feed is in use, because
-    /// Consul counts its connection until the wait time has ended.
+    /// The tasks that run the Consul blocking queries which several upstream targets share to detect changes. A query
+    /// is never cancelled while any target still uses them, because Consul would keep counting its connection against
+    /// the per-client limit until the query's wait time has ended.
     _tasks: JoinSet<()>,
 }
 
@@ -65,8 +70,8 @@ impl ConsulAgent {
         Self { settings, dedicated: Arc::new(Semaphore::new(DEDICATED_MAX)), feeds: Mutex::default() }
     }
 
-    /// Subscribes a target to changes in a Consul datacenter; `None` = that of the agent. May spawn tasks, which end
-    /// with the last subscription.
+    /// Subscribes a Consul target's watcher to service changes in `datacenter`; `None` means the Consul agent's own
+    /// datacenter. May spawn background tasks, which end when the last subscription is dropped.
     pub(super) fn subscribe(&self, datacenter: Option<&str>) -> Subscription {
         if let Ok(permit) = self.dedicated.clone().try_acquire_owned() {
             return Subscription::Dedicated { _permit: permit };
@@ -81,13 +86,15 @@ impl ConsulAgent {
 }
 
 impl Subscription {
-    /// Whether the queries of the Consul target may block until its service changes.
+    /// Whether this discovery target's own queries to Consul may be blocking queries, which wait until the service
+    /// changes.
     pub(super) fn may_block(&self) -> bool {
         matches!(self, Self::Dedicated { .. })
     }
 
-    /// Waits until a Consul target may send its next query. A target that shares a change feed first waits up to `wait`
-    /// for a change, and must hold the returned permit until its queries are complete.
+    /// Waits until a discovery target may send its next query to Consul. If the target shares one blocking query with
+    /// other targets to detect changes, it first waits up to `wait` for a change, and must then hold the returned
+    /// permit until its own queries are complete.
     pub(super) async fn ready(
         &mut self,
         wait: Duration,
@@ -116,8 +123,9 @@ impl ChangeFeed {
     }
 }
 
-/// Repeats a Consul blocking query of `path`, and notifies `changed` when its index changes or the query fails. After a
-/// failure the subscribers query Consul themselves, and report their own errors.
+/// Repeats a Consul blocking query of `path`, and notifies `changed` when the response's Consul index changes or the
+/// query fails. The discovery targets that subscribe to `changed` then query Consul themselves, and report their own
+/// errors.
 async fn watch_index(settings: ConsulSection, path: String, changed: watch::Sender<()>) {
     let (mut index, mut rate_limit) = (0, RateLimit::default());
     loop {

@@ -141,7 +141,8 @@ pub(super) fn endpoints(
 }
 
 impl Node {
-    /// Whether both are the same Consul node, and it has not left and rejoined the catalog in between.
+    /// Whether `self` and `other` describe the same Consul node, and that node did not leave and rejoin the Consul
+    /// catalog between the two observations.
     pub(super) fn is_same_registration(&self, other: &Self) -> bool {
         (&self.name, &self.id, self.create_index) == (&other.name, &other.id, other.create_index)
     }

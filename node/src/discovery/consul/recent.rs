@@ -15,7 +15,8 @@ use super::instances::{Instance, InstanceKey, Node};
 /// agent and the first run of its checks, which Consul delays by up to one check interval.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// The instances of a Consul service that are healthy, or that were healthy until their health became unknown.
+/// The instances of a Consul service that may be used as endpoints: the healthy ones, and for a grace period those that
+/// were healthy before their health became unknown, for example because their Consul agent restarted.
 #[derive(Default)]
 pub(super) struct RecentInstances {
     entries: BTreeMap<InstanceKey, Entry>,
@@ -33,8 +34,9 @@ struct Entry {
 }
 
 impl RecentInstances {
-    /// Records that a query to Consul has failed. This restarts the grace periods, because the last known endpoints stay
-    /// in use during an outage of any length.
+    /// Records that a query to Consul has failed, and restarts the grace period of each service instance whose health
+    /// is unknown. The last known endpoints stay in use during a Consul outage of any length, so the outage must not
+    /// use up those periods.
     pub(super) fn record_outage(&mut self, now: Instant) {
         self.outage_at = Some(now);
         for since in self.entries.values_mut().filter_map(|entry| entry.unknown_since.as_mut()) {
@@ -42,7 +44,8 @@ impl RecentInstances {
         }
     }
 
-    /// Records the instances in a response from Consul.
+    /// Updates the set of recently healthy instances of a Consul service from the instances in Consul's latest
+    /// response.
     pub(super) fn update(&mut self, instances: &[Instance], service: &ConsulService, now: Instant) {
         let listed: BTreeMap<_, _> = instances.iter().map(|instance| (instance.key(), instance)).collect();
         let healthy = || instances.iter().filter(|instance| instance.weight(service).is_some());
@@ -62,7 +65,8 @@ impl RecentInstances {
         }));
     }
 
-    /// Returns the Consul nodes of the recent instances that are missing from the latest response.
+    /// Returns the Consul nodes that host service instances which were recently healthy, but are missing from Consul's
+    /// latest response.
     pub(super) fn nodes_of_unlisted(&self) -> Vec<Node> {
         let unlisted = self.entries.values().filter(|entry| !entry.is_listed);
         let mut nodes: Vec<_> = unlisted.map(|entry| entry.instance.node.clone()).collect();
@@ -70,13 +74,15 @@ impl RecentInstances {
         nodes
     }
 
-    /// Removes the missing instances of a Consul node that is still in the catalog. Its agent has not left the cluster,
-    /// so these instances were deregistered on purpose.
+    /// Stops retaining those service instances of a Consul node that Consul no longer lists. It is called if the node
+    /// itself is still in the catalog: the instances were then deregistered on purpose, and did not disappear because
+    /// the node's agent left the cluster.
     pub(super) fn remove_unlisted_of(&mut self, node: &Node) {
         self.entries.retain(|_, entry| entry.is_listed || !entry.instance.node.is_same_registration(node));
     }
 
-    /// Returns the Consul instances to use although their health is unknown; none while another instance is healthy.
+    /// Returns the recently healthy instances of a Consul service whose health is now unknown, for use as a fallback.
+    /// Returns none while the service has a healthy instance.
     pub(super) fn fallback(&self) -> Vec<Instance> {
         if self.entries.values().any(|entry| entry.unknown_since.is_none()) {
             return Vec::new();

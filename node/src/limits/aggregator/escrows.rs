@@ -1,8 +1,10 @@
-//! The tokens of fleet-wide rate limits that the aggregator reserves for busy proxies. Performs no I/O.
+//! Tracks the tokens of fleet-wide rate limits that the aggregator (the node that coordinates these limits) reserves
+//! for busy proxies. Performs no I/O.
 //!
-//! The holder of an *escrow* may take one token from each bucket of a limit without a round trip. The aggregator
-//! therefore allows a request only if a token remains for every other holder. Otherwise it *recalls* the key: each
-//! holder stops using its escrow for that key for a while, and responds with what it has used. Times are in nanoseconds.
+//! A proxy that holds an *escrow* may take one token from each bucket of a limit without contacting the aggregator. The
+//! aggregator therefore allows a request only if a token remains in its bucket for every other holder. Otherwise it
+//! *recalls* the bucket's key: each holder stops using its escrow for that key for a while, and responds with what it
+//! has used. Times are in nanoseconds.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,19 +13,28 @@ use flotilla_proxy::shared_limits::{Buckets, ESCROW_LEASE, Quota, RECALLED_KEYS_
 use super::rates::{Rates, nanos};
 use crate::limits::message::Process;
 
-/// How long the tokens of an escrow stay reserved after its lease has ended, so that the holder can report their use.
+/// How long rate limit tokens that were leased to a proxy (its escrow) stay reserved after the lease has ended, so that
+/// the proxy can still report which ones it used.
 const REPORT_GRACE: Duration = Duration::from_millis(500);
-/// How long a key stays recalled from the escrows of a rate limit, beyond twice the time in which its bucket refills. A
-/// key that stays near its limit is recalled again after about that long.
+/// Minimum duration of a recall, during which proxies must not use their escrows (tokens of a fleet-wide rate limit
+/// that are reserved for local use) for a key that is near its limit. Twice the refill time of the key's bucket is
+/// added to it. A key that stays near its limit is recalled again when the recall ends.
 const RECALL_TIME_MIN: Duration = Duration::from_secs(10);
-/// Maximum number of keys in one recall from an escrow. An escrow that would need a larger recall is not granted or not
-/// renewed, and its proxy waits for the aggregator's decision on every request.
+/// Maximum number of rate limit keys, such as client addresses, in one recall message.
+///
+/// An escrow lets a proxy take tokens of a fleet-wide rate limit without contacting the aggregator (the node that sums
+/// all usage). A recall suspends that for keys near the limit. An escrow that would need a larger recall is not granted
+/// or renewed, so its proxy waits for the aggregator's decision on every request.
 const RECALL_KEYS_MAX: usize = 8192;
-/// How long no escrow of a rate limit is granted after too many of its keys were near the limit, or after its recalls
-/// have cost more messages than its escrows have saved.
+/// How long proxies are refused escrows for a fleet-wide rate limit after these have proved inefficient.
+///
+/// An escrow reserves one token of each bucket for a proxy, which saves round trips to the coordinating node, but it
+/// must be recalled for each key that gets near the limit. Escrows count as inefficient if too many keys were near the
+/// limit, or if the recalls cost more messages than were saved.
 const REFUSAL_TIME: Duration = Duration::from_secs(60);
-/// Number of recall messages per holder that a rate limit may send beyond the round trips that its escrows have saved.
-/// It also caps the savings that are carried forward.
+/// The message allowance for each proxy that holds an escrow (one reserved token of each bucket of a fleet-wide rate
+/// limit). Escrows save round trips to the coordinating node, but recalling their tokens costs messages. Per holder,
+/// that cost may exceed the savings by this number, and at most this many saved round trips are carried forward.
 const CREDIT_PER_HOLDER: i64 = 32;
 
 /// Identifies one proxy's escrow: its lease on one token of each bucket of a fleet-wide rate limit.
@@ -32,79 +43,103 @@ pub(in crate::limits) struct HolderId {
     /// The id of the rate limit.
     pub(in crate::limits) limit: u64,
     pub(in crate::limits) process: Process,
-    /// The id of the escrow within its process.
+    /// Identifies the escrow, a proxy's lease on one reserved token of each bucket of a fleet-wide rate limit. The id
+    /// is unique only within that proxy's process.
     pub(in crate::limits) escrow: u64,
 }
 
-/// Identifies a recall that was sent to the holder of an escrow, so that its response can be matched with it.
+/// Identifies a recall, so that the response can be matched with it. A recall is a message that makes a proxy stop
+/// using its escrow (reserved tokens of a fleet-wide rate limit) for certain keys, and report the tokens that it has
+/// used.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::limits) struct RecallId {
     pub(in crate::limits) holder: HolderId,
-    /// When the last of the keys in the recall stops being recalled.
+    /// When the recall expires for the last of its keys. A recall temporarily stops a proxy from using its escrow (one
+    /// reserved token of each rate limit bucket) for keys that are near the limit.
     until: u64,
 }
 
-/// The escrows that the aggregator has granted, by the id of their rate limit.
+/// The escrows granted by the node that aggregates fleet-wide rate limits, by rate limit id. An escrow lets a proxy
+/// take one token from each bucket of a limit without a round trip to that node.
 #[derive(Default)]
 pub(in crate::limits) struct Escrows(BTreeMap<u64, LimitEscrows>);
 
-/// The escrows of one fleet-wide rate limit, and the keys that are recalled from them.
+/// The escrows of one fleet-wide rate limit, and its recalled keys.
+///
+/// An escrow reserves one token of every bucket for a proxy, which may use it without contacting another node. A key,
+/// such as a client address, is recalled when it nears the limit: proxies must then stop using their escrows for it.
 struct LimitEscrows {
     holders: BTreeMap<HolderId, Holder>,
-    /// The time until which each key is recalled. An evicted key is recalled again when that is needed.
+    /// For each recalled rate limit key, the time until which proxies must not use their escrow (one reserved token of
+    /// each bucket) for it. A key that is evicted from this table is recalled again when needed.
     recalled: Buckets,
-    /// The time until which the most recently recalled key is recalled. It increases with every key, so that these
-    /// times also serve as the sequence numbers that holders confirm.
+    /// The expiry time of the newest recall, which suspends the proxies' use of their reserved tokens for one rate
+    /// limit key. Each recalled key gets a later time than the previous one, so these times also serve as the sequence
+    /// numbers with which proxies acknowledge recalls.
     last_until: u64,
-    /// Until when no new escrow is granted.
+    /// The time until which no proxy is granted a new escrow for this fleet-wide rate limit. An escrow is one reserved
+    /// token per bucket, which the proxy may use without a round trip to this node.
     refused_until: u64,
-    /// The round trips that the escrows have saved, minus the messages that their recalls have cost. While it is
-    /// negative, no escrow is renewed. Without this, messages would grow with the keys times the holders.
+    /// The net number of messages saved by a rate limit's escrows (leases that let a proxy take one token of each
+    /// bucket without contacting the coordinating node): the round trips avoided, minus the messages sent to recall
+    /// those tokens. While it is negative, no escrow is renewed. Without this, the number of messages would grow with
+    /// the number of keys times the number of escrow holders.
     credit: i64,
 }
 
 struct Holder {
-    /// When the holder's tokens stop being reserved, unless it renews its lease.
+    /// When the tokens of a fleet-wide rate limit that are reserved for this proxy (its escrow) are released, unless
+    /// the proxy renews its lease first.
     expires_at: u64,
-    /// The holder has confirmed the recall of every key that is recalled until this time or an earlier one.
+    /// How far this proxy has confirmed recalls, which are requests to stop using its reserved rate limit tokens for a
+    /// key. Recalls are ordered by their end time, and all that end at or before this time are confirmed.
     confirmed_until: u64,
-    /// The recalled keys that have not been sent to the holder yet.
+    /// The rate limit keys that are waiting to be sent in the next recall to this proxy. A recall makes the proxy stop
+    /// using its reserved tokens for keys that are close to a fleet-wide rate limit.
     queued: Vec<u64>,
     recall: RecallState,
 }
 
-/// The progress of the one recall that may be in flight to the holder of an escrow.
+/// The progress of a recall, which makes a proxy stop using its reserved tokens (escrow) for some keys of a fleet-wide
+/// rate limit. At most one recall per escrow is in flight.
 #[derive(Clone, Copy)]
 enum RecallState {
     Idle,
-    /// The recall was sent at `sent_at`. It is confirmed once the holder has responded with the sequence number of its
-    /// next report, and all its earlier reports have arrived, since they may contain uses of the recalled keys.
+    /// A recall was sent to a proxy at `sent_at`, to make it stop using its reserved rate limit tokens for certain
+    /// keys. The proxy responds with the sequence number of its next usage report. The recall is confirmed once all its
+    /// earlier reports have arrived too, since they may contain uses of those tokens.
     InFlight {
         sent_at: u64,
         until: u64,
         next_sequence: Option<u64>,
     },
-    /// The holder has missed a recall, so its lease is not renewed.
+    /// The proxy has missed a request to stop using its escrow (a lease on one token of each rate limit bucket) for
+    /// some keys, so the escrow is not renewed.
     Failed,
 }
 
-/// Checks the buckets that one report charges against the tokens that are reserved for the escrows of other proxies.
+/// Checks that charging one proxy's usage report to a fleet-wide rate limit leaves enough tokens in each bucket for the
+/// other proxies' escrows. An escrow reserves one token per bucket, which its proxy may use without a round trip.
 pub(super) struct Reservations<'a> {
     escrows: &'a mut LimitEscrows,
-    /// The escrow of the reporting proxy. No token is reserved for it, because that proxy does not use its escrow for a
-    /// bucket that it knows not to be full.
+    /// The escrow (a lease on one token of each rate limit bucket) of the proxy whose usage report is being processed.
+    /// No token is reserved for it in the reported buckets, because a proxy does not use its escrow for a bucket that
+    /// it knows not to be full.
     reporter: Option<HolderId>,
-    /// Number of escrows for which a token is reserved.
+    /// Number of tokens to keep unused in each bucket of a fleet-wide rate limit: one for each escrow (a token
+    /// reservation that a proxy may use without a round trip), other than that of the reporting proxy.
     others: u64,
     quota: Quota,
-    /// How long a holder may take to confirm a recall before requests stop waiting for it.
+    /// How long a proxy may take to confirm that it has stopped using its reserved tokens for a rate limit key (a
+    /// recall). After this time, requests for that key are decided without its confirmation.
     timeout: u64,
     now: u64,
 }
 
 impl Escrows {
-    /// Returns the reservations that apply to a rate limit's report from the process `from`; `None` if the limit has no
-    /// escrows. Holders that have not confirmed a recall within `timeout` are ignored.
+    /// Returns the tokens of a fleet-wide rate limit that are reserved for proxies (their escrows), to be taken into
+    /// account when deciding the requests in `report` from the process `from`; `None` if the limit has no escrows. A
+    /// proxy that has not confirmed a recall of its tokens within `timeout` is ignored.
     pub(super) fn reservations(
         &mut self,
         from: Process,
@@ -119,8 +154,9 @@ impl Escrows {
         Some(Reservations { escrows, reporter, others, quota, timeout: nanos(timeout), now: nanos(now) })
     }
 
-    /// Credits the round trips that the escrow of the process `from` has saved according to a report, or frees the
-    /// escrow's tokens if the process no longer holds it.
+    /// Updates the escrow (the reserved tokens of a fleet-wide rate limit) of the proxy process `from` from its usage
+    /// report. If the process has released the escrow, its tokens are freed. Otherwise the round trips that it saved
+    /// are added to the balance that determines whether escrows are renewed.
     pub(super) fn record_report(&mut self, from: Process, report: &RateReport) {
         let (Some(id), Some(escrows)) = (HolderId::of(from, report), self.0.get_mut(&report.id)) else {
             return;
@@ -133,8 +169,11 @@ impl Escrows {
         }
     }
 
-    /// Grants or renews the escrow that a report requests, and returns the keys for which the proxy must not use it.
-    /// Returns `None` if the report requests no escrow, or if it is refused.
+    /// Grants or renews the escrow that a proxy requests in its usage report. An escrow reserves one token in each
+    /// bucket of a fleet-wide rate limit, which the proxy may use without a round trip.
+    ///
+    /// Returns the rate limit keys for which the proxy must not use the escrow; `None` if none was requested or it is
+    /// refused.
     pub(super) fn grant(
         &mut self,
         from: Process,
@@ -178,12 +217,14 @@ impl Escrows {
         Some(Recall { keys, duration: recall_time(report.quota).max(confirmed_until.saturating_sub(now)) })
     }
 
-    /// Whether [`Escrows::take_recalls`] would return a recall.
+    /// Whether [`Escrows::take_recalls`] has a recall to send: a request that a proxy stop using its reserved rate
+    /// limit tokens (its escrow) for keys that are near the limit.
     pub(in crate::limits) fn has_recalls(&self) -> bool {
         self.0.values().flat_map(|escrows| escrows.holders.values()).any(Holder::has_recall)
     }
 
-    /// Returns the recalls to send now. At most one is in flight to each holder, so a slow holder delays no other.
+    /// Returns the recall messages to send now. Each makes a proxy stop using its reserved rate limit tokens for
+    /// certain keys. At most one is in flight per reservation (escrow), so a slow proxy does not delay the others.
     pub(in crate::limits) fn take_recalls(&mut self, now: Duration) -> Vec<(RecallId, Recall)> {
         let (now, mut recalls) = (nanos(now), Vec::new());
         for escrows in self.0.values_mut() {
@@ -199,7 +240,9 @@ impl Escrows {
         recalls
     }
 
-    /// Records the response to a recall: the sequence number of the holder's next report, or `None` if it failed.
+    /// Records a proxy's response to a recall, which requests that it stop using its reserved tokens for some keys of a
+    /// fleet-wide rate limit. `next_sequence` is the sequence number of that proxy's next usage report; `None` if the
+    /// recall failed.
     pub(super) fn record_response(&mut self, recall: RecallId, next_sequence: Option<u64>) {
         let escrows = self.0.get_mut(&recall.holder.limit);
         let Some(holder) = escrows.and_then(|escrows| escrows.holders.get_mut(&recall.holder)) else {
@@ -216,7 +259,11 @@ impl Escrows {
         }
     }
 
-    /// Confirms the recalls to `process` that waited only for its reports up to the number `sequence`.
+    /// Records that the rate limit usage reports of the proxy `process` have arrived up to number `sequence`, and
+    /// completes the recalls that were waiting only for those reports.
+    ///
+    /// A recall makes a proxy stop using its reserved tokens for certain rate limit keys. It is complete only once the
+    /// reports that the proxy sent before it have arrived, because they may contain uses of those tokens.
     pub(super) fn confirm(&mut self, process: Process, sequence: u64) {
         let holders = self.0.values_mut().flat_map(|escrows| &mut escrows.holders);
         for (_, holder) in holders.filter(|(id, _)| id.process == process) {
@@ -228,7 +275,8 @@ impl Escrows {
         }
     }
 
-    /// Removes the escrows whose lease has ended.
+    /// Removes the expired escrows. An escrow is a proxy's lease on one token of each bucket of a fleet-wide rate
+    /// limit, which it may use without a round trip to the node that counts usage.
     pub(super) fn expire(&mut self, now: Duration) {
         let now = nanos(now);
         self.0.retain(|_, escrows| {
@@ -239,8 +287,9 @@ impl Escrows {
 }
 
 impl Reservations<'_> {
-    /// Whether a key's bucket, if it is charged so that it is full again at `full_at`, still has a token for every
-    /// other proxy that may use its escrow for the key. Recalls the key if that is needed.
+    /// Whether charging a key's token bucket, so that it is next full at `full_at`, leaves one token for each other
+    /// proxy that holds an escrow (a token reserved for local use) for this key. If necessary, recalls the key, which
+    /// makes those proxies stop using their escrows for it.
     pub(super) fn leaves_enough(&mut self, key: u64, full_at: u64) -> bool {
         let Self { reporter, others, quota, timeout, now, .. } = *self;
         let has_tokens = |tokens: u64, at: u64| {
@@ -260,7 +309,9 @@ impl Reservations<'_> {
 }
 
 impl HolderId {
-    /// Returns the id of the escrow that a report of the process `from` requests, if it requests one.
+    /// Returns the id of the escrow that the proxy process `from` requests in a rate limit usage report; `None` if it
+    /// requests none. An escrow is a reservation of tokens of a fleet-wide rate limit that the proxy may use without
+    /// contacting another node.
     fn of(from: Process, report: &RateReport) -> Option<Self> {
         Some(Self { limit: report.id, process: from, escrow: report.escrow?.id })
     }
@@ -272,13 +323,16 @@ impl LimitEscrows {
         Self { holders: BTreeMap::new(), recalled, last_until: 0, refused_until: 0, credit: 0 }
     }
 
-    /// Grants no new escrow for [`REFUSAL_TIME`].
+    /// Logs `reason` and, for [`REFUSAL_TIME`], grants no new escrow of this rate limit. An escrow lets a proxy take
+    /// one token from each bucket without contacting the node that coordinates the limit.
     fn refuse(&mut self, report: &RateReport, reason: &str, now: u64) {
         tracing::info!(app = %report.app, reason, "suspended the escrows of a fleet-wide rate limit");
         self.refused_until = now + nanos(REFUSAL_TIME);
     }
 
-    /// Queues the recall of a key for all holders, and returns the time until which it is recalled.
+    /// Queues a recall of a rate limit key for every proxy that holds an escrow (tokens reserved for local use). The
+    /// recall makes those proxies stop using their reserved tokens for that key. Returns the time at which the recall
+    /// ends.
     fn recall(&mut self, key: u64, quota: Quota, now: u64) -> u64 {
         self.last_until = now.saturating_add(recall_time(quota)).max(self.last_until.saturating_add(1));
         *self.recalled.full_at_mut(key, now) = self.last_until;
@@ -298,7 +352,8 @@ impl Holder {
         matches!(self.recall, RecallState::Idle) && !self.queued.is_empty()
     }
 
-    /// Whether the holder has missed a recall, or has left one unconfirmed for `timeout`.
+    /// Whether a proxy that holds an escrow (one reserved token of each bucket of a fleet-wide rate limit) has missed a
+    /// request to stop using it for some keys, or has not confirmed such a request within `timeout`.
     fn is_stalled(&self, timeout: u64, now: u64) -> bool {
         match self.recall {
             RecallState::Idle => false,
@@ -308,7 +363,8 @@ impl Holder {
     }
 }
 
-/// Returns how long a key of a rate limit stays recalled from its escrows, in nanoseconds.
+/// Returns how long, in nanoseconds, proxies must not use their escrows (one reserved token of each rate limit bucket)
+/// for a key after it was recalled for being near the limit.
 fn recall_time(quota: Quota) -> u64 {
     quota.burst.saturating_mul(2).saturating_add(nanos(RECALL_TIME_MIN))
 }

@@ -28,9 +28,11 @@ pub(super) struct Leases {
     /// The nodes that should report their usage of fleet-wide concurrency limits immediately, so that their permits can
     /// be reallocated to requests that are waiting.
     pub(super) urgent: BTreeSet<NodeId>,
-    /// The proxy processes that have a pending notification: their node was notified that their share of a cluster-wide
-    /// concurrency limit changed, and they have not reported their usage since. The notification is not repeated,
-    /// because after a binary upgrade it could never reach the old process.
+    /// The proxy processes whose node was notified that their share of a fleet-wide concurrency limit has changed, and
+    /// that have not reported their usage since.
+    ///
+    /// They are not notified again until they report. After a binary upgrade, a node's old process still drains its
+    /// connections but cannot receive notifications, so retrying would be useless.
     notified: BTreeSet<Process>,
 }
 
@@ -99,9 +101,9 @@ impl Leases {
         });
     }
 
-    /// Returns a report for each cluster-wide concurrency limit under which a proxy process was using permits when it
-    /// last reported; the `held` field is the number of permits. Per-client connection limits are omitted, because a
-    /// client whose node has failed connects to another node.
+    /// Returns how many permits the given proxy process was using under each fleet-wide concurrency limit, as of its
+    /// last report. Each entry has the count in its `held` field; limits with no permits in use are omitted. Per-client
+    /// connection limits are also omitted: if the process fails, its clients reconnect to another node.
     pub(super) fn in_use_by(&self, process: Process) -> Vec<LeaseReport> {
         let in_use = |(&id, limit): (&u64, &Limit)| {
             let holder = limit.holders.get(&process).filter(|_| limit.wants_spare)?;

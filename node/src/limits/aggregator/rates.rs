@@ -8,9 +8,9 @@ use flotilla_proxy::shared_limits::{Buckets, KeyReply, RateReply, RateReport, Sh
 use crate::limits::message::BucketCopy;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
-/// Minimum refill time, in nanoseconds, at which a token bucket of a cluster-wide rate limit is replicated to the
-/// standby node, which takes over counting requests after a failover. Most buckets are never this depleted, and a
-/// failover loses at most this much of a bucket's usage.
+/// Threshold for replicating a token bucket of a fleet-wide rate limit, in nanoseconds. One node keeps these buckets,
+/// and copies a bucket to its standby node only if the bucket needs longer than this to refill. Most buckets never do,
+/// and a failover loses at most this much of a bucket's usage.
 const COPIED_DEBT_MIN: u64 = 100 * NANOS_PER_MILLI;
 /// Maximum number of rate limit buckets per replication message from the node that aggregates cluster-wide limits to
 /// its standby node.
@@ -18,16 +18,19 @@ const COPY_KEYS_MAX: usize = 8192;
 /// How long a rate limit's bucket table is kept after all its buckets are fully replenished, so that the table need not
 /// grow again each time the limit is used.
 const IDLE_TIME: u64 = 60_000 * NANOS_PER_MILLI;
-/// Maximum number of rate limit buckets (4 MiB) that are searched for keys near their limit before an escrow is granted.
-/// All reports wait during the search, so the escrow is refused if there are more.
+/// Maximum number of rate limit buckets (4 MiB) that are scanned for keys near their limit before a proxy is granted an
+/// escrow: one reserved token per bucket, which it may use without a round trip. The scan blocks all usage reports, so
+/// the escrow is refused if there are more buckets.
 const SCANNED_BUCKETS_MAX: usize = 1 << 18;
 
 /// The token buckets of all fleet-wide rate limits, kept by the node that sums the usage of all nodes.
 #[derive(Default)]
 pub(in crate::limits) struct Rates {
-    /// The token bucket tables of the fleet-wide rate limits, keyed by limit id and rate (as the interval per request).
-    /// After a limit's rate has changed, it has one table per rate. Nodes report each client's usage with the rate that
-    /// they apply, and the client's bucket then moves to the table for that rate.
+    /// The token buckets of the fleet-wide rate limits: one table of per-client buckets for each pair of limit id and
+    /// rate (as the interval between requests).
+    ///
+    /// A limit has several tables after its rate has been reconfigured. Nodes report each client's usage together with
+    /// the rate that they apply, and the client's bucket then moves to the table for that rate.
     limits: BTreeMap<(u64, u64), Limit>,
     /// Whether changed buckets of cluster-wide rate limits are being replicated to a standby node for failover.
     is_copying: bool,
@@ -113,8 +116,8 @@ impl Rates {
         reply
     }
 
-    /// Returns the keys whose buckets of the rate limit `id` lack more than `tokens` tokens; `None` if finding them
-    /// would visit more than [`SCANNED_BUCKETS_MAX`] buckets.
+    /// Returns the keys of the rate limit `id` whose token buckets are more than `tokens` tokens below full. Returns
+    /// `None` if the search would visit more than [`SCANNED_BUCKETS_MAX`] buckets.
     pub(super) fn keys_using_more_than(
         &self,
         id: u64,
@@ -131,8 +134,9 @@ impl Rates {
             .then(|| tables.flat_map(|(buckets, threshold)| buckets.keys_in_debt_at(threshold)))
     }
 
-    /// Marks a rate limit as reduced, which suspends its bans, until the buckets in `reply` have refilled. Called when
-    /// the requests of `report` may have been charged twice.
+    /// Handles a usage `report` whose requests may have been charged twice to a fleet-wide rate limit. Clients may then
+    /// be rejected although they are within the limit, so it is marked as reduced until the token buckets in `reply`
+    /// have refilled. A reduced limit does not ban the clients that it rejects.
     pub(super) fn mark_overcharged(&mut self, report: &RateReport, reply: &mut RateReply, now: Duration) {
         let debt = reply.keys.iter().map(|key| key.debt).max().unwrap_or(0);
         if let Some(limit) = self.limits.get_mut(&(report.id, report.quota.interval)).filter(|_| debt > 0) {
@@ -165,7 +169,8 @@ impl Rates {
         self.limits.insert(table, limit);
     }
 
-    /// Starts copying all buckets of the fleet-wide rate limits to another node that has none of them yet.
+    /// Starts replicating the token buckets of all fleet-wide rate limits from scratch, for a standby node that has
+    /// none of them yet.
     pub(in crate::limits) fn restart_copying(&mut self, now: Duration) {
         self.is_copying = true;
         self.limits.values_mut().for_each(|limit| limit.mark_all_changed(nanos(now)));
@@ -204,8 +209,9 @@ impl Rates {
         copies.collect()
     }
 
-    /// Whether the changed token buckets of a cluster-wide rate limit are enough to fill a replication message to the
-    /// standby node, so that more may be waiting.
+    /// Whether a fleet-wide rate limit has enough changed token buckets to fill a whole replication message, in which
+    /// case another message may be needed. Buckets are replicated to a standby node, which takes over if this node
+    /// fails.
     pub(in crate::limits) fn has_backlog(&self) -> bool {
         self.limits.values().any(|limit| limit.changed.len() >= COPY_KEYS_MAX)
     }

@@ -28,15 +28,17 @@ use tracing::{debug, error, warn};
 
 use crate::host::local_socket::{address, check_peer_uid, listen};
 
-/// Name of the local socket on which client CAs and CRLs are published to draining processes after a binary upgrade. It
-/// is separate from the control socket, where version 0.2 treats any message as an upgrade request.
+/// Name of the local socket on which, after a binary upgrade, the new process sends updated client CAs and CRLs to the
+/// old processes that are still draining connections. It is separate from the control socket, because version 0.2
+/// treats any message on that socket as an upgrade request.
 const SOCKET: &str = "client-policies";
 /// How often client certificate policies (CAs and CRLs) are checked for changes to send to the draining processes of a
 /// binary upgrade. Also the retry delay after a failure.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// The updated client certificate policy (CAs and CRLs) of one port, sent to a draining process after a binary upgrade.
-/// The two processes may be of different versions, so unknown fields are ignored.
+/// The updated mTLS client certificate policy (CAs and CRLs) of one port. After a binary upgrade, the new process sends
+/// it to the old one, which is still draining its connections. The two may be of different versions, so unknown fields
+/// are ignored.
 #[derive(Serialize, Deserialize)]
 struct Update {
     app: String,
@@ -44,7 +46,7 @@ struct Update {
     is_optional: bool,
     /// The CA bundle for verifying mTLS client certificates, in base64.
     ca: String,
-    /// The certificate revocation lists, in base64.
+    /// The certificate revocation lists for mTLS client certificates, in base64.
     crls: Option<String>,
 }
 

@@ -98,9 +98,9 @@ impl OldProcess {
         self.fleet.clone().map(|fleet| build_state(NodeId(self.hello.node), fleet, config))
     }
 
-    /// Prepares all config generations that the old process of a binary upgrade serves, reports readiness to it, and
-    /// receives its sockets. Returns the cluster state that the node served last; `None` if the node belongs to no
-    /// cluster.
+    /// Runs in the new process of a binary upgrade: prepares all app configurations that the old process serves,
+    /// reports readiness to it, and receives its sockets. Returns the last cluster state that the node served; `None`
+    /// if the node belongs to no cluster.
     pub(crate) async fn prepare(&mut self, context: &Components) -> anyhow::Result<Option<LastKnownGood>> {
         let Components { config, proxy, .. } = context;
         proxy.await_sockets();
@@ -226,8 +226,8 @@ fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyh
     Ok(waiting)
 }
 
-/// Returns a copy of the cluster state in which the config generations that this node should serve are only prepared,
-/// without taking traffic. Used by the new process of a binary upgrade.
+/// Returns a copy of the cluster state in which this node is only assigned to load its app configurations, not to serve
+/// traffic with them. The new process of a binary upgrade uses it while the old process is still serving.
 fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     let mut fleet = fleet.clone();
     // Ports for ACME challenges are opened by the agent that serves, which also closes them again.
@@ -249,8 +249,9 @@ fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     fleet
 }
 
-/// Makes the new process of a binary upgrade exit when the node's supervisor process does. The supervisor may be its
-/// grandparent at first.
+/// Makes the new process of a binary upgrade exit when the node's supervisor process exits. The new process may start
+/// as a grandchild of the supervisor, so this waits until it has been reparented to the supervisor, and then sets the
+/// parent-death signal.
 pub(crate) async fn exit_with_supervisor(supervisor: Pid) -> anyhow::Result<()> {
     while getppid() != supervisor {
         // Signal 0 only checks that the process exists.

@@ -54,8 +54,8 @@ pub(super) struct Hello {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ChildMessage {
-    /// The new process of a binary upgrade supports the Raft store's format, and starts to prepare the config
-    /// generations that the old process serves.
+    /// Message from the new process of a binary upgrade to the old one: it supports the Raft store's format, and is
+    /// starting to load the app configurations that the old process serves.
     Understands { version: String },
     /// The new process of a binary upgrade has prepared all config generations and is ready to take over.
     Ready,

@@ -1,8 +1,9 @@
 //! A local socket over which the old process of a binary upgrade fetches the current cluster state from the new
 //! process.
 //!
-//! The old process needs that state only for paused apps. Its request is the Raft log index of its own copy, as eight
-//! bytes. The reply is the encoded state, or empty if the index is unchanged.
+//! The old process needs that state only for paused apps. It sends the Raft log index of the cluster state that it
+//! already has, as eight bytes. The new process replies with its encoded cluster state, or with an empty message if the
+//! index is unchanged.
 
 use std::{
     path::{Path, PathBuf},
@@ -32,8 +33,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// of a binary upgrade.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Sends the cluster state that this node serves to each old process of a binary upgrade that requests it, until the
-/// future is dropped.
+/// Sends this node's current cluster state on request to the node's old processes, which are still draining after a
+/// binary upgrade and no longer take part in Raft. Runs until the future is dropped.
 pub(in super::super) async fn publish(
     data_dir: PathBuf,
     served: watch::Receiver<LastKnownGood>,

@@ -57,15 +57,18 @@ impl StopSignals {
     }
 }
 
-/// Forwards stop signals from the supervisor process to its child processes.
+/// Forwards stop signals from the supervisor to its children. The supervisor is the node's original process, which
+/// stays alive after a binary upgrade to keep its process id.
 ///
-/// A child that is exiting after a binary upgrade does not forward a signal to its replacement. The replacement is
-/// reparented to the supervisor a moment later, and gets the signals then. A process that has forwarded a signal waits
-/// for its children, so no process gets a signal twice, which would abort its sessions.
+/// In a later upgrade, the old child process exits without forwarding a signal to the new process that it started. The
+/// new process is reparented to the supervisor a moment later, and gets the signals then. A process that has forwarded
+/// a signal waits for its children, so that they are not reparented and signalled again: a second stop signal would
+/// abort their sessions.
 #[derive(Default)]
 pub(super) struct SignalRelay {
     received: Vec<Signal>,
-    /// How many of the stop signals that this process received have been forwarded to each child process.
+    /// For each child process, how many of the stop signals that this supervisor process has received have already been
+    /// forwarded to it.
     sent: BTreeMap<Pid, usize>,
 }
 

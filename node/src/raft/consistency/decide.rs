@@ -19,7 +19,8 @@ pub(crate) struct ClusterView {
     pub(crate) me: LocalNode,
     /// The members of this node's own cluster that responded when it polled them to compare Raft states.
     pub(crate) peers: Vec<PeerState>,
-    /// Nodes of other clusters that were split from this cluster by `cluster recover`.
+    /// The polled nodes that belong to another cluster, which was split from this node's cluster by disaster recovery
+    /// (`cluster recover`).
     pub(crate) related_nodes: Vec<RelatedNode>,
     /// Every node address that was polled to compare this node's Raft state with that of other nodes.
     pub(crate) addresses: Vec<String>,
@@ -74,8 +75,8 @@ pub(crate) struct PeerState {
     /// indicates a duplicate node.
     pub(crate) reports_duplicate: bool,
     pub(crate) difference: Option<Difference>,
-    /// Whether the peer has acknowledged writes that are missing from a cluster created by disaster recovery, and so
-    /// will not join that cluster automatically. See [`Decision::keeps_history`].
+    /// Whether the peer will not automatically join a new cluster that was created by disaster recovery, because it
+    /// holds acknowledged writes that the new cluster lacks. See [`Decision::keeps_history`].
     pub(crate) keeps_history: bool,
 }
 
@@ -89,8 +90,9 @@ pub(crate) struct RelatedNode {
     pub(crate) is_leader: bool,
     pub(crate) is_read_only: bool,
     pub(crate) keeps_history: bool,
-    /// Whether the other cluster has removed this node from its members, and so would not admit it. The other cluster
-    /// is one that disaster recovery (`cluster recover`) split from this node's cluster.
+    /// Whether the peer's cluster has removed this node from its members, and so would not let it join. This applies
+    /// when disaster recovery (`cluster recover`) has split one cluster into two, and this node and the peer are in
+    /// different ones.
     pub(crate) has_removed_us: bool,
     pub(crate) lacks_our_history: bool,
     pub(crate) lacks_our_write: bool,
@@ -386,9 +388,9 @@ fn has_diverged(view: &ClusterView) -> bool {
     has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count())
 }
 
-/// Decides whether a node whose store has lost acknowledged log entries may take part in Raft again. Those entries may
-/// survive only on an unreachable voter. If all voters are reachable, the newest of their logs contains every surviving
-/// committed entry (Raft §5.4.1), and electing the voter with that log is safe.
+/// Decides whether a node whose store has lost acknowledged log entries may take part in Raft again. While a voter is
+/// unreachable, it may hold the only remaining copy of those entries. If all voters are reachable, the newest of their
+/// logs contains every surviving committed entry (Raft §5.4.1), and electing the voter with that log is safe.
 fn resume(view: &ClusterView) -> Option<Action> {
     if view.peers.iter().any(|peer| peer.difference.is_some()) {
         return None;

@@ -49,8 +49,8 @@ pub(crate) struct GrpcTransport<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct PollTarget {
     pub(crate) address: String,
-    /// The node id that this node's Raft store records for the peer address being queried. The node at that address may
-    /// since have rejoined under a newer id.
+    /// The id that this node's Raft store has on record for the peer at `address`, whose Raft state is to be queried.
+    /// The id may be out of date, because the peer may since have rejoined the cluster under a new one.
     node: Option<NodeId>,
     /// The cluster id to send when querying this peer's Raft state. Normally this is the current id; for a member that
     /// disaster recovery (`cluster recover`) removed, it is the id from before the recovery.
@@ -379,8 +379,9 @@ impl Replica {
         }
     }
 
-    /// Summarizes this node's history of cluster events, so that a peer can detect divergent replicas. Returns `None`
-    /// without a Raft store, because the node then serves a saved copy of the cluster state, which has no events.
+    /// Summarizes this node's cluster event log, so that a peer can compare it with its own to detect diverged Raft
+    /// replicas. Returns `None` if the Raft store could not be opened: the node then runs from its last saved cluster
+    /// state, which does not include events.
     fn history(&self, fleet: &Fleet) -> Option<v1::History> {
         let to_pb = |id: EventId| v1::EventId { index: id.index, time_ms: id.time.0 };
         self.store_error.is_none().then(|| v1::History {

@@ -1,8 +1,9 @@
-//! The high-water mark of each voter's log, as recorded by the other members.
+//! Tracks the highest committed log index that each Raft voter has acknowledged (its high-water mark), as recorded by
+//! the other members.
 //!
-//! A store restored from a disk snapshot is internally consistent, so only its peers can detect that it is stale. They
-//! record the highest committed index that it has acknowledged; Raft never truncates a log below that. The marks are
-//! persisted, because the peers may be restarted or restored at the same time.
+//! A Raft store restored from a disk snapshot is internally consistent, so only its peers can detect that it is stale.
+//! Raft never truncates a log below its high-water mark, so a shorter log has lost entries. The marks are persisted,
+//! because the peers may be restarted or restored at the same time.
 
 use std::{
     collections::BTreeMap,
@@ -33,9 +34,9 @@ pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
 
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
-    /// The cluster id and node id under which this file of Raft log progress was written. The file records the highest
-    /// committed index that each voter has acknowledged; indexes written under other ids may belong to a different Raft
-    /// history.
+    /// The cluster id and node id of the node that wrote this file. The file records the highest committed Raft index
+    /// that each voter has acknowledged. If it was written under other ids, those indexes may refer to a different Raft
+    /// log.
     owner: (String, NodeId),
     indexes: BTreeMap<NodeId, u64>,
 }
@@ -86,8 +87,9 @@ impl Replica {
     }
 }
 
-/// Loads the file, saved before a restart, with the highest committed Raft log index that each voter is known to have
-/// stored. A corrupt file is ignored, because the peers hold these indexes too.
+/// Loads from `data_dir` the highest committed Raft log index that each voter was known to have stored before this node
+/// restarted. These indexes are used to detect a voter that has lost log entries. A corrupt file is ignored, because
+/// the other nodes keep the same indexes.
 pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     let Ok(text) = std::fs::read(data_dir.join(FILE)) else { return };
     match serde_json::from_slice::<ProgressFile>(&text) {

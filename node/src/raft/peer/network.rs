@@ -89,8 +89,8 @@ struct InflightAppend {
 type RpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
 
 impl InflightAppend {
-    /// Whether the AppendEntries request `rpc` starts with the entries that are already being sent to the peer. The log
-    /// may have grown since they were sent.
+    /// Whether the new AppendEntries request `rpc` begins with the same entries as this request, which is already in
+    /// flight to the peer. `rpc` may contain further entries, because the log may have grown since.
     fn is_prefix_of(&self, rpc: &AppendRequest) -> bool {
         (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.prev_log_id))
             && rpc.entries.iter().any(|entry| entry.log_id == self.last_log_id)
@@ -273,8 +273,9 @@ async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
     (read > 0).then_some((v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Data(chunk)) }, file))
 }
 
-/// Waits for a response, with a timeout. An error status (the node is starting, or another node has its address) would
-/// repeat on an immediate retry, so it also counts as unreachable, which makes openraft back off.
+/// Waits for a peer's response to a Raft RPC, with a timeout. A gRPC error status is also reported as `Unreachable`, so
+/// that openraft backs off: its causes (the peer is starting, or a different node now has its address) would also fail
+/// an immediate retry.
 async fn call<T>(
     time_limit: Duration,
     response: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,

@@ -22,8 +22,9 @@ const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app on
 /// detecting conflicts between them.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
-    /// The team whose apps are checked for conflicts with other apps over resources such as host names; `None` if the
-    /// check is for a user who is restricted to certain apps.
+    /// The name and settings of the team whose apps are checked for conflicts with other apps, such as using the same
+    /// host name; `None` if the apps being checked are not a team's, but those of a user who is restricted to certain
+    /// apps.
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
@@ -199,9 +200,9 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks that a host name that an app is to serve does not belong to other apps or teams. The owner of the most
-    /// specific matching host pattern wins: a team owns the patterns granted to it, and a user restricted to certain
-    /// apps owns the wildcard hosts of those apps.
+    /// Checks that a host name in an app's spec is not owned by another app or team. The name belongs to the owner of
+    /// the most specific host pattern that matches it. A team owns the patterns that were granted to it; a user who is
+    /// restricted to certain apps owns the wildcard hosts of those apps.
     pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
         if identified_app(host).is_some() {
             return reject(
@@ -295,8 +296,9 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks that the caller may use a certificate in an app spec. A user who may deploy only certain apps may use a
-    /// certificate shared with other apps only to serve their own hosts.
+    /// Checks that the caller may reference the TLS certificate `name` in an app spec. If the caller may deploy only
+    /// certain apps and other apps also use the certificate, the caller may use it only to serve the hosts of the
+    /// caller's own apps.
     fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), ConflictError> {
         self.check_unowned(&Object::Certificate(name.to_owned()))?;
         let info =

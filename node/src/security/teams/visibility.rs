@@ -33,16 +33,21 @@ impl Visibility {
         self.shows_entry(fleet, app, u64::MAX)
     }
 
-    /// Whether the caller's team may see an event or access log record of an app. `index` is the log index of the
-    /// event, or the config generation of the record: a deleted app of the same name may have belonged to another team.
+    /// Whether the caller may see an event or access log record of `app`. A caller in a team sees only entries created
+    /// since that team became the app's owner, because a deleted app of the same name may have belonged to another
+    /// team.
+    ///
+    /// `index` is the Raft log index that dates the entry: that of the event, or the id of the record's config
+    /// generation.
     pub(crate) fn shows_entry(&self, fleet: &Fleet, app: &str, index: u64) -> bool {
         let Some(team) = self.team() else { return true };
         let owner = AppName::parse(app).ok().and_then(|app| fleet.teams.owner(&Object::App(app)));
         owner.is_some_and(|Owner { team: owner, since }| owner == team && *since <= index)
     }
 
-    /// Prepends the caller's team to `source`, the name under which a sync of app specs from a directory appears in the
-    /// event log. Such an event names no app, so nothing else would identify the team.
+    /// Prepends the caller's team to `source`, the name by which the event log identifies a `flotilla sync` run, which
+    /// applies app specs from a directory. Sync events name no app, so nothing else would show which team they belong
+    /// to.
     pub(crate) fn event_source(&self, source: String) -> String {
         self.team().map(|team| format!("team {team}/{source}")).unwrap_or(source)
     }
@@ -71,8 +76,9 @@ impl Visibility {
         });
     }
 
-    /// Filters a node list for an API caller that is restricted to one team: each node's app count covers only that
-    /// team's apps, and drain details that may name other teams' apps are removed. Does nothing for other callers.
+    /// Filters a node list for an API caller that is restricted to one team. Each node's app count then covers only
+    /// that team's apps, and the details of node drains, which may name other teams' apps, are removed. Does nothing
+    /// for unrestricted callers.
     pub(crate) fn filter_nodes(&self, fleet: &Fleet, nodes: &mut [v1::Node]) {
         for node in nodes.iter_mut().filter(|_| self.team().is_some()) {
             let assigned = fleet.assignments.get(&NodeId(node.id)).into_iter().flat_map(|of| of.keys());

@@ -107,8 +107,9 @@ impl LiveLabels {
     }
 }
 
-/// Whether a metric series that belongs to no app should still be exported. Only the leader exports the health of the
-/// fleet, and series for the external load balancers and Raft peers that exist. Performs no I/O.
+/// Whether a metric series that is not specific to an app should still be exported. Fleet health series are exported
+/// only by the Raft leader. So are series labelled with an external load balancer or a Raft peer, and only while that
+/// balancer or peer exists. Performs no I/O.
 pub(super) fn is_live(fleet: &Fleet, is_leader: bool, key: &Key) -> bool {
     if health::is_health_metric(key.name()) {
         return is_leader;

@@ -151,7 +151,8 @@ impl CollectorClient {
 }
 
 impl ExportError {
-    /// Returns the error for a request that may be retried. `delay` is the wait that the collector requires, if any.
+    /// Builds the error for an OTLP export request that failed but may be retried. `delay` is how long the collector
+    /// requires the client to wait first, if it specified that.
     fn retryable(message: String, delay: Option<Duration>) -> Self {
         match delay {
             Some(delay) => Self::Throttled { message, delay },

@@ -100,7 +100,7 @@ fn client_error(response: Option<u16>, result: &str) -> Option<String> {
     }
 }
 
-/// Returns the attributes that server and client spans share.
+/// Returns the OpenTelemetry attributes that the server span and the client spans of a traced request have in common.
 fn common_attributes(method: &str, error: Option<&str>) -> Vec<KeyValue> {
     let mut attributes = match KNOWN_METHODS.contains(&method) {
         true => vec![string_attribute("http.request.method", method)],

@@ -35,8 +35,9 @@ impl ModuleFiles {
         Self { dir: dir.join("served.modules"), referenced: Default::default() }
     }
 
-    /// Records which WebAssembly modules one on-disk copy of the last known good cluster state (the state that this
-    /// node last served) refers to. `slot` is the index of that copy's file.
+    /// Records the WebAssembly modules that `fleet` refers to. `fleet` is the last known good cluster state (the state
+    /// that this node last served), which is saved alternately to two files; `slot` is the index of the file that holds
+    /// it.
     pub(super) fn set_referenced(&mut self, slot: usize, fleet: &Fleet) {
         self.referenced[slot] = fleet.modules.keys().copied().collect();
     }

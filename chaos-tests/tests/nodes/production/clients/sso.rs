@@ -16,13 +16,15 @@ use crate::{
 const HOST: &str = "wiki.example.com";
 const HOME: &str = "https://wiki.example.com/";
 
-/// The browser of the user who is signed in to the app `wiki`; `None` until the app is deployed.
+/// The simulated browser of the test user who is signed in to the app `wiki` with OpenID Connect; `None` until the app
+/// is deployed.
 ///
-/// The lock is held during each request and while nodes are killed. A refresh token is used twice, which ends the session,
-/// if its node crashes during the refresh, or if nodes that cannot reach each other receive the same cookie.
+/// The test holds this mutex during each request and while it kills nodes, so that the two never overlap. Otherwise a
+/// refresh token could be used twice, which ends the user's session. That happens if a node crashes during a token
+/// refresh, or if nodes that cannot reach each other receive the same session cookie.
 pub(in crate::production) type WikiUser = Mutex<Option<UserAgent>>;
 
-/// Signs `ann` in to the app `wiki` through the load balancer.
+/// Logs the test user `ann` in to the test app `wiki` with OIDC, through the load balancer.
 pub(in crate::production) async fn sign_in(credentials: &Credentials) {
     let hosts = [(HOST.to_owned(), balancer::PUBLIC.into()), ("sso.internal".to_owned(), SSO_ADDRESS.into())];
     let mut agent =
@@ -32,7 +34,8 @@ pub(in crate::production) async fn sign_in(credentials: &Credentials) {
     *credentials.wiki_user.lock().await = Some(agent);
 }
 
-/// Checks that the session of the app `wiki` has ended, and that the user gets a new one without the provider's form.
+/// Checks that the user's OpenID Connect session at the test app `wiki` has ended, and that the user gets a new session
+/// without being shown the provider's login form.
 pub(in crate::production) async fn sign_in_again(credentials: &Credentials) {
     let mut user = credentials.wiki_user.lock().await;
     let agent = user.as_mut().expect("the user has signed in");

@@ -1,12 +1,12 @@
-//! Checks the token requests that the OpenID provider of the app `wiki` has received.
+//! Checks the requests that the proxy has sent to the token endpoint of the test's OpenID provider for the app `wiki`.
 
 use crate::production::{
     deployment::{Deployment, wait_until},
     site::has_0_3_settings,
 };
 
-/// Checks that the session of the app `wiki` has been refreshed since the last check, and that no refresh token was used
-/// twice.
+/// Checks that the OpenID Connect session of the test user of the app `wiki` has refreshed its tokens since the last
+/// check, and that no refresh token was used twice.
 pub(super) async fn check(deployment: &mut Deployment) {
     if !has_0_3_settings() {
         return;

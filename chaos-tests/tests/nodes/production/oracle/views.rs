@@ -109,8 +109,8 @@ async fn no_quorum(nodes: &[Machine]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the nodes and ports that each app is assigned to. Checks that every app is assigned to all nodes that serve
-/// traffic, except the app `reports`, which must be on exactly two.
+/// Returns the nodes and ports that each app of the test deployment is assigned to. Asserts that every app is assigned
+/// to all nodes that serve traffic, except the app `reports`, which must be on exactly two.
 async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     let ports = json("app ports").await?;
     let mut placement = Placement::new();

@@ -127,7 +127,8 @@ fn recv_frames(server: &mut Server, mut frames: &[u8]) -> Result<Option<usize>, 
     Ok(slot)
 }
 
-/// Reads a completely received body. Returns `None` if the stream was reset.
+/// Reads the fully received request body of an HTTP/2 stream from the fuzzed server. Returns `None` if the stream was
+/// reset.
 fn read_body(server: &mut Server, slot: usize) -> Option<Vec<u8>> {
     let mut memory = [0; 256];
     let mut body = ReadBuf::new(&mut memory);

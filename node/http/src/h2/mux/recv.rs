@@ -1,11 +1,11 @@
-//! The receive side of a connection: buffering and reading of bodies, and inbound flow control.
+//! The receive side of an HTTP/2 connection: buffering and reading of bodies, and inbound flow control.
 //!
 //! A stream window reopens as the body is read, which bounds memory use. The connection window reopens as data arrives,
 //! so streams that are not being read cannot block the others (RFC 9113 §5.2).
 //!
-//! A client that has its whole response may close the socket as soon as it has written its upload. An unread
-//! WINDOW_UPDATE then makes its kernel reset the connection and discard the unsent end of the upload. So after an early
-//! response, a client gets only the window updates that it needs to finish.
+//! If the response is complete before the request body, the client gets only the window updates that it needs to finish
+//! its upload. Such a client may close its socket as soon as it has written the upload, and an unread WINDOW_UPDATE
+//! would then make its kernel reset the connection and discard the unsent data.
 
 use std::{
     io,

@@ -25,13 +25,16 @@ use crate::{
 /// The OpenID Connect clients of one config generation of an app. Routes with the same client settings share one.
 pub(crate) struct Logins {
     pub(crate) clients: Vec<Arc<RelyingParty>>,
-    /// The host names and path prefixes of an app that serves only parts of some hosts; otherwise empty.
+    /// The (host name, path prefix) pairs of an app that serves only certain paths of a host, such as
+    /// `shop.example/api`; empty if the app serves only whole hosts.
     prefixes: Vec<(String, String)>,
 }
 
-/// What an app or a route requires of a signed-in user, and the headers that pass the user to the target.
+/// The OpenID Connect rule of an app or route: the claims that a signed-in user must have, and the request headers that
+/// identify the user to the upstream target.
 pub(crate) struct LoginRule {
-    /// The URL path of the endpoints of the rule's OpenID Connect client, which identifies that client within the app.
+    /// Identifies which of the app's OpenID Connect clients this login rule uses, by the URL path below which the proxy
+    /// serves that client's login, callback and logout endpoints.
     client_path: String,
     require: BTreeMap<String, Vec<String>>,
     headers: Vec<(String, Vec<OidcHeaderPart>)>,
@@ -74,13 +77,15 @@ impl Logins {
         }))
     }
 
-    /// Returns the index of the OpenID Connect client that a rule belongs to.
+    /// Returns the position, among the app's OpenID Connect client configurations, of the one that a route's login rule
+    /// uses.
     pub(crate) fn index_of(&self, rule: &LoginRule) -> usize {
         let index = self.clients.iter().position(|client| client.settings().path == rule.client_path);
         index.expect("the client of every rule was started")
     }
 
-    /// Returns the path prefix by which a request has reached the app; empty if the app has the whole host.
+    /// Returns the configured path prefix under which the app serves this request's `host` and `path`; empty if the app
+    /// serves all paths of the host.
     pub(crate) fn base(&self, host: &str, path: &str) -> &str {
         let matches = |(pattern, prefix): &&(String, String)| {
             let host = without_port(host).to_ascii_lowercase();
@@ -111,8 +116,9 @@ impl LoginRule {
         claims.satisfy(&self.require)
     }
 
-    /// Sets the request headers that pass the user to the target. The client's own headers with these names are removed,
-    /// also where a claim is missing.
+    /// Sets the configured request headers that pass the signed-in OpenID Connect user's claims and tokens to the
+    /// upstream target. Headers of the same names that the client sent are always removed, even if the claim for a
+    /// header is missing.
     pub(crate) fn set_headers(&self, user: &User, claims: &Claims, request: &mut Head) {
         let expand = |part: &OidcHeaderPart| {
             let text = match part {
@@ -132,7 +138,8 @@ impl LoginRule {
     }
 }
 
-/// Loads an OAuth client secret. One that the cluster stores follows later changes; a file is read once.
+/// Loads an OAuth client secret. If `path` refers to a cluster secret, later updates of that secret take effect; if it
+/// is a regular file, the file is read only once.
 pub(crate) fn load_client_secret(path: &Path) -> Result<SecretValue, String> {
     match path.to_str().filter(|path| SecretValue::is_reference(path)) {
         Some(reference) => SecretValue::resolve(reference),

@@ -23,8 +23,8 @@ use crate::{
 /// Largest response body of an HTTP call made by a filter, in bytes. A larger body makes the call fail.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
-/// Serializes a filter's HTTP call as an HTTP/1.1 request head. `None`: a pseudo-header is missing, or a name or value
-/// is invalid.
+/// Serializes an outgoing HTTP call of a WebAssembly filter as an HTTP/1.1 request head. Returns `None` if a
+/// pseudo-header is missing, or if a header name or value is invalid.
 fn serialize_request(call: &Call) -> Option<Vec<u8>> {
     let header =
         |name: &[u8]| call.fields.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_slice());

@@ -404,9 +404,9 @@ impl CacheExchange {
         }
     }
 
-    /// Tries to serve the request from the `outcome` of a concurrent upstream fetch of the same URL (request
-    /// collapsing). Returns `None` if the request was served; otherwise the result says whether it may wait for another
-    /// such fetch.
+    /// Tries to serve a request from `outcome`, the result of another request's upstream fetch of the same URL (request
+    /// collapsing). Returns `None` if the request was served. Otherwise, returns whether it may wait for another such
+    /// fetch.
     fn use_outcome(
         &mut self,
         policy: &Arc<CachePolicy>,

@@ -16,7 +16,7 @@ use crate::http::{
 
 /// Timeout for a request's login or logout step, which may call the OpenID provider several times.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum size of the body of a back-channel logout request, in bytes.
+/// Maximum body size of an OpenID Connect back-channel logout request, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The `Set-Cookie` values of an OpenID Connect session that was refreshed during a request; usually none.
@@ -30,8 +30,8 @@ struct Site<'a> {
     now: u64,
 }
 
-/// Ends a request with the response of an OpenID Connect client if it is for one of their endpoints, such as the
-/// callback. They are served whichever route they match.
+/// Responds to a request for one of the app's OpenID Connect endpoints, such as the login callback, which ends the
+/// request's processing. These endpoints are served regardless of which route the request matches.
 pub(super) async fn serve_endpoint<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
@@ -54,8 +54,9 @@ pub(super) async fn serve_endpoint<C: Downstream>(
     Err(respond(with_timeout(connection, TIMEOUT, response).await?))
 }
 
-/// Checks a request's sessions against the login rules of its route, and passes the user to the target. The login's
-/// cookies are removed from the request, also on routes without a rule.
+/// Checks that a request has OpenID Connect sessions that satisfy the login rules of its app and route, and sets the
+/// headers that identify the user to the upstream target. The proxy's OpenID Connect cookies are removed from the
+/// request, even on routes that require no login.
 pub(super) async fn require_session<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
@@ -89,8 +90,8 @@ pub(super) async fn require_session<C: Downstream>(
     Ok(())
 }
 
-/// Returns the user of a request's session. Without one, a browser is redirected to the provider, and any other client
-/// gets a 401.
+/// Returns the signed-in user from a request's OpenID Connect session. If there is no session, a browser is redirected
+/// to the OpenID provider to sign in, and any other client gets a 401.
 async fn authenticate<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
@@ -146,8 +147,9 @@ fn header_list(head: &Head) -> Vec<(&[u8], &[u8])> {
     head.iter().map(|header| (header.name, header.value)).collect()
 }
 
-/// Converts the response of an OpenID Connect client into the value that ends the request; `None` means that the client
-/// timed out.
+/// Converts an HTTP response that the proxy's OpenID Connect handler has generated, such as a login redirect, into a
+/// `ProxyError`, which stops forwarding and sends the response to the client. `None` means that the handler timed out,
+/// and becomes `AuthUnavailable`.
 fn respond(response: Option<Response>) -> ProxyError {
     let Some(Response { status, headers, body }) = response else { return ProxyError::AuthUnavailable };
     let mut header_lines = Vec::new();
@@ -155,7 +157,8 @@ fn respond(response: Option<Response>) -> ProxyError {
     ProxyError::from_response(LocalResponse { status, header_lines, body: body.into() })
 }
 
-/// Removes the login's cookies from a request. They are credentials, and may exceed the header size limit of a target.
+/// Removes the proxy's own OIDC cookies from a request before it is forwarded. They are credentials, and may exceed the
+/// upstream's header size limit.
 fn remove_own_cookies(request: &mut Head) {
     if request.all_cookies().any(|(name, _)| is_own_cookie(name)) {
         let pairs = request.get_all_named(b"cookie").flat_map(|header| header.split(|byte| *byte == b';'));
@@ -173,7 +176,9 @@ impl SessionCookies {
         self.0.is_empty()
     }
 
-    /// Adds the cookies to a response, and keeps caches in front of the proxy from passing them to other users.
+    /// Adds the `Set-Cookie` headers of a refreshed OpenID Connect session to a response, and replaces its cache
+    /// control headers so that downstream caches cannot serve these cookies to other users. Does nothing if there are
+    /// no cookies.
     #[inline]
     pub(super) fn apply(&self, response: &mut Head) {
         if !self.is_empty() {
@@ -182,7 +187,8 @@ impl SessionCookies {
         }
     }
 
-    /// Adds the session cookies and `Cache-Control: no-store` to a response that the proxy generates itself.
+    /// Adds the `Set-Cookie` headers of a refreshed OpenID Connect session, and `Cache-Control: no-store`, to a
+    /// response that the proxy generates itself.
     pub(super) fn apply_to_local(&self, response: &mut LocalResponse) {
         let lines = &mut response.header_lines;
         self.headers().for_each(|(name, value)| write_line(name.as_bytes(), value.as_bytes(), lines));

@@ -75,7 +75,7 @@ pub(crate) struct ParsedRequest {
 pub(crate) struct RouteMatch {
     /// The index of the matched route, in the order of the app's configuration file.
     pub(crate) route: Option<usize>,
-    /// The path as the client sent it, if it differs from the normalised one and is safe to send to the target.
+    /// The request path as the client sent it, if it differs from the normalised path and is safe to forward upstream.
     pub(crate) original_path: Option<Box<OriginalPath>>,
     /// Whether this is a CORS preflight request, whose response gets no further CORS headers.
     pub(crate) is_preflight: bool,

@@ -19,8 +19,8 @@ use crate::{
     worker::Worker,
 };
 
-/// How long the rest of a request is discarded after its response, before the stream is reset. It is short, because
-/// browsers report the response only once their upload has ended.
+/// How long the proxy reads and discards the rest of an HTTP/2 request body after sending an early response, before it
+/// resets the stream. It is short, because browsers report the response only once their upload has ended.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of request body bytes to discard when an HTTP/2 response was sent before the request ended. This
 /// exceeds what a client can send before it receives the response.

@@ -47,8 +47,9 @@ pub(crate) const TRAILER_BYTES_MAX: usize = 8 * 1024;
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long an HTTP/3 client may pause in a request body that is being discarded, before the proxy sends STOP_SENDING.
 const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Largest HTTP/3 response, in bytes, for which the proxy does not wait for the client's acknowledgement: a response
-/// this small is sent at once, and retransmitted at once if lost.
+/// Maximum size, in bytes, of an HTTP/3 response that counts as delivered as soon as it is written. For a larger
+/// response, the proxy waits for the client's acknowledgement. A small one needs no wait, because QUIC sends it at
+/// once, and retransmits it at once if it is lost.
 const SMALL_RESPONSE_BYTES: u64 = 12 * 1024;
 /// How long to wait for an incomplete HTTP/3 response to be delivered before its stream is reset, which discards unsent
 /// data.
@@ -239,8 +240,8 @@ impl StreamIo {
         let _closed = self.input.recv.stop(code);
     }
 
-    /// Whether the HTTP/3 stream is done: the request has ended, and the response was written and is small enough to
-    /// count as delivered.
+    /// Whether the HTTP/3 stream needs no further handling: the request has been received completely, and the response
+    /// has been written and is small enough that the proxy does not wait for the client to acknowledge it.
     pub(super) fn is_finished(&mut self) -> bool {
         if self.input.is_awaiting_fin() {
             let _end = self.input.poll_next(&mut Context::from_waker(Waker::noop()));

@@ -20,8 +20,9 @@ const CDN_ID: &[u8] = b"flotilla";
 /// Number of earlier Flotilla hops at which a request counts as a loop. No real deployment chains that many.
 const HOPS_MAX: usize = 10;
 
-/// Whether the request is in a forwarding loop, because a target leads back to its own app. If not, adds this hop to
-/// `CDN-Loop`. Requests without `X-Forwarded-*` come directly from clients and are left unchanged.
+/// Whether the request is in a forwarding loop: its `CDN-Loop` header shows that it has already passed through Flotilla
+/// `HOPS_MAX` times, as happens if an upstream target points back to its own app. If not, adds this hop to `CDN-Loop`.
+/// Requests without `X-Forwarded-*` come directly from clients and are left unchanged.
 pub(crate) fn is_loop(request: &mut Head) -> bool {
     if !request.has(KnownHeader::XForwarded) {
         return false;

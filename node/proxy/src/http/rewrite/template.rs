@@ -1,4 +1,4 @@
-//! Placeholders in request header values and redirect paths: `{client_ip}`, `{claim.sub}`, `$1`. Pure.
+//! Placeholders in request header values and redirect paths: `{client_ip}`, `{claim.sub}`, `$1`. Performs no I/O.
 
 use flotilla_http::head::Head;
 use flotilla_spec::{CLAIM_PLACEHOLDER_PREFIX, TextPart, split_at_groups};

@@ -27,8 +27,9 @@ impl Spellings {
         }
     }
 
-    /// Whether the predicate `matches` is true for any alternative percent-encoding of the request path. This lets a
-    /// route condition with an escape such as `%2f` match although the path was normalised.
+    /// Whether `matches` is true for the request path in any of its other percent-encoded forms, such as the one that
+    /// the client sent. Normalisation rewrites escapes such as `%2f`, so a route's path condition that contains one
+    /// would never match the normalised path.
     pub(crate) fn any(self, request: &RouteRequest<'_>, matches: impl Fn(&str) -> bool) -> bool {
         let with_tilde = |path: &str| {
             self == Spellings::EncodedTilde && path::encode_tildes(path).any(|path| matches(&path))

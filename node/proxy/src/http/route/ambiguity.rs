@@ -7,8 +7,9 @@ use crate::http::{headers::BadRequest, path};
 /// services, WebAssembly filters and tower middleware layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathConsumers {
-    /// Only route matching depends on the request path. An ambiguous path can therefore be checked for safety by
-    /// repeating the match for each way in which an upstream server may interpret it.
+    /// Route matching is the only thing in the proxy that depends on the request path. If upstream servers may
+    /// interpret a path in several ways, its safety can therefore be checked by matching the routes against each
+    /// interpretation.
     Routes,
     /// Besides routing, an authorization service, a WebAssembly filter or a middleware layer makes decisions based on
     /// the request path. These see only the normalised path, so a path is safe to forward only if every way in which an
@@ -24,9 +25,9 @@ pub(crate) enum SafePath {
 }
 
 impl Router {
-    /// Verifies that every way in which an upstream server may interpret the request path matches `route`, the route
-    /// that the normalised path in `request` has matched. `sent` is the path as the client sent it. Returns the route
-    /// to use, and the form of the path to forward.
+    /// Verifies that a request matches the same route however an upstream server may decode or normalise its path.
+    /// `route` is the route that the normalised path in `request` has matched, and `sent` is the path as the client
+    /// sent it. Returns the route to use, and the form of the path to forward.
     pub(crate) fn check_ambiguity<'a>(
         &'a self,
         request: &RouteRequest<'_>,
@@ -50,12 +51,12 @@ impl Router {
         Ok((route, if is_sent_safe { SafePath::AsSent } else { SafePath::Normalized }))
     }
 
-    /// Finds the route that a path matches without its trailing parameters, such as `/a.css` for `/a.css;jsessionid=1`.
-    /// Returns that route only if it differs from `route`, which matched the full path, by nothing but additional
-    /// response header edits; the response then gets the headers of both routes.
+    /// Finds the route that matches the request path without its trailing parameters, such as `/a.css` for
+    /// `/a.css;jsessionid=1`. `route` is the route that matched the full path. The route found is returned only if it
+    /// equals `route` apart from additional response header edits, so that the response gets the headers of both.
     ///
-    /// The reverse case, in which only the parameters make a path match such a route, is still treated as ambiguous:
-    /// `/account;x.css` must not get the `Cache-Control` of a route for style sheets.
+    /// The reverse case, in which the route with the additional headers matches only because of the parameters, remains
+    /// ambiguous: `/account;x.css` must not get the `Cache-Control` header of a route for style sheets.
     fn route_without_parameters(&self, request: &RouteRequest<'_>, route: Route<'_>) -> Option<Route<'_>> {
         let path = path::without_final_parameters(request.path).filter(|_| !self.has_per_route_rate_limit)?;
         let other = self.route(&RouteRequest { path, eval_failures: None, ..*request })?;

@@ -1,20 +1,23 @@
-//! The affinity cookie that keeps a client's session in the same upstream pool of a traffic split. Every node can read
-//! it without shared state. Performs no I/O.
+//! The affinity cookie that keeps a client's session in the same upstream pool of a weighted traffic split. Every node
+//! can read it without shared state. Performs no I/O.
 //!
-//! If the split hashes a session cookie that the target sets, the hash of a newly generated value may select a
-//! different pool than the one that set it. Whenever a response sets the session cookie, the proxy therefore adds a
-//! second cookie that identifies the pool. It has the same attributes, so both are sent and expire together.
+//! A split may select the pool by hashing a session cookie that the upstream sets. The hash of a new cookie value may
+//! then select a different pool than the one that created the session. So whenever a response sets the session cookie,
+//! the proxy adds the affinity cookie, which identifies the pool. It has the same attributes, so both are sent and
+//! expire together.
 //!
-//! The sticky cookies that the proxy issues for individual pools do not identify the split's pool either: through other
-//! routes, a client may have a session in each pool. In that case the proxy issues a cookie for the split itself.
+//! Pools may instead use sticky session cookies that the proxy issues. These do not identify the split's pool either,
+//! because a client may have received one for each pool through other routes. In that case the proxy also issues an
+//! affinity cookie for the split.
 
 use flotilla_http::head::Head;
 use flotilla_spec::StickyCookie;
 
 use crate::upstream::{hash_key, sticky::add_set_cookie};
 
-/// Suffix appended to a sticky session cookie's name to name the cookie that keeps the client in one upstream pool of a
-/// traffic split. Using a suffix keeps a prefix such as `__Host-` in effect.
+/// Suffix that is appended to the sticky session cookie's name to form the name of a second cookie, which pins the
+/// client to one upstream pool of a traffic split. It is a suffix so that a name prefix such as `__Host-` stays in
+/// effect.
 const SUFFIX: &str = "-flotilla-pool";
 
 /// The separator in the name of the cookie that pins a client to one upstream pool of a traffic split. That name

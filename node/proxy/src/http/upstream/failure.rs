@@ -1,4 +1,4 @@
-//! Why an upstream attempt produced no response, and whether the request may be retried. Pure.
+//! Why an upstream attempt produced no response, and whether the request may be retried. Performs no I/O.
 
 use flotilla_http::{h1::BodyError, h2::client::HeadError, head::MalformedHead};
 

@@ -68,7 +68,8 @@ pub(super) struct Lease {
     /// The existing upstream connection that is dedicated to this client because of NTLM or Negotiate authentication.
     /// It is held here until the request's first attempt takes it.
     existing: Option<IdleConnection>,
-    /// Whether the current attempt reuses the client's existing dedicated upstream connection.
+    /// Whether the current upstream attempt reuses the connection that is already dedicated to this client for NTLM or
+    /// Negotiate authentication.
     is_reused: bool,
     /// The upstream HTTP/2 connection used by the request's current attempt, if any.
     http2: Option<ClientConn>,
@@ -118,8 +119,8 @@ enum Transport {
 }
 
 impl PrivateConnections {
-    /// Creates the set of dedicated upstream connections for an HTTP/2 or HTTP/3 client connection. Each of its streams
-    /// gets a clone.
+    /// Creates an empty set for the upstream connections that NTLM or Negotiate authentication dedicates to one HTTP/2
+    /// or HTTP/3 client connection. Each stream of that client connection gets a clone that shares the set.
     pub(crate) fn multiplexed() -> Self {
         Self(OnceCell::from(Rc::new(Table { is_multiplexed: true, ..Table::default() })))
     }

@@ -44,9 +44,11 @@ impl<'a, F: RequestSource> ReplayBody<'a, F> {
         ReplayBody { source, buffer: None, is_truncated: false }
     }
 
-    /// Prepares the request body for an attempt on another upstream connection. Bytes buffered during the previous
-    /// attempt are replayed. If that attempt did not buffer, its bytes are already in the request's write buffer, and
-    /// only the rest follows. `is_recording` is whether to buffer what is sent in this attempt.
+    /// Prepares the request body for a retry on another upstream connection. `is_recording` is whether the bytes sent
+    /// in this attempt are buffered for a further retry.
+    ///
+    /// If the previous attempt buffered its body bytes, they are replayed. Otherwise, they are already in the request's
+    /// write buffer, and only the rest of the body is added.
     pub(super) fn start_attempt(&mut self, is_recording: bool) {
         if is_recording || self.buffer.is_some() {
             let buffer = self.buffer.get_or_insert_default();

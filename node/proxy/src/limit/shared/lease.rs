@@ -25,11 +25,12 @@ use crate::limit::{
     semaphore::{Permit, Semaphore, wait},
 };
 
-/// How long a connection keeps waiting after it was denied a permit of a cluster-wide connection limit. The client may
-/// just have closed a connection to another proxy, which releases that permit within two of its periodic usage reports.
+/// How long a client connection keeps waiting for a permit after a cluster-wide connection limit has denied it one. The
+/// client may just have closed a connection to another proxy, and that connection's permit becomes available within two
+/// of that proxy's periodic usage reports.
 const DENIED_WAIT: Duration = Duration::from_millis(100);
-/// How often a proxy gives back the permits that it still holds under the cluster-wide concurrency limits of upstream
-/// targets and apps that no longer exist.
+/// How often a proxy releases the permits that it still holds for the fleet-wide concurrency limits of deleted apps and
+/// upstream targets.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What an app's fleet-wide concurrency limit counts: in-flight requests, requests and sessions per target, or
@@ -156,8 +157,8 @@ impl SharedLimits {
 }
 
 impl Semaphore {
-    /// Acquires a permit under a concurrency limit of `limit` permits that several proxies share. Succeeds only if one
-    /// of the permits allocated to this proxy is free and fewer than `max` are in use.
+    /// Tries to acquire a permit under a concurrency limit that several proxies share; `limit` is the total for all of
+    /// them. Succeeds only if this proxy has a free permit in its share of that total, and fewer than `max` in use.
     pub(crate) fn try_acquire_leased(self: &Arc<Self>, max: usize, limit: usize) -> Option<Permit> {
         let Some(lease) = self.lease.get() else { return self.try_acquire(max) };
         loop {
@@ -246,9 +247,9 @@ impl Lease {
         self.mark_changed();
     }
 
-    /// Records that a permit of a cluster-wide concurrency limit was released. If this proxy was using more permits
-    /// than are currently allocated to it, it notifies the allocating node at once, because another proxy is probably
-    /// waiting for the permit.
+    /// Records that a permit of a cluster-wide concurrency limit was released. One node divides the limit's permits
+    /// among all proxies. If this proxy was using more than its current share, it notifies that node at once, because
+    /// another proxy is probably waiting for the permit.
     pub(in crate::limit) fn record_release(&self, in_use_before: usize) {
         self.mark_changed();
         if in_use_before > self.granted.load(SeqCst) {

@@ -24,7 +24,8 @@ pub struct RateReport {
     pub max_keys: u32,
     pub keys: Vec<KeyReport>,
     pub escrow: Option<EscrowRequest>,
-    /// Whether the proxy's cached buckets may have been charged at a lowered rate, while nodes were out of contact.
+    /// Whether the token buckets that this proxy caches for a fleet-wide rate limit may reflect a rate below the
+    /// configured one, which is enforced while some nodes are unreachable.
     pub was_lowered: bool,
 }
 
@@ -32,9 +33,11 @@ pub struct RateReport {
 /// use without waiting for the node that keeps the buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EscrowRequest {
-    /// The id of the escrow, which is unique within the requesting process.
+    /// The id of the requested escrow, a lease that lets a proxy take one token from each bucket of a fleet-wide rate
+    /// limit without contacting the coordinating node. The id is unique within the requesting process.
     pub id: u64,
-    /// Whether the proxy holds the escrow and knows all keys that are recalled from it, so that it needs only a renewal.
+    /// Whether the proxy only needs its escrow (a lease on one token of each rate limit bucket) renewed: it already
+    /// holds the escrow, and knows all keys for which it must not use it.
     pub is_held: bool,
 }
 
@@ -42,9 +45,11 @@ pub struct EscrowRequest {
 /// because they are near the limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recall {
-    /// The hashes of the recalled rate limit keys.
+    /// The hashes of the keys that are near a fleet-wide rate limit, and for which the proxy must therefore stop using
+    /// its reserved tokens.
     pub keys: Vec<u64>,
-    /// How long the keys stay recalled, in nanoseconds.
+    /// How long the proxy must not use its reserved tokens of a fleet-wide rate limit for the listed keys, in
+    /// nanoseconds.
     pub duration: u64,
 }
 
@@ -58,12 +63,13 @@ pub struct KeyReport {
     /// negative number returns unused tokens. Zero means that one request is waiting for the aggregator (the node that
     /// sums all proxies' usage) to allow or reject it.
     pub allowed: i32,
-    /// A lower bound, in milliseconds, of the time until a rate limit key's token bucket is full again, as known to one
-    /// proxy. The node that keeps the buckets of fleet-wide limits recreates the bucket from this value if it has no
-    /// state for that key.
+    /// A lower bound on the time until a rate limit key's token bucket is full again, in milliseconds, according to the
+    /// reporting proxy. The node that tracks fleet-wide usage recreates the bucket from this value if it has no state
+    /// for the key.
     pub min_debt_millis: u32,
-    /// How many milliseconds ago a rate limit key's bucket began to refill the tokens of the reported requests, as
-    /// known to one proxy. Charging them as of then keeps the delay of the report from counting against the client.
+    /// How many milliseconds ago, as far as the reporting proxy knows, the key's token bucket began to refill the
+    /// tokens that the reported requests used. The node that receives this rate limit usage report backdates the
+    /// requests by this much, so that a delayed report does not limit the client for longer.
     pub age_millis: u32,
 }
 
@@ -103,14 +109,15 @@ pub struct Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RateReply {
     pub share: Share,
-    /// Whether buckets of the fleet-wide rate limit may have been charged at a lowered rate, because some nodes are or
-    /// recently were out of contact. A rejected client may then be within the configured limit.
+    /// Whether the fleet-wide rate limit may have been enforced at less than its configured rate, because some nodes
+    /// are or recently were unreachable. A rejected client may then be within the configured limit.
     pub is_reduced: bool,
-    /// The fleet-wide token bucket state of each rate limit key for which the proxy reported request counts, in the
-    /// order in which it reported them.
+    /// The current token bucket state of each key in the proxy's usage report for a fleet-wide rate limit, in the same
+    /// order as in the report.
     pub keys: Vec<KeyReply>,
-    /// Set if the escrow that the proxy requested (one reserved token of each bucket) is granted or renewed, to the
-    /// keys for which the proxy must not use it.
+    /// The reply to the proxy's request for an escrow: one reserved token in each bucket of a fleet-wide rate limit,
+    /// which the proxy may use without a round trip. `Some` grants or renews the escrow, and lists the rate limit keys
+    /// for which it must not be used. `None` if no escrow was requested or it was refused.
     pub escrow: Option<Recall>,
 }
 
@@ -154,8 +161,8 @@ impl Share {
         Quota { interval, burst: quota.burst.max(interval) }
     }
 
-    /// Scales an app's fleet-wide concurrency limit by the fraction of the app's nodes that are in contact with the
-    /// node that coordinates the limit, rounding up.
+    /// Returns the part of an app's fleet-wide concurrency `limit` that the node coordinating the limit may grant: the
+    /// limit times the fraction of the app's nodes that it can reach, rounded up.
     pub fn of_permits(self, limit: u32) -> u32 {
         let permits = (u64::from(limit) * u64::from(self.in_contact)).div_ceil(self.nodes.max(1).into());
         u32::try_from(permits).unwrap_or(limit).min(limit)

@@ -39,12 +39,14 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 /// report their requests in batches, which would overdraw a smaller token bucket and keep the actual rate below the
 /// limit.
 const BURST_MIN: u64 = 100 * NANOS_PER_MILLI;
-/// Bounds how many requests proxies may allow under a cluster-wide rate limit before they consult the node that keeps
-/// the token buckets: together, at most a bucket's remaining tokens divided by this number.
+/// Limits how many requests all proxies together may allow locally under a fleet-wide rate limit, before they report
+/// them to the node that keeps the token buckets. The maximum is a bucket's remaining tokens divided by this number.
 const UNREPORTED_DIVISOR: u64 = 10;
-/// Allowance for network delay in a fleet-wide rate limit, in nanoseconds. A proxy caches each token bucket's refill
-/// time, and reports it back as a lower bound to the node that aggregates usage. It subtracts this allowance first;
-/// otherwise the network delay contained in the cached time would accumulate with every round trip.
+/// Allowance for network delay in a fleet-wide rate limit, in nanoseconds.
+///
+/// One node counts the usage of all proxies, and sends them the time at which each token bucket will be full again. A
+/// proxy caches that time, which network delay has made slightly too late, and later reports it back as a lower bound.
+/// It subtracts this allowance first, so that the delay does not accumulate with every round trip.
 const DELAY_ALLOWANCE: u64 = 250 * NANOS_PER_MILLI;
 
 /// This proxy's cache of the buckets of one fleet-wide rate limit. Each key takes 24 bytes.
@@ -70,10 +72,15 @@ pub(crate) struct SharedBuckets {
     /// Whether the next usage report for this fleet-wide rate limit is scheduled at the normal interval, rather than at
     /// the longer interval that is used while clients are far below the limit.
     is_due: AtomicBool,
-    /// Until when this proxy's cached buckets may include charges at a lowered rate, in nanoseconds.
+    /// Until when, in nanoseconds, this proxy's cached token buckets may include requests that were charged while the
+    /// fleet-wide rate limit was lowered. The rate is lowered while the coordinating node can reach only some of the
+    /// app's nodes.
     lowered_until: AtomicU64,
-    /// Whether the rate limit may use an escrow. It may not if it both sends `RateLimit` headers and bans clients: with
-    /// an escrow the headers can overstate the remaining requests, and a client that relies on them would be banned.
+    /// Whether this fleet-wide rate limit may use an escrow: one token per bucket that is reserved for this proxy and
+    /// can be used without a round trip.
+    ///
+    /// It may not if the limit both sends `RateLimit` headers and bans clients that exceed it. With an escrow, the
+    /// headers can overstate the remaining requests, so a client that relies on them would be banned.
     allows_escrow: bool,
     pub(super) escrow: Escrow,
     shards: Box<[Mutex<Shard>]>,
@@ -90,9 +97,13 @@ struct Shard {
     /// Number of requests of each rate limit key that wait for a decision, whether or not they have been sent to the
     /// node that aggregates fleet-wide rate limits.
     undecided: HashMap<u64, i32>,
-    /// The rate limit keys for which this proxy must not use its escrow, each until the time in its `full_at`.
+    /// The keys of a fleet-wide rate limit for which this proxy must not use its reserved token (its escrow), because
+    /// the node that tracks the limit has recalled it. Each entry's `full_at` field holds the time at which the recall
+    /// ends.
     recalled: Table<()>,
-    /// Number of requests since the last report that found a full bucket and could be allowed locally only by an escrow.
+    /// Number of requests, since this proxy's last usage report for the fleet-wide rate limit, whose key had a full
+    /// token bucket and that need an escrow (a token reserved for this proxy) to be allowed without a round trip. It
+    /// determines whether the proxy requests an escrow.
     escrow_demand: u64,
     checked: u64,
 }
@@ -115,9 +126,10 @@ pub(crate) struct PendingCheck {
     buckets: Arc<SharedBuckets>,
     key: u64,
     decision: oneshot::Receiver<Decision>,
-    /// Whether the request has neither received its decision nor stopped waiting for it.
+    /// Whether the request is still waiting for the allow or reject decision of a fleet-wide rate limit.
     is_waiting: bool,
-    /// Whether the request's key displaced another key that was still in use from the full table of cached buckets.
+    /// Whether adding the request's rate limit key to this proxy's cache of token buckets evicted another key that was
+    /// still in use, because the cache was full.
     has_evicted: bool,
 }
 
@@ -127,7 +139,7 @@ pub(crate) struct PendingCheck {
 pub(super) struct ReportedRate {
     buckets: Arc<SharedBuckets>,
     keys: Vec<(u64, Option<oneshot::Sender<Decision>>)>,
-    /// When the usage report was created, in nanoseconds.
+    /// When this proxy created its usage report for a fleet-wide rate limit, in nanoseconds.
     created_at: u64,
 }
 
@@ -304,7 +316,8 @@ impl SharedBuckets {
         Some((report, ReportedRate { buckets: Arc::clone(self), keys: reported, created_at: now }))
     }
 
-    /// Stops using the escrow for the recalled keys, and returns its unreported uses for them; `None` if there are none.
+    /// Stops using this proxy's reserved tokens (escrow) of a fleet-wide rate limit for the keys in `recall`, which are
+    /// near the limit. Returns the usage of those keys that has not been reported yet; `None` if there is none.
     pub(super) fn recall(&self, recall: &Recall, now: u64) -> Option<RateReport> {
         let quota = self.current_quota();
         let keys = recall.keys.iter().filter_map(|&key| {
@@ -319,7 +332,8 @@ impl SharedBuckets {
         self.report_of(keys.collect(), now)
     }
 
-    /// Stops using the escrow for a key of `shard` for `duration` nanoseconds.
+    /// Records in `shard` that this proxy must not use its reserved token (escrow) of a fleet-wide rate limit for `key`
+    /// during the next `duration` nanoseconds.
     fn mark_recalled(&self, shard: &mut Shard, key: u64, duration: u64, now: u64) {
         let (recall, has_evicted) = shard.recalled.bucket(key, now);
         recall.full_at = recall.full_at.max(now.saturating_add(duration));
@@ -328,7 +342,8 @@ impl SharedBuckets {
         }
     }
 
-    /// Returns a usage report of this rate limit for `keys`, without a request for an escrow; `None` if they are empty.
+    /// Builds this proxy's usage report of a fleet-wide rate limit from the per-key counts in `keys`; `None` if `keys`
+    /// is empty. The report does not request an escrow (a reserved token of each bucket).
     fn report_of(&self, keys: Vec<KeyReport>, now: u64) -> Option<RateReport> {
         let (id, quota, max_keys) = (self.id, self.quota, self.max_keys);
         (!keys.is_empty()).then(|| RateReport {
@@ -380,7 +395,7 @@ impl SharedBuckets {
 }
 
 impl Shard {
-    /// Records that a request of a rate limit key no longer waits for a decision.
+    /// Decrements a key's count of requests that are waiting for a fleet-wide rate limit to allow or reject them.
     fn remove_undecided(&mut self, key: u64) {
         if let Entry::Occupied(mut count) = self.undecided.entry(key) {
             *count.get_mut() -= 1;
@@ -405,7 +420,9 @@ impl Shard {
 }
 
 impl Bucket<Uncharged> {
-    /// Returns the report of `allowed` requests for this bucket of a fleet-wide rate limit, whose key is `key`.
+    /// Builds the usage report for this token bucket of a fleet-wide rate limit, for the node that aggregates the
+    /// limit. `key` is the bucket's key, and `allowed` is the number of requests that this proxy has allowed since its
+    /// previous report.
     fn report(&self, key: u64, allowed: i32, quota: Quota, now: u64) -> KeyReport {
         let millis = |nanos: u64| u32::try_from(nanos / NANOS_PER_MILLI).unwrap_or(u32::MAX);
         let charged_full_at = self.full_at.saturating_sub(quota.interval.saturating_mul(self.extra.count()));
@@ -417,7 +434,8 @@ impl Bucket<Uncharged> {
         }
     }
 
-    /// Returns the report of this bucket's unreported requests, and counts them as reported; `None` if there are none.
+    /// Returns a usage report of the requests that this proxy has allowed for one key of a fleet-wide rate limit but
+    /// has not yet reported to the aggregating node, and marks them as reported; `None` if there are none.
     fn take_unreported(&mut self, key: u64, quota: Quota, now: u64) -> Option<KeyReport> {
         let allowed = Some(self.extra.unreported).filter(|allowed| *allowed != 0)?;
         let report = self.report(key, allowed, quota, now);
@@ -456,7 +474,8 @@ impl PendingCheck {
         })
     }
 
-    /// Stops waiting for the aggregator's decision on the request, and returns the decision if it has just arrived.
+    /// Stops waiting for the node that coordinates fleet-wide rate limits to allow or reject the request, and returns
+    /// that decision if it has just arrived.
     fn stop_waiting(&mut self) -> Option<Decision> {
         self.is_waiting = false;
         self.decision.close();

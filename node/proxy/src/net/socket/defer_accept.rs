@@ -21,8 +21,8 @@ pub(super) struct DeferAccept {
     /// Whether `TCP_DEFER_ACCEPT` may be enabled, which requires a protocol in which the client sends first.
     is_allowed: bool,
     is_enabled: bool,
-    /// When the last connection deferred by `TCP_DEFER_ACCEPT` will have reached the accept queue; `None` if the option
-    /// was never turned off.
+    /// After `TCP_DEFER_ACCEPT` is turned off on a port, the time by which all connections that it was still deferring
+    /// will have reached the accept queue; `None` if the option was never turned off.
     drained_at: Option<Instant>,
 }
 

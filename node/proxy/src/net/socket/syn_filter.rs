@@ -41,9 +41,9 @@ fn drop_with_min_ttl(socket: &Socket) -> io::Result<()> {
     set_min_ttl(socket, HOPS_MAX)
 }
 
-/// Clears the minimum TTL that a connection accepted after [`drop_syns`] has inherited from its listener. Otherwise the
-/// connection would drop all packets, the FIN included, and stay open until it times out. The client retransmits what
-/// was dropped so far.
+/// Clears the minimum TTL on an accepted connection. [`drop_syns`] may set a minimum TTL on a listener to make it drop
+/// new SYNs, and connections accepted afterwards inherit it. Such a connection would drop all packets, including the
+/// FIN, and stay open until it times out. The client retransmits what was dropped so far.
 pub(super) fn lift_hop_limit(connection: &Socket) -> io::Result<()> {
     set_min_ttl(connection, 0)
 }

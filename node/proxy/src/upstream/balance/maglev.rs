@@ -47,8 +47,9 @@ struct Permutation {
     endpoint: u32,
     next: usize,
     skip: usize,
-    /// The endpoint's weight relative to the highest one, which is the number of Maglev table slots that it takes per
-    /// round of filling the table. The field `credit` carries the fractional remainder between rounds.
+    /// The endpoint's weight divided by the highest weight in the pool. It is the average number of slots that the
+    /// endpoint takes in each round of filling the Maglev lookup table; `credit` carries the fractional remainder
+    /// between rounds.
     share: f64,
     credit: f64,
 }

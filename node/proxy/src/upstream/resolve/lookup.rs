@@ -21,7 +21,8 @@ use crate::config::Family;
 
 /// Maximum number of hosts that are used from one SRV answer.
 const SRV_HOSTS_MAX: usize = 1_000;
-/// Time to live of an entry in the hosts file, in seconds: it is valid until the file changes.
+/// The TTL given to addresses from `/etc/hosts`, in seconds. It is effectively infinite, because they stay valid until
+/// the file changes.
 const HOSTS_FILE_TTL: u32 = u32::MAX;
 
 /// A successful DNS answer, which has at least one address.

@@ -82,8 +82,8 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion
     }
 }
 
-/// The current time on two clocks: the cluster's monotonic clock, whose readings are not comparable between clusters,
-/// and the wall clock.
+/// The current time on two clocks: the cluster's monotonic clock and the wall clock. Planning a backup restore needs
+/// both, because monotonic readings of different clusters are not comparable.
 #[derive(Clone, Copy)]
 pub(super) struct Clocks {
     pub(super) fleet: Timestamp,

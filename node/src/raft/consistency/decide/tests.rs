@@ -81,9 +81,9 @@ fn related_node(words: &str) -> RelatedNode {
     }
 }
 
-/// Asserts the decision that a node takes after comparing its Raft state with other nodes. In `others`, a description
-/// that begins with a digit is a peer in the same cluster; the rest are nodes of clusters that a disaster recovery
-/// split off.
+/// Asserts the decision that a node takes after comparing its Raft state with that of other nodes. `local` describes
+/// the node itself, and each string in `others` describes another node: a peer in the same cluster if the string begins
+/// with a digit, otherwise a node of a cluster that was split off by disaster recovery.
 #[track_caller]
 fn check(local: &str, others: &[&str], expected: &str) {
     let (peers, related): (Vec<&str>, Vec<&str>) =

@@ -37,14 +37,18 @@ use crate::{
 struct CountedBody {
     cursor: BodyCursor,
     bytes: u64,
-    /// A pipe that refers to the next bytes of the body, while the client's socket has no room for them.
+    /// The pipe through which a cached response body is sent with `vmsplice(2)` and `splice(2)`. It is held only while
+    /// it contains bytes that did not fit in the client socket's send buffer.
     pipe: Option<Pipe>,
 }
 
 impl CountedBody {
-    /// Sends the response head and a large body without copying the body, with `vmsplice(2)` and `splice(2)`. Ready
-    /// once no more can be sent that way, at once for a body on the heap or a connection with TLS or frames. The
-    /// caller then completes the message with `writer`.
+    /// Sends the head and large body of a cached response without copying the body, using `vmsplice(2)` and
+    /// `splice(2)`.
+    ///
+    /// Returns `Ready` when no more can be sent this way. That is immediately if the body is on the heap rather than in
+    /// its own memory mapping, or if the connection is not plain TCP (it uses TLS or framing). The caller then sends
+    /// the rest with `writer`.
     fn poll_splice(
         &mut self,
         cx: &mut Context<'_>,

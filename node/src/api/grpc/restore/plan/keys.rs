@@ -23,8 +23,9 @@ impl RestorePlanner<'_> {
         self.restore_acme();
     }
 
-    /// Restores the public recovery key, with which the cluster's data encryption key is encrypted in backups. Without
-    /// the recovery key, the private keys in the new cluster's next backup could not be restored.
+    /// Copies the public recovery key from the backup into the restored cluster. Backups contain the cluster's data
+    /// encryption key encrypted to this public key. Without it, the private keys in future backups of the restored
+    /// cluster could not be decrypted.
     fn restore_recovery_key(&mut self) {
         let is_unset = self.fleet.trust.as_ref().is_some_and(|trust| trust.recovery_recipient.is_none());
         let recipient = self.backup.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone());

@@ -1,8 +1,8 @@
-//! Plans the restore of users, with their keys and unexpired tokens, into a new cluster.
+//! Plans the restore of users, with their keys and unexpired tokens, from a backup into a new cluster.
 //!
-//! A cluster recognizes a user by public key, so the certificates that users hold stay valid. In the other direction
-//! the old cluster CA cross-signs the new one, so that their clients trust the new nodes. The new nodes do not trust
-//! the old CA, and join tokens are not restored: nothing on the disk of a lost node gives access to the new cluster.
+//! A cluster identifies a user by public key, so existing client certificates stay valid. The old cluster's CA
+//! cross-signs the new CA, so that the users' clients also trust the new nodes. The new nodes do not trust the old CA,
+//! and join tokens are not restored, so nothing on the disk of an old node gives access to the new cluster.
 
 use std::collections::BTreeMap;
 
@@ -63,8 +63,9 @@ impl RestorePlanner<'_> {
         users
     }
 
-    /// Returns the backup's unexpired tokens for `users`. Expiry times are converted to keep the same wall-clock time,
-    /// because each cluster has its own internal clock.
+    /// Returns the unexpired access tokens of `users` from the backup that is being restored. Each cluster has its own
+    /// internal clock, so expiry times are converted from the old cluster's clock to the new one's, keeping the same
+    /// wall-clock time.
     fn unexpired_tokens(
         &mut self,
         saved: &Trust,
