@@ -78,6 +78,17 @@ impl Conditions {
         matches!(response.status(), 200..300) && can_compare && self.is_not_modified(response)
     }
 
+    /// Weakens the entity tag of a 304 if the client's copy has the weak form of that tag, as it does when the proxy
+    /// has compressed it. A 304 must have the `ETag` of the corresponding 200 (RFC 9110 §15.4.5).
+    pub(crate) fn keep_weak_etag(&self, response: &mut Head) {
+        let Some(tags) = self.if_none_match.as_deref().filter(|_| response.status() == 304) else { return };
+        let Some(own) = response.get_all_named(b"etag").next() else { return };
+        if let Some(weak) = split_list(tags).find(|tag| tag.strip_prefix(b"W/") == Some(own)) {
+            response.remove_named(b"etag");
+            response.add("ETag", &[weak]);
+        }
+    }
+
     fn is_not_modified(&self, response: &Head) -> bool {
         match (&self.if_none_match, self.if_modified_since) {
             (Some(tags), _) => {

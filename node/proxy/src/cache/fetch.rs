@@ -1,7 +1,7 @@
 //! An upstream request whose response may be cached. Concurrent requests for the same URL wait for that response
 //! (collapsed requests, RFC 9111 §4).
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use flotilla_http::head::Head;
 use tokio::sync::watch;
@@ -14,7 +14,7 @@ use super::{
     partition::{Key, Partition},
     purge::has_tag,
     response::{Body, CachedResponse, Metadata},
-    vary::Vary,
+    vary::{RewrittenHeaders, Vary},
 };
 use crate::runtime::clock::millis;
 
@@ -49,7 +49,10 @@ pub(crate) struct Lookup<'a> {
     pub(crate) policy: &'a Arc<CachePolicy>,
     pub(crate) key: &'a [u8],
     pub(crate) selector: &'a [u8],
+    /// The request in the form in which it is forwarded.
     pub(crate) request: &'a Head,
+    /// The request as the client sent it; `None` if it is not authenticated.
+    pub(crate) sent_request: Option<&'a Head>,
     pub(crate) credentials: Credentials,
     pub(crate) now: u64,
 }
@@ -95,6 +98,10 @@ pub(crate) struct Fetch {
     key: Key,
     selector: Arc<[u8]>,
     credentials: Credentials,
+    rewritten_headers: RewrittenHeaders,
+    /// The stale cached response that matched the request. The fetched response replaces it, even if the two have
+    /// different `Vary` headers.
+    superseded: Weak<CachedResponse>,
     requested_at: u64,
     outcome: watch::Sender<Outcome>,
 }
@@ -175,8 +182,18 @@ impl Lookup<'_> {
             purged_tags: Some(Vec::new()),
         });
         drop(fetches);
-        let (policy, credentials) = (Arc::clone(self.policy), self.credentials);
-        Start::Fetch(Fetch { partition, policy, key, selector, credentials, requested_at: self.now, outcome })
+        let rewritten_headers = self.sent_request.map(|sent| RewrittenHeaders::between(sent, self.request));
+        Start::Fetch(Fetch {
+            partition,
+            policy: Arc::clone(self.policy),
+            key,
+            selector,
+            credentials: self.credentials,
+            rewritten_headers: rewritten_headers.unwrap_or_default(),
+            superseded: known.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            requested_at: self.now,
+            outcome,
+        })
     }
 }
 
@@ -187,6 +204,12 @@ impl Fetch {
 
     pub(crate) fn requested_at(&self) -> u64 {
         self.requested_at
+    }
+
+    /// Whether `response` varies on a header that the proxy removed from or changed in the authenticated request. Such
+    /// a response may be personal, and must not be cached.
+    pub(crate) fn varies_on_rewritten_header(&self, response: &Head) -> bool {
+        self.rewritten_headers.is_in_vary_of(response)
     }
 
     /// Returns the size in bytes of the largest response body that the cache can store for this upstream request.
@@ -249,6 +272,7 @@ impl Fetch {
             let is_replaced = |old: &Arc<CachedResponse>| {
                 old.metadata.selector == stored.metadata.selector && old.metadata.vary == stored.metadata.vary
             };
+            resource.variants.retain(|old| Arc::as_ptr(old) != self.superseded.as_ptr());
             // A slow response must not replace one that was requested after it.
             if resource
                 .variants

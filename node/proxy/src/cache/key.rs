@@ -2,7 +2,7 @@
 //! finds them all. They are told apart by `Vary` and by a selector: the other properties, such as the route and the
 //! upstream pool, that two requests must share to get the same response.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, fmt::Write as _};
 
 use flotilla_http::head::{Head, KnownHeader};
 
@@ -33,15 +33,30 @@ pub(crate) fn write_key(app: u64, authority: &str, [path, query]: [&str; 2], out
 }
 
 /// Percent-encodes the characters of a query that browsers encode (URL Standard, "special-query percent-encode set"),
-/// so that a purge finds a URL in either spelling.
+/// and writes all escapes in upper case, so that a purge finds a URL in any spelling.
 pub(crate) fn encode_query(query: &str) -> Cow<'_, str> {
     let needs_encoding = |byte: u8| matches!(byte, b'"' | b'\'' | b'<' | b'>' | 0x80..);
-    if !query.bytes().any(needs_encoding) {
+    if !query.bytes().any(|byte| byte == b'%' || needs_encoding(byte)) {
         return query.into();
     }
-    let encode =
-        |byte: u8| if needs_encoding(byte) { format!("%{byte:02X}") } else { char::from(byte).into() };
-    Cow::Owned(query.bytes().map(encode).collect())
+    let (mut encoded, mut rest) = (String::with_capacity(query.len()), query.as_bytes());
+    loop {
+        rest = match rest {
+            [] => return encoded.into(),
+            [b'%', high, low, rest @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+                encoded.extend([b'%', *high, *low].map(|byte| char::from(byte.to_ascii_uppercase())));
+                rest
+            }
+            [byte, rest @ ..] if needs_encoding(*byte) => {
+                let _infallible = write!(encoded, "%{byte:02X}");
+                rest
+            }
+            [byte, rest @ ..] => {
+                encoded.push(char::from(*byte));
+                rest
+            }
+        };
+    }
 }
 
 /// Splits a cache key into the host and the path with its query. Returns `None` if the key does not belong to the app

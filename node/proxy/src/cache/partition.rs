@@ -306,8 +306,15 @@ mod tests {
         let (policy, request, mut key) = (app.policy(&CacheConfig::default()), Head::default(), Vec::new());
         write_key(app.id, "web.test", ["/", ""], &mut key);
         let credentials = Credentials::None;
-        let lookup =
-            Lookup { policy: &policy, key: &key, selector: b"", request: &request, credentials, now: 0 };
+        let lookup = Lookup {
+            policy: &policy,
+            key: &key,
+            selector: b"",
+            request: &request,
+            sent_request: None,
+            credentials,
+            now: 0,
+        };
         let Start::Fetch(fetch) = lookup.start(Collapse::Never, &mut None) else {
             panic!("the cache is not empty")
         };

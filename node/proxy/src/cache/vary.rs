@@ -21,16 +21,15 @@ struct Selecting {
     value: Option<Vec<u8>>,
 }
 
+/// The names of the headers that an authenticated client sent, and that the proxy removed or changed before the cache
+/// lookup. Any of them may have identified the client, so a response that varies on one must not be cached: all clients
+/// would seem to have the same value.
+#[derive(Debug, Default)]
+pub(super) struct RewrittenHeaders(Vec<Vec<u8>>);
+
 impl Vary {
     pub(crate) fn new(response: &Head, request: &Head) -> Vary {
         Vary::with_names(directives::list(response, b"vary"), request)
-    }
-
-    /// Records the values of the credential headers (`Authorization`, `Client-Cert` and `Cookie`) that are present in
-    /// `request`, so that [`Vary::matches`] can detect whether they have been changed later.
-    pub(crate) fn of_credentials(request: &Head) -> Vary {
-        let is_present = |name: &&[u8]| request.get_all_named(name).next().is_some();
-        Vary::with_names(CREDENTIAL_HEADERS.into_iter().filter(is_present), request)
     }
 
     /// Returns the values that `request` has for the headers listed in this cached response's `Vary` header.
@@ -53,6 +52,30 @@ impl Vary {
         names.dedup();
         Vary(names.into_iter().map(|name| Selecting { value: normalized(request, &name), name }).collect())
     }
+}
+
+impl RewrittenHeaders {
+    /// Compares the request as the client `sent` it with the request that is `forwarded`. Headers for content
+    /// negotiation, such as `Accept-Encoding`, are ignored: routes often normalize them, and they identify nobody.
+    pub(super) fn between(sent: &Head, forwarded: &Head) -> RewrittenHeaders {
+        let names = sent.iter().map(|header| header.name.to_ascii_lowercase());
+        let is_negotiation = |name: &[u8]| name == b"accept" || name.starts_with(b"accept-");
+        Self(names.filter(|name| !is_negotiation(name) && is_rewritten(name, sent, forwarded)).collect())
+    }
+
+    pub(super) fn is_in_vary_of(&self, response: &Head) -> bool {
+        directives::list(response, b"vary")
+            .any(|name| self.0.iter().any(|own| name.eq_ignore_ascii_case(own)))
+    }
+}
+
+/// Whether the proxy has removed or changed an `Authorization`, `Client-Cert` or `Cookie` header that the client `sent`.
+pub(crate) fn has_rewritten_credentials(sent: &Head, forwarded: &Head) -> bool {
+    CREDENTIAL_HEADERS.iter().any(|name| is_rewritten(name, sent, forwarded))
+}
+
+fn is_rewritten(name: &[u8], sent: &Head, forwarded: &Head) -> bool {
+    sent.get_all_named(name).next().is_some() && normalized(sent, name) != normalized(forwarded, name)
 }
 
 /// Whether the `Vary` header of a response lists `Authorization`, `Client-Cert` or `Cookie`.

@@ -15,8 +15,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
     AppConfig, GroupConfig, Networks, PURGE_LEASE, Proxy, Purge, UrlPattern,
     config::{
-        BasicConfig, CacheConfig, EditConfig, Protocol, RewriteConfig, RouteConfig, StickyCookieConfig,
-        StickyKey,
+        BasicConfig, CacheConfig, CompressionConfig, EditConfig, Protocol, RewriteConfig, RouteConfig,
+        StickyCookieConfig, StickyKey,
     },
 };
 use tokio::{
@@ -216,7 +216,8 @@ async fn personal_responses_are_stored_only_if_they_are_public_and_never_with_th
         assert!(second.1 == first.1 && !second.0.contains("id=ann"), "{second:?}");
     }
     site.get("/anonymous", FRESH).await;
-    assert!(!site.is_hit("/anonymous", bearer).await);
+    let head = read_response(&mut site.begin("GET /anonymous", bearer).await).await.0;
+    assert_eq!(cache_status(&head), "Flotilla; fwd=request");
 }
 
 #[tokio::test]
@@ -671,7 +672,8 @@ fn trust_loopback(app: &mut AppConfig) {
 async fn credentials_that_the_proxy_removes_still_keep_clients_apart() {
     let site = Cached::new(|app| {
         trust_loopback(app);
-        let remove = vec!["authorization".into(), "client-cert".into(), "cookie".into()];
+        let remove =
+            ["accept-language", "authorization", "client-cert", "cookie", "x-token"].map(Into::into).to_vec();
         let request_headers = EditConfig { remove, ..EditConfig::default() };
         app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
     })
@@ -679,6 +681,8 @@ async fn credentials_that_the_proxy_removes_still_keep_clients_apart() {
     let cases = [
         ("authorization: Bearer ", "s-maxage=600", "authorization", false),
         ("authorization: Bearer a\r\ncookie: id=", "s-maxage=600", "Cookie", false),
+        ("authorization: Bearer a\r\nx-token: ", "s-maxage=600", "X-Token", false),
+        ("authorization: Bearer a\r\naccept-language: ", "s-maxage=600", "accept-language", true),
         ("client-cert: ", "s-maxage=600", "client-cert", false),
         ("client-cert: ", "max-age=600", "accept", false),
         ("authorization: Bearer ", "s-maxage=600", "accept", true),
@@ -724,6 +728,33 @@ async fn a_conditional_request_gets_a_304_even_if_the_response_cannot_be_stored(
 }
 
 #[tokio::test]
+async fn a_response_with_another_vary_header_replaces_the_stale_one() {
+    let site = Cached::new(|_| ()).await;
+    site.store_stale("stale-if-error=600").await;
+    let head = "200 OK\r\ncache-control: max-age=600\r\nvary: x-language";
+    assert_eq!(tokio::join!(site.get("/", MANUAL), site.target.respond(head, "new")).0, "new");
+    let mut client = site.begin("GET /", &format!("{MANUAL}x-language: fr\r\n")).await;
+    site.target.respond("503 Service Unavailable", "").await;
+    assert_eq!(status(&read_response(&mut client).await.0), 503);
+}
+
+#[tokio::test]
+async fn a_304_has_the_entity_tag_of_the_clients_copy_whether_or_not_that_is_compressed() {
+    let site = Cached::new(|app| app.compression = Some(CompressionConfig::default())).await;
+    site.get("/", &format!("{FRESH}x-respond: etag: \"a\"\r\n")).await;
+    for tag in ["\"a\"", "W/\"a\""] {
+        let condition = format!("if-none-match: {tag}\r\n");
+        let hit = site.begin("GET /", &condition).await;
+        let bypass = site.begin("GET /", &format!("{MANUAL}{condition}if-match: *\r\n")).await;
+        site.target.respond("304 Not Modified\r\netag: \"a\"", "").await;
+        for mut client in [hit, bypass] {
+            let head = read_head(&mut client).await.unwrap();
+            assert_eq!((status(&head), header_value(&head, "etag")), (304, Some(tag)));
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_304_or_206_with_another_entity_tag_removes_the_stale_response() {
     for (range, head, body) in [
         ("", "304 Not Modified\r\ncache-control: max-age=600", ""),
@@ -761,7 +792,7 @@ async fn an_unsafe_request_invalidates_its_location_as_the_client_resolves_it() 
 async fn a_purge_matches_the_forwarded_host_and_an_encoded_query() {
     let site = Cached::new(trust_loopback).await;
     let (path, headers) =
-        ("/s?q=%C3%A9", format!("{FRESH}x-forwarded-host: public.test\r\nhost: web.test\r\n"));
+        ("/s?q=%c3%A9", format!("{FRESH}x-forwarded-host: public.test\r\nhost: web.test\r\n"));
     site.get(path, &headers).await;
     assert!(site.is_hit(path, &headers).await);
     site.proxy

@@ -24,7 +24,7 @@ use crate::{
         key::{self, Selector},
         partition::Resource,
         response::CachedResponse,
-        vary::Vary,
+        vary::{Vary, has_rewritten_credentials},
     },
     http::{
         body::BodyReader,
@@ -75,8 +75,8 @@ pub(super) struct CacheExchange {
     /// Whether the request's method is not known to be safe (RFC 9110 §9.2.1).
     is_unsafe: bool,
     credentials: Credentials,
-    /// The credential headers of an authenticated request as the client sent them; empty for any other request.
-    sent_credentials: Vary,
+    /// The request as the client sent it; `None` if it is not authenticated.
+    sent_request: Option<Head>,
     conditions: Conditions,
     /// The stale cached response that matches the request, if there is one.
     stale: Option<Arc<CachedResponse>>,
@@ -119,7 +119,7 @@ pub(super) fn record_request(exchange: &mut Exchange, request: &Head, client_inf
         identity,
         is_unsafe: !matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"),
         credentials: if is_authenticated { Credentials::Authenticated } else { Credentials::None },
-        sent_credentials: if is_authenticated { Vary::of_credentials(request) } else { Vary::default() },
+        sent_request: is_authenticated.then(|| request.clone()),
         ..CacheExchange::default()
     }));
 }
@@ -149,7 +149,7 @@ pub(super) fn look_up<C: Downstream>(
         cache.forward(if is_get { ForwardReason::Bypass } else { ForwardReason::Method });
         return Next::Forward;
     }
-    if !cache.sent_credentials.matches(request) {
+    if cache.sent_request.as_ref().is_some_and(|sent| has_rewritten_credentials(sent, request)) {
         cache.credentials = Credentials::Rewritten;
     } else if is_authenticated {
         cache.credentials = Credentials::Authenticated;
@@ -180,6 +180,7 @@ pub(super) fn look_up<C: Downstream>(
     let collapse = cache.collapse(resource.as_deref(), variant, request, now);
     cache.forward(match (stored, variant) {
         (Some(_), _) => ForwardReason::Stale,
+        (None, Some(variant)) if variant.metadata.vary.matches(request) => ForwardReason::Request,
         (None, Some(_)) => ForwardReason::VaryMiss,
         (None, None) => ForwardReason::UriMiss,
     });
@@ -303,6 +304,7 @@ pub(super) fn handle_response<C: Downstream>(
             error_page::discard_body(upstream, response, download, false, &connection.worker, metrics);
             response.copy_from(&head);
             Selection::NotModified.apply(response);
+            cache.conditions.keep_weak_etag(response);
             head.get_all_named(b"set-cookie").for_each(|cookie| response.add("Set-Cookie", &[cookie]));
             status::add_forwarded(cache.reason, status, response);
             return Ok(None);
@@ -345,7 +347,8 @@ impl CacheExchange {
 
     fn lookup<'a>(&'a self, policy: &'a Arc<CachePolicy>, request: &'a Head, now: u64) -> Lookup<'a> {
         let (key, selector) = self.identity.split_at(self.key_len);
-        Lookup { policy, key, selector, request, credentials: self.credentials, now }
+        let sent_request = self.sent_request.as_ref();
+        Lookup { policy, key, selector, request, sent_request, credentials: self.credentials, now }
     }
 
     fn forward(&mut self, reason: ForwardReason) {
@@ -475,6 +478,7 @@ impl CacheExchange {
         let (upstream_status, head) = (bufs.response.status(), &mut bufs.response);
         head.copy_from(&cached.head);
         let range = self.conditions.select(&cached.head, cached.length()).apply(head);
+        self.conditions.keep_weak_etag(head);
         let range = if bufs.request.method() == b"HEAD" { 0..0 } else { range };
         let Some(body) = BodyCursor::new(&cached.body, range) else { return Next::Forward };
         status::add_served(cached, (result, self.reason), upstream_status, now, head);

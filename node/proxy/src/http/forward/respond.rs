@@ -10,6 +10,7 @@ use flotilla_http::{
 use super::{Exchange, KeepAlive, RequestBuffers};
 use crate::{
     access_log::Reason,
+    cache::conditional::Conditions,
     config::ContentCoding,
     generation::state::WorkerConfig,
     http::{
@@ -181,6 +182,9 @@ fn write_head<C: Downstream>(
     if let Some(state) = policy_state {
         state.rate_limit_headers.apply(response);
         state.session_cookies.apply(response);
+    }
+    if coding == CodingChoice::VaryOnly && response.status() == 304 {
+        Conditions::of(request).keep_weak_etag(response);
     }
     compress::update_headers(coding, response);
     let out = response_writer.begin(if chunked { BodyEncoding::Chunked } else { BodyEncoding::Plain });

@@ -17,6 +17,8 @@ pub(super) enum ForwardReason {
     Method,
     UriMiss,
     VaryMiss,
+    /// A response is stored, but may not be served to a request with these credentials.
+    Request,
     Stale,
 }
 
@@ -27,6 +29,7 @@ impl ForwardReason {
             Self::Method => "method",
             Self::UriMiss => "uri-miss",
             Self::VaryMiss => "vary-miss",
+            Self::Request => "request",
             Self::Stale => "stale",
         }
     }

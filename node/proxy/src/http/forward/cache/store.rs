@@ -229,6 +229,7 @@ impl OwnFetch {
         let delay = now.saturating_sub(self.fetch.requested_at());
         let arrival = Arrival { unix_seconds: since_epoch.as_secs(), delay };
         freshness::evaluate(&self.fetch.policy().config, self.traits, response, arrival)
+            .filter(|_| !self.fetch.varies_on_rewritten_header(response))
     }
 
     /// Shares a fetched response with the concurrent requests that are waiting for it, unless the response is so stale
