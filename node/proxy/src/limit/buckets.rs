@@ -123,8 +123,9 @@ impl<T: Copy + Default + PartialEq> Table<T> {
         self.sets.resize(half * 2, Default::default());
         for at in 0..half {
             for way in 0..WAYS {
+                // An unused slot has the key 0, which belongs in the first set. It must not overwrite a bucket there.
                 let to = self.set_index(self.sets[at][way].key);
-                if to != at {
+                if to == at + half {
                     self.sets[to][way] = std::mem::take(&mut self.sets[at][way]);
                 }
             }
@@ -185,6 +186,8 @@ impl Buckets {
 
 #[cfg(test)]
 mod tests {
+    use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
     use super::*;
 
     const SECOND: u64 = 1_000_000_000;
@@ -218,7 +221,8 @@ mod tests {
     #[test]
     fn growing_loses_no_key() {
         let mut buckets = Buckets::new(1 << 20);
-        let key = |number: u64| number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        // Real hashes fill the sets unevenly, so that some have unused slots when the table grows.
+        let key = |number: u64| BuildHasherDefault::<DefaultHasher>::default().hash_one(number);
         for number in 0..1000 {
             *buckets.full_at_mut(key(number), 0) = number + 1;
         }
