@@ -295,8 +295,9 @@ impl Reservations<'_> {
         let has_tokens = |tokens: u64, at: u64| {
             full_at.saturating_add(quota.interval.saturating_mul(tokens)) <= at.saturating_add(quota.burst)
         };
+        let in_transit = u64::from(self.may_have_token_in_transit(key));
         if others == 0 || has_tokens(others, now) {
-            return true;
+            return in_transit == 0 || has_tokens(others + in_transit, now);
         }
         // The holders use their escrows again when the recall ends, so their tokens must have been refilled by then.
         let current = self.escrows.recalled.full_at(key).filter(|until| has_tokens(others, *until));
@@ -304,7 +305,17 @@ impl Reservations<'_> {
         let unconfirmed = self.escrows.holders.iter().filter(|(id, holder)| {
             Some(**id) != reporter && holder.confirmed_until < until && !holder.is_stalled(timeout, now)
         });
-        has_tokens(unconfirmed.count() as u64, now)
+        has_tokens(unconfirmed.count() as u64 + in_transit, now)
+    }
+
+    /// Whether the reporting proxy has yet to respond to a recall of the rate limit key `key`. That response may
+    /// contain a used token, which is then missing from the proxy's usage report, and the report may arrive first.
+    fn may_have_token_in_transit(&self, key: u64) -> bool {
+        self.reporter.and_then(|id| self.escrows.holders.get(&id)).is_some_and(|holder| {
+            matches!(holder.recall, RecallState::InFlight { next_sequence: None, .. })
+                && !holder.is_stalled(self.timeout, self.now)
+                && self.escrows.recalled.full_at(key).is_some_and(|until| holder.confirmed_until < until)
+        })
     }
 }
 
@@ -367,4 +378,37 @@ impl Holder {
 /// for a key after it was recalled for being near the limit.
 fn recall_time(quota: Quota) -> u64 {
     quota.burst.saturating_mul(2).saturating_add(nanos(RECALL_TIME_MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proxy::shared_limits::EscrowRequest;
+    use flotilla_raft_store::NodeId;
+
+    use super::*;
+
+    const SECOND: u64 = 1_000_000_000;
+    const QUOTA: Quota = Quota { interval: SECOND, burst: 10 * SECOND };
+
+    fn report(escrow: Option<EscrowRequest>) -> RateReport {
+        let (app, keys) = ("web".into(), Vec::new());
+        RateReport { id: 1, app, quota: QUOTA, max_keys: 100, keys, escrow, was_lowered: false }
+    }
+
+    #[test]
+    fn a_holders_report_does_not_take_the_last_token_before_its_recall_response_has_arrived() {
+        let [holder, other] = [1, 2].map(|node| Process { node: NodeId(node), incarnation: 1 });
+        let (mut escrows, now) = (Escrows::default(), Duration::ZERO);
+        let held = report(Some(EscrowRequest { id: 1, is_held: true }));
+        assert!(escrows.grant(holder, &held, &Rates::default(), now).is_some());
+        let may_take_last_token = |escrows: &mut Escrows, from, report: &RateReport| {
+            let reservations = escrows.reservations(from, report, QUOTA, Duration::from_secs(1), now);
+            reservations.unwrap().leaves_enough(7, QUOTA.burst)
+        };
+        assert!(!may_take_last_token(&mut escrows, other, &report(None)));
+        let (recall, _) = escrows.take_recalls(now).remove(0);
+        assert!(!may_take_last_token(&mut escrows, holder, &held));
+        escrows.record_response(recall, Some(5));
+        assert!(may_take_last_token(&mut escrows, holder, &held));
+    }
 }

@@ -40,6 +40,9 @@ struct Limit {
     /// The rate limit's token buckets, one per client key. The table has room for twice the configured number of keys
     /// (`max_keys`), so that hardly any key is evicted early.
     buckets: Buckets,
+    /// The token buckets that have moved from this table to a rate whose burst was too small for all their used tokens.
+    /// They apply again if a node reports the key at this table's rate, as one with the old config does in a rollout.
+    moved_away: Buckets,
     max_keys: u32,
     /// When the last of the rate limit's buckets is fully replenished, in nanoseconds.
     all_full_at: u64,
@@ -80,7 +83,8 @@ impl Rates {
         let table = (report.id, report.quota.interval);
         let mut limit = self.take_limit(table, report.max_keys, now);
         let keys = report.keys.iter().enumerate().map(|(index, key)| {
-            let earlier_debt = self.take_debt_at_other_rates(table, key.key, now).min(quota.burst);
+            let own_debt = limit.moved_away.remove(key.key).map_or(0, |full_at| full_at.saturating_sub(now));
+            let earlier_debt = self.take_debt_at_other_rates(table, key.key, quota.burst, now).max(own_debt);
             let full_at = limit.buckets.full_at_mut(key.key, now);
             let before = *full_at;
             let used_at = now.saturating_sub(u64::from(key.age_millis) * NANOS_PER_MILLI);
@@ -140,6 +144,10 @@ impl Rates {
     pub(super) fn mark_overcharged(&mut self, report: &RateReport, reply: &mut RateReply, now: Duration) {
         let debt = reply.keys.iter().map(|key| key.debt).max().unwrap_or(0);
         if let Some(limit) = self.limits.get_mut(&(report.id, report.quota.interval)).filter(|_| debt > 0) {
+            if !reply.is_reduced {
+                let duration = Duration::from_millis(debt / NANOS_PER_MILLI);
+                tracing::warn!(app = %report.app, ?duration, "suspended the bans and escrows of a fleet-wide rate limit, because a lost reply may have charged requests twice");
+            }
             limit.reduced_until = limit.reduced_until.max(nanos(now).saturating_add(debt));
             reply.is_reduced = true;
         }
@@ -155,7 +163,7 @@ impl Rates {
             limit.reduced_until = limit.reduced_until.max(now.saturating_add(copy.reduced_for));
         }
         for &(key, debt) in &copy.debts {
-            let debt = debt.max(self.take_debt_at_other_rates(table, key, now));
+            let debt = debt.max(self.take_debt_at_other_rates(table, key, u64::MAX, now));
             let (full_at, copied) = (limit.buckets.full_at_mut(key, now), now.saturating_add(debt));
             // Each copy adds the network delay to a debt, so one that has only gone back and forth is not taken over.
             if copied > (*full_at).max(now) + COPIED_DEBT_MIN / 2 {
@@ -221,14 +229,20 @@ impl Rates {
     }
 
     /// Removes a rate limit key's token buckets that were created while the limit had a different rate. Returns how
-    /// long the tokens consumed from them take to refill at the current rate, which is one token per `interval`.
-    fn take_debt_at_other_rates(&mut self, (id, interval): (u64, u64), key: u64, now: u64) -> u64 {
+    /// long the tokens consumed from them take to refill at the current rate, which is one token per `interval`, but
+    /// at most `max`.
+    fn take_debt_at_other_rates(&mut self, (id, interval): (u64, u64), key: u64, max: u64, now: u64) -> u64 {
         let others = self.limits.range_mut((id, 0)..=(id, u64::MAX));
         let debts = others.filter_map(|(&(_, other_interval), other)| {
-            let debt = other.buckets.remove(key)?.checked_sub(now)?;
-            (u128::from(debt) * u128::from(interval)).checked_div(other_interval.into())
+            let full_at = other.buckets.remove(key)?;
+            let debt = u128::from(full_at.checked_sub(now)?) * u128::from(interval);
+            let debt = u64::try_from(debt.checked_div(other_interval.into())?).unwrap_or(u64::MAX);
+            if debt > max {
+                *other.moved_away.full_at_mut(key, now) = full_at;
+            }
+            Some(debt.min(max))
         });
-        debts.max().map_or(0, |debt| u64::try_from(debt).unwrap_or(u64::MAX))
+        debts.max().unwrap_or(0)
     }
 
     /// Removes and returns the table of token buckets of one fleet-wide rate limit, or creates a table if there is
@@ -236,6 +250,7 @@ impl Rates {
     fn take_limit(&mut self, table: (u64, u64), max_keys: u32, now: u64) -> Limit {
         let mut limit = self.limits.remove(&table).unwrap_or_else(|| Limit {
             buckets: Buckets::new(0),
+            moved_away: Buckets::new(0),
             max_keys: 0,
             all_full_at: now,
             reduced_until: 0,
@@ -245,6 +260,7 @@ impl Rates {
         if max_keys > limit.max_keys {
             limit.max_keys = max_keys;
             limit.buckets.raise_capacity((max_keys as usize).saturating_mul(2));
+            limit.moved_away.raise_capacity(max_keys as usize);
         }
         limit
     }
@@ -394,5 +410,15 @@ mod tests {
         assert_eq!(allowed(rates, 360, 15, 0), 5, "a larger burst");
         assert_eq!(allowed(rates, 1, 15, 0), 0, "a higher rate");
         assert_eq!(allowed(rates, 1, 15, 3), 3);
+    }
+
+    #[test]
+    fn a_rollout_that_lowers_the_burst_refills_no_bucket_on_the_nodes_with_the_old_one() {
+        let rates = &mut Rates::default();
+        assert_eq!(allowed(rates, 180, 20, 0), 20);
+        for (interval, burst) in [(720, 5), (180, 20), (720, 5), (180, 20), (720, 5)] {
+            assert_eq!(allowed(rates, interval, burst, 1), 0, "with a burst of {burst}");
+        }
+        assert_eq!(allowed(rates, 720, 5, 721), 1, "the new burst refills at the new rate");
     }
 }

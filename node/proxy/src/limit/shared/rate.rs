@@ -174,7 +174,7 @@ impl SharedBuckets {
             is_changed: AtomicBool::new(false),
             is_due: AtomicBool::new(false),
             lowered_until: AtomicU64::new(0),
-            allows_escrow: !config.sends_headers || config.ban_for.is_zero(),
+            allows_escrow: config.is_dry_run || !config.sends_headers || config.ban_for.is_zero(),
             escrow: shared.escrows.create(),
             shards: (0..SHARDS).map(shard).collect(),
         }
