@@ -151,7 +151,7 @@ async fn nodes_with_join_addresses_join_automatically() {
 }
 
 #[tokio::test]
-async fn a_cluster_member_rejects_init_and_join() {
+async fn a_member_rejects_init_and_joining_another_cluster() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     fleet.cli_at(0, ["cluster", "init"]).await.assert_exit(1).assert_contains("E0501");
     let other_cluster = fleet.add(zone(1)).await;
@@ -167,6 +167,8 @@ async fn a_cluster_member_rejects_init_and_join() {
     })
     .await;
     fleet.cli_at(third, ["cluster", "init"]).await.assert_exit(1).assert_contains("E0501");
+    // Joining the cluster that it already belongs to succeeds.
+    fleet.cli_at(third, ["cluster", "join", &member]).await.assert_exit(0).assert_contains("joined cluster");
 }
 
 #[tokio::test]

@@ -6,7 +6,9 @@ use flotilla_api::{
     backup,
     v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
 };
-use flotilla_raft_store::{ApplyResult, Change, Fleet, Object, Reply, RequestId, TrustChange};
+use flotilla_raft_store::{
+    ApplyResult, Availability, Change, Fleet, Identity, Member, Object, Reply, RequestId, TrustChange,
+};
 use futures_util::Stream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -42,6 +44,21 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Service {
     pub(super) shared: NodeContext,
+}
+
+impl Service {
+    /// Returns this node's identity if another member of its cluster has one of `addresses`.
+    async fn identity_in_cluster_of(&self, addresses: &[String]) -> Option<Identity> {
+        let replica = self.shared.replica().ok()?;
+        let (own, mut fleet) = (replica.identity.node, replica.fleet.clone());
+        let has_joined = fleet.wait_for(|fleet| fleet.members.contains_key(&own));
+        let fleet = tokio::time::timeout(CATCH_UP_TIMEOUT, has_joined).await.ok()?.ok()?;
+        let mut others = fleet.members.iter().filter(|(id, _)| **id != own);
+        let is_member = |member: &Member| member.availability != Availability::Left;
+        let is_same_cluster = fleet.members.get(&own).is_some_and(|member| is_member(member))
+            && others.any(|(_, member)| is_member(member) && addresses.contains(&member.cluster_address));
+        is_same_cluster.then(|| replica.identity.clone())
+    }
 }
 
 #[tonic::async_trait]
@@ -94,8 +111,14 @@ impl Cluster for Service {
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
         let addresses = request.into_inner().addresses;
-        let identity =
-            self.shared.membership.request(|reply| MembershipRequest::Join { addresses, reply }).await?;
+        let join = |reply| MembershipRequest::Join { addresses: addresses.clone(), reply };
+        let identity = match self.shared.membership.request(join).await {
+            // A node with `join` addresses in its configuration joins by itself as soon as the CLI has invited it.
+            Err(error @ ApiError::AlreadyInCluster { .. }) => {
+                self.identity_in_cluster_of(&addresses).await.ok_or(error)?
+            }
+            result => result?,
+        };
         if let Ok(replica) = self.shared.replica() {
             let mut fleet = replica.fleet.clone();
             let has_joined = fleet.wait_for(|fleet| fleet.members.contains_key(&identity.node));
