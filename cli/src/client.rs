@@ -44,6 +44,7 @@ use dial::{Dialer, SLOW_HANDSHAKE};
 /// How long a TLS handshake may take before the next node is tried. Slow nodes get more time if no other one responds.
 const FAILOVER_AFTER: Duration = Duration::from_secs(2);
 /// Timeout for one attempt of the CLI's gRPC call to a node, so that a stuck node cannot use up the whole `--timeout`.
+/// For a write, it doubles each time that it expires, so that a slow write can complete.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval and timeout of HTTP/2 keep-alives. A watch stream may be idle for minutes; keep-alives detect a dead node
 /// within seconds.
@@ -202,14 +203,18 @@ impl Client {
 
     async fn write_erased(&self, limit: Duration, call: &ErasedCall<'_>) -> Result<(), Failure> {
         let deadline = Instant::now() + limit;
-        let mut backoff = RETRY_FIRST;
+        let (mut backoff, mut attempt_timeout) = (RETRY_FIRST, ATTEMPT_TIMEOUT);
         let mut reached = false;
         loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let errors = match self.try_each_node(remaining.min(ATTEMPT_TIMEOUT), deadline, call).await? {
+            let started = Instant::now();
+            let remaining = deadline.saturating_duration_since(started);
+            let errors = match self.try_each_node(remaining.min(attempt_timeout), deadline, call).await? {
                 Ok(()) => return Ok(()),
                 Err(errors) => errors,
             };
+            if started.elapsed() >= attempt_timeout {
+                attempt_timeout *= 2;
+            }
             reached |= errors.iter().any(|(_, error)| matches!(error, Unavailable::Transient(_)));
             if !reached {
                 return Err(unavailable_failure(&errors).await);

@@ -89,7 +89,7 @@ async fn a_hundred_thousand_bans_from_a_file_reach_a_node_that_joins_later() {
     let mut list = format!("# A blocklist.\n{CLIENT} ; a scanner\n");
     (1..100_000).for_each(|host| writeln!(list, "{}", Ipv4Addr::from_bits(10 << 24 | host << 1)).unwrap());
     let file = fleet.file("blocklist.txt", &list);
-    run(&fleet, 1, &format!("ban add -f {file} --for 1d"))
+    run(&fleet, 1, &format!("ban add -f {file} --for 1d --timeout 110s"))
         .await
         .assert_exit(0)
         .assert_contains("100000 networks");
