@@ -16,6 +16,7 @@ pub(crate) mod port;
 mod proxy;
 mod retry;
 mod route;
+mod settings;
 mod sticky;
 
 pub use access::{
@@ -45,6 +46,7 @@ pub use route::{
     EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig,
     RoutePolicy, RouteTo, SplitConfig, StringMatch, ValueMatch,
 };
+pub(crate) use settings::AppSettings;
 
 pub use sticky::{StickyCookieConfig, StickyKey};
 
@@ -103,11 +105,6 @@ impl AppConfig {
         targets: impl IntoIterator<Item = T>,
     ) -> Self {
         Self::new(app, PortConfig::new(listen, Protocol::Http), PoolConfig::new(targets))
-    }
-
-    /// Whether any port of the app has a CA for client certificates.
-    pub(crate) fn verifies_client_certificates(&self) -> bool {
-        self.ports.iter().any(|port| port.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()))
     }
 
     /// Returns the first config generation (number 1) of an app that serves TCP at one address and balances the

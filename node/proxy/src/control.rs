@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::{
     app_group::{GroupConfig, Groups, Membership},
     certificate::store,
-    config::{AppConfig, NamesPolicy, Protocol, TransportProtocol},
+    config::{AppSettings, NamesPolicy, Protocol, TransportProtocol},
     generation::{
         policy::{Policies, PolicyState},
         state::{ActiveConfig, Generation, TrafficSplit},
@@ -327,7 +327,7 @@ impl GenerationEntry {
 impl ControlState {
     /// Whether the workers are still closing a port that the given app configuration needs. The caller must wait for
     /// them to finish before preparing that configuration.
-    pub(crate) fn is_any_port_releasing(&self, config: &AppConfig) -> bool {
+    pub(crate) fn is_any_port_releasing(&self, config: &AppSettings) -> bool {
         port_keys(config)
             .any(|key| self.ports.get(&key).is_some_and(|port| port.stage == PortStage::Releasing))
     }
@@ -341,7 +341,7 @@ impl ControlState {
         let config = &compiled.config;
         let existing = self.entry(&config.app, config.generation);
         if existing.is_some_and(|entry| entry.generation.digest != compiled.digest) {
-            let AppConfig { app, generation, .. } = config;
+            let AppSettings { app, generation, .. } = config;
             return Err(PrepareError::Invalid(format!(
                 "generation {generation} of `{app}` already exists with a different configuration"
             )));
@@ -375,8 +375,7 @@ impl ControlState {
         for tls in listener_filters.iter().flatten().filter_map(|filters| filters.tls.as_ref()) {
             self.tls.push(Arc::downgrade(tls));
         }
-        let access_rules =
-            AccessRules::compile(config, &compiled.route_policies, &mut app.sources, &self.shared_limits);
+        let access_rules = AccessRules::compile(config, &mut app.sources, &self.shared_limits);
         let auth_context = AuthContext {
             app: &config.app,
             membership: &app.membership,
@@ -387,12 +386,10 @@ impl ControlState {
         };
         let (policies, policy_state) = Policies::compile(
             config,
-            &compiled.route_policies,
             &app.policy_state,
             Some(&auth_context),
             &self.shared_limits,
-            crate::generation::policy::has_cache(config, &compiled.route_policies)
-                .then(|| compiler.caches.of_app(&config.app)),
+            crate::generation::policy::has_cache(config).then(|| compiler.caches.of_app(&config.app)),
         )
         .map_err(PrepareError::Invalid)?;
         self.auth.extend(policy_state.auth.iter().filter(|auth| auth.has_files()).map(Arc::downgrade));
@@ -710,7 +707,7 @@ impl ControlState {
 
     /// Returns the commands that abort the remaining sessions on UDP ports that are closing but are needed by a new
     /// configuration, so that it does not have to wait for those sessions to time out.
-    pub(crate) fn abort_blocking_udp_sessions(&mut self, config: &AppConfig) -> Vec<Effect> {
+    pub(crate) fn abort_blocking_udp_sessions(&mut self, config: &AppSettings) -> Vec<Effect> {
         let last: BTreeSet<PortKey> = self.udp_session_deadlines().map(|(key, _)| key).collect();
         let wanted = port_keys(config).filter(|key| last.contains(key));
         wanted
@@ -1109,7 +1106,7 @@ impl ControlState {
     }
 }
 
-fn port_keys(config: &AppConfig) -> impl Iterator<Item = PortKey> + '_ {
+fn port_keys(config: &AppSettings) -> impl Iterator<Item = PortKey> + '_ {
     config.ports.iter().map(PortKey::from_config)
 }
 

@@ -16,8 +16,8 @@ use flotilla_http::{
 use http::Uri;
 
 use crate::{
-    config::{AppConfig, HashOn, PortConfig, Protocol, RouteConfig, RouteTo, TlsVersion},
-    generation::policy::{Policies, PolicyState, route_overrides},
+    config::{AppConfig, AppSettings, HashOn, PortConfig, Protocol, RouteConfig, RouteTo, TlsVersion},
+    generation::policy::{Policies, PolicyState},
     http::{
         connection::max_head_bytes,
         cors,
@@ -122,6 +122,7 @@ const EXAMPLE_CLIENT: [u8; 4] = [192, 0, 2, 1];
 /// A simulated request as it passes through the phases of the proxy's request pipeline.
 struct Simulation<'a> {
     rules: Rules<'a>,
+    config: &'a AppConfig,
     port: &'a PortConfig,
     client_info: ClientInfo,
     head: Head,
@@ -157,21 +158,20 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
         return Ok(before_app(head.path(), FixedResponse::for_path(error)));
     }
     let router = Router::for_app(config).map_err(|error| ExplainError::Config(error.to_string()))?;
-    let overrides = route_overrides(config);
-    let (policies, _) =
-        Policies::compile(config, &overrides, &PolicyState::default(), None, &Arc::default(), None)
-            .map_err(ExplainError::Config)?;
+    let settings = AppSettings::from(config.clone());
+    let (policies, _) = Policies::compile(&settings, &PolicyState::default(), None, &Arc::default(), None)
+        .map_err(ExplainError::Config)?;
     let access_rules =
-        request.client.and_then(|_| AccessRules::compile(config, &overrides, &mut None, &Arc::default()));
+        request.client.and_then(|_| AccessRules::compile(&settings, &mut None, &Arc::default()));
     let redirect = port.redirect_https.map(Redirect::to_https);
     let rules = Rules {
-        config,
+        config: &settings,
         router: &router,
         policies: &policies,
         access_rules: access_rules.as_deref(),
         redirect: redirect.as_ref(),
         skips_route_address_rules: request.client.is_none(),
-        verifies_client_certificates: config.verifies_client_certificates(),
+        verifies_client_certificates: settings.verifies_client_certificates(),
     };
     let client = SocketAddr::new(request.client.unwrap_or(EXAMPLE_CLIENT.into()), 0);
     let mut client_info = ClientInfo::new(client, port.port, is_secure);
@@ -180,6 +180,7 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
         .apply_forwarded_headers(&head, request.client.and(Some(&Networks::new(&port.trusted_proxies))));
     let mut simulation = Simulation {
         rules,
+        config,
         port,
         client_info,
         path: head.path().to_owned(),
@@ -268,10 +269,10 @@ impl Simulation<'_> {
         let method = cors::preflight_method(head).filter(|_| is_answered).unwrap_or(parsed.method);
         let input = RouteRequest::new(head, &method, client_info, &failures);
         let input = if rules.config.raw_paths { input } else { input.with_sent_path(&sent) };
-        self.skipped = skipped_routes(rules.config, matched.route, &input);
+        self.skipped = skipped_routes(self.config, matched.route, &input);
         let action = action?;
         phases::set_client_certificate(rules, client_info, None, head);
-        let pools = match (action, matched.route.map(|index| &rules.config.routes[index].to)) {
+        let pools = match (action, matched.route.map(|index| &self.config.routes[index].to)) {
             (RouteAction::Respond(response), _) => return Err(response),
             (RouteAction::Split(split), Some(RouteTo::Split(config))) => {
                 let pinned = pinned_pool(rules, split, client_info, head);

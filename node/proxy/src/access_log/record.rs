@@ -9,7 +9,7 @@ use std::{
 
 use super::trace::Span;
 use crate::{
-    config::{AppConfig, LogConfig, LogField, LogFormat, LogTo, TlsVersion},
+    config::{AppSettings, LogConfig, LogField, LogFormat, LogTo, TlsVersion},
     net::{address::Address, close::CloseReason},
     runtime::clock::Timer,
 };
@@ -189,7 +189,7 @@ pub(crate) struct LogSource {
 }
 
 impl LogSource {
-    pub(crate) fn new<'a>(app: &AppConfig, routes: impl Iterator<Item = &'a str>) -> LogSource {
+    pub(crate) fn new<'a>(app: &AppSettings, routes: impl Iterator<Item = &'a str>) -> LogSource {
         let config = app.log.as_deref().cloned();
         let headers = match &config {
             Some(LogConfig { format: LogFormat::Combined, .. }) => {

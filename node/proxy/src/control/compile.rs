@@ -9,17 +9,17 @@ use std::{
 use sha2::{Digest as _, Sha256};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{PrepareError, files::preflight::preflight, port_keys};
+use super::{PrepareError, files::preflight::preflight};
 use crate::{
     app_group::Membership,
     config::{
-        AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RoutePolicy,
+        AccessConfig, AppConfig, AppSettings, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RoutePolicy,
         TransportProtocol, UpstreamProtocol,
     },
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
-        policy::{Policies, RouteOverrides, route_overrides},
+        policy::Policies,
         state::{Generation, UserCount},
         stats::SharedStats,
     },
@@ -110,11 +110,8 @@ pub(crate) struct AppResources {
 /// A validated and compiled app configuration that has not been loaded into the proxy yet.
 #[derive(Clone)]
 pub struct Compiled {
-    /// The app's configuration without its routes, which are kept in the compiled router.
-    pub(crate) config: AppConfig,
+    pub(crate) config: AppSettings,
     pub(crate) router: Arc<Router>,
-    /// The name and policy overrides of each route; empty if no route has a policy.
-    pub(crate) route_policies: Arc<RouteOverrides>,
     pub(crate) claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
     pub(crate) digest: [u8; 32],
@@ -138,7 +135,9 @@ pub(crate) fn check(
 ) -> Result<Compiled, PrepareError> {
     let invalid = |reason: String| Err(PrepareError::Invalid(reason));
     let mut seen = BTreeSet::new();
-    if let Some(PortKey { port, .. }) = port_keys(&config).find(|key| !seen.insert(*key)) {
+    if let Some(PortKey { port, .. }) =
+        config.ports.iter().map(PortKey::from_config).find(|key| !seen.insert(*key))
+    {
         return invalid(format!("port {port} is listed twice"));
     }
     if let Some(port) = config.ports.iter().find(|port| port.port == 0) {
@@ -224,10 +223,7 @@ pub(crate) fn check(
         Arc::new(Router::for_app(&config).map_err(|error| PrepareError::Invalid(error.to_string()))?);
     let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
     let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
-    let route_policies = route_overrides(&config);
-    // Drop the routes: the router has them, and with many routes they are most of an app's memory.
-    let config = AppConfig { routes: Vec::new(), ..config };
-    Ok(Compiled { config, router, route_policies, claims, filters, digest })
+    Ok(Compiled { config: config.into(), router, claims, filters, digest })
 }
 
 fn is_valid_claim(claim: &str, protocol: Protocol) -> bool {
@@ -292,7 +288,7 @@ pub(crate) fn compile(
     resources: AppResources,
     compiler: &Compiler<'_>,
 ) -> Result<(Arc<Generation>, Vec<Arc<RunningPool>>), String> {
-    let Compiled { config, router, route_policies, claims, filters, digest } = compiled;
+    let Compiled { config, router, claims, filters, digest } = compiled;
     let AppResources {
         connection_limit,
         membership,
@@ -335,7 +331,7 @@ pub(crate) fn compile(
     });
     let generation = Generation {
         uid,
-        config: AppConfig { pools: BTreeMap::new(), ..config.clone() },
+        config: AppSettings { pools: BTreeMap::new(), ..config.clone() },
         router: Arc::clone(router),
         digest: *digest,
         pools: pools.collect(),
@@ -345,7 +341,6 @@ pub(crate) fn compile(
         membership,
         concurrency_limits,
         policies,
-        route_policies: Arc::clone(route_policies),
         verifies_client_certificates: config.verifies_client_certificates(),
         access_rules,
         listener_filters,
@@ -358,7 +353,7 @@ pub(crate) fn compile(
 /// Returns the app's own listening addresses that a target of the pool might point to, which would create a forwarding
 /// loop. HTTP ports are excluded: a request may legitimately come back with another path, and HTTP loops are detected
 /// by counting hops.
-fn own_ports(config: &AppConfig, pool: &PoolConfig) -> Vec<SocketAddr> {
+fn own_ports(config: &AppSettings, pool: &PoolConfig) -> Vec<SocketAddr> {
     let may_target = |port: u16| {
         let mut targets = pool.targets.iter().map(|target| target.address.rsplit_once(':'));
         targets.any(|parts| parts.and_then(|(_, port)| port.parse::<u16>().ok()).is_none_or(|to| to == port))
@@ -368,7 +363,7 @@ fn own_ports(config: &AppConfig, pool: &PoolConfig) -> Vec<SocketAddr> {
 }
 
 fn start_pool(
-    config: &AppConfig,
+    config: &AppSettings,
     name: &str,
     pool: &PoolConfig,
     exclusions: Exclusions,
@@ -405,7 +400,7 @@ fn start_pool(
 
 /// Returns the protocol with which an app reaches the targets of a pool: UDP if only UDP ports forward to the pool, and
 /// otherwise TCP.
-fn upstream_protocol(config: &AppConfig, pool: &str) -> TransportProtocol {
+fn upstream_protocol(config: &AppSettings, pool: &str) -> TransportProtocol {
     let mut ports = config.ports.iter().filter(|port| port.pool.as_deref() == Some(pool)).peekable();
     let is_udp_pool =
         pool != DEFAULT_POOL && ports.peek().is_some() && ports.all(|port| port.protocol == Protocol::Udp);
@@ -419,15 +414,8 @@ impl Generation {
     /// Returns the compiled configuration of this config generation, so that it can be loaded into the proxy again.
     pub(crate) fn compiled(&self) -> Compiled {
         let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolConfig::clone(&pool.config)));
-        let config = AppConfig { pools: pools.collect(), ..self.config.clone() };
+        let config = AppSettings { pools: pools.collect(), ..self.config.clone() };
         let (router, claims) = (Arc::clone(&self.router), Arc::clone(&self.host_claims));
-        Compiled {
-            config,
-            router,
-            route_policies: Arc::clone(&self.route_policies),
-            claims,
-            filters: Arc::clone(&self.filters),
-            digest: self.digest,
-        }
+        Compiled { config, router, claims, filters: Arc::clone(&self.filters), digest: self.digest }
     }
 }

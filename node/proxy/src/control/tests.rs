@@ -4,6 +4,7 @@ use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::{
+    config::AppConfig,
     generation::{filters::Filters, layers::Layers},
     upstream::{balance::Strategies, pool::RunningPool},
 };
@@ -69,7 +70,7 @@ impl Fixture {
     }
 
     fn active_config(&self, config: &AppConfig) -> Arc<ActiveConfig> {
-        let key = port_keys(config).next().unwrap();
+        let key = PortKey::from_config(&config.ports[0]);
         self.state.ports[&key].owner(&config.app).unwrap().binding.active.load_full().unwrap()
     }
 }
@@ -141,7 +142,7 @@ async fn an_unchanged_pool_is_shared_by_the_next_generation() {
 async fn a_port_closes_exactly_one_close_horizon_after_it_was_last_needed() {
     let mut fixture = Fixture::new();
     let first = config("a");
-    let key = port_keys(&first).next().unwrap();
+    let key = PortKey::from_config(&first.ports[0]);
     fixture.serve(&first);
     fixture.state.drain("a", 1).unwrap();
     assert_eq!(fixture.reconcile(), []);
@@ -164,7 +165,7 @@ async fn a_port_closes_exactly_one_close_horizon_after_it_was_last_needed() {
 async fn health_checks_stop_when_a_drained_generation_is_unreachable() {
     let mut fixture = Fixture::new();
     let first = config("a");
-    let key = port_keys(&first).next().unwrap();
+    let key = PortKey::from_config(&first.ports[0]);
     fixture.serve(&first);
     let running = |fixture: &Fixture| fixture.state.entry("a", 1).unwrap().pools.len();
     fixture.state.drain("a", 1).unwrap();
@@ -225,7 +226,7 @@ async fn sockets_have_the_options_of_the_serving_generation() {
     let mut fixture = Fixture::new();
     let first = config("a");
     fixture.serve(&first);
-    let key = port_keys(&first).next().unwrap();
+    let key = PortKey::from_config(&first.ports[0]);
     let timeout = |fixture: &Fixture| {
         let listener = fixture.state.ports[&key].sockets.tcp_listener(0).unwrap();
         socket2::SockRef::from(&listener).tcp_user_timeout().unwrap()

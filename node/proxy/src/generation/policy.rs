@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use crate::{
     cache::{AppCache, CachePolicy},
     config::{
-        AccessConfig, AppConfig, CompressionConfig, FilterConfig, Override, RateConfig, RetryConfig,
+        AccessConfig, AppSettings, CompressionConfig, FilterConfig, Override, RateConfig, RetryConfig,
         RoutePolicy, Timeouts,
     },
     http::{
@@ -21,9 +21,6 @@ use crate::{
     },
     net::ip_rules::IpAccessList,
 };
-
-/// The name and the policy overrides of each route, in the order of the app's configuration file.
-pub(crate) type RouteOverrides = [(String, Option<Box<RoutePolicy>>)];
 
 /// The settings that apply to a request once its route is known.
 #[derive(Clone)]
@@ -82,26 +79,16 @@ pub(crate) struct PolicyState {
     pub(crate) auth: Vec<Arc<Auth>>,
 }
 
-/// Returns each route's name and the app settings that it overrides, such as access rules and rate limits; empty if no
-/// route overrides any.
-pub(crate) fn route_overrides(config: &AppConfig) -> Arc<RouteOverrides> {
-    match config.routes.iter().any(|route| route.policy.is_some()) {
-        true => config.routes.iter().map(|route| (route.name.clone(), route.policy.clone())).collect(),
-        false => Arc::default(),
-    }
-}
-
 /// Whether the app or any of its routes has an HTTP cache.
-pub(crate) fn has_cache(config: &AppConfig, routes: &RouteOverrides) -> bool {
-    let mut policies = routes.iter().filter_map(|(_, policy)| policy.as_ref());
-    config.cache.is_some() || policies.any(|policy| matches!(policy.cache, Override::Set(_)))
+pub(crate) fn has_cache(config: &AppSettings) -> bool {
+    config.cache.is_some() || config.policies().any(|policy| matches!(policy.cache, Override::Set(_)))
 }
 
 /// Whether the app's client IP allow and deny rules can be enforced per connection rather than per request. They cannot
 /// if a route is exempt from them, or if the app serves only a path prefix of a host, whose connections also carry the
 /// requests of other apps.
-pub(crate) fn has_connection_wide_access(config: &AppConfig, routes: &RouteOverrides) -> bool {
-    !routes.iter().filter_map(|(_, policy)| policy.as_ref()).any(|policy| policy.skips_app_access)
+pub(crate) fn has_connection_wide_access(config: &AppSettings) -> bool {
+    !config.policies().any(|policy| policy.skips_app_access)
         && config
             .ports
             .iter()
@@ -114,17 +101,13 @@ impl Policies {
     /// which replace those of the previous config generation in `previous`. If `context` is `None`, no auth providers
     /// are built, and the policies must not be used to serve traffic.
     pub(crate) fn compile(
-        config: &AppConfig,
-        routes: &RouteOverrides,
+        config: &AppSettings,
         previous: &PolicyState,
         context: Option<&AuthContext<'_>>,
         shared_limits: &Arc<SharedLimits>,
         app_cache: Option<Arc<AppCache>>,
     ) -> Result<(Policies, PolicyState), String> {
-        let of_routes =
-            routes.iter().filter_map(|(_, policy)| policy.as_deref()).map(|policy| &policy.access);
-        let access_configs = of_routes.chain([&config.access]);
-        let auth_headers = access_configs.clone().flat_map(copied_headers).collect();
+        let auth_headers = config.access_configs().flat_map(copied_headers).collect();
         let mut builder = Builder {
             config,
             auth_headers,
@@ -134,11 +117,10 @@ impl Policies {
             app_cache,
             state: PolicyState::default(),
         };
-        let logins =
-            context.map(|context| Logins::compile(config, access_configs, context)).transpose()?.flatten();
+        let logins = context.map(|context| Logins::compile(config, context)).transpose()?.flatten();
         let mut app = Policy {
             address_rules: address_rules(&config.access)
-                .filter(|_| !has_connection_wide_access(config, routes))
+                .filter(|_| !has_connection_wide_access(config))
                 .into_iter()
                 .collect(),
             rate_limits: config.limits.rates().map(|rate| builder.rate_limiter("", rate)).collect(),
@@ -160,7 +142,8 @@ impl Policies {
             let policy = own.as_deref().map(|own| builder.route(name, own, &app).map(Box::new));
             policy.transpose().map_err(|error| format!("route `{name}`: {error}"))
         };
-        let mut routes: Vec<_> = routes.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
+        let mut routes: Vec<_> =
+            config.route_policies.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
         for policy in routes.iter_mut().flatten().map(Box::as_mut).chain([&mut app]) {
             policy.needs_access_phase =
                 logins.is_some() || !policy.auth.is_empty() || !policy.filters.is_empty();
@@ -202,7 +185,7 @@ impl Policies {
 }
 
 struct Builder<'a> {
-    config: &'a AppConfig,
+    config: &'a AppSettings,
     /// The names of the request headers that an external authorization service (forward auth) may set on any route of
     /// the app.
     auth_headers: BTreeSet<&'a str>,
@@ -297,7 +280,7 @@ impl Builder<'_> {
 
 /// Returns the indexes of the WebAssembly filters that apply to a route. `own` is the route's list of filter names;
 /// with `None`, the app's default applies.
-fn filter_indexes(config: &AppConfig, own: Option<&[String]>) -> Vec<usize> {
+fn filter_indexes(config: &AppSettings, own: Option<&[String]>) -> Vec<usize> {
     let names = own.or(config.default_filters.as_deref());
     let applies =
         |filter: &FilterConfig| names.is_none_or(|names| names.iter().any(|name| **name == *filter.name));
@@ -307,7 +290,7 @@ fn filter_indexes(config: &AppConfig, own: Option<&[String]>) -> Vec<usize> {
 /// Returns the access control settings in effect for a route: first the app's, unless the route skips them, then the
 /// route's own.
 fn access_in_effect<'a>(
-    config: &'a AppConfig,
+    config: &'a AppSettings,
     own: Option<&'a RoutePolicy>,
 ) -> impl Iterator<Item = &'a AccessConfig> {
     let inherited = Some(&config.access).filter(|_| own.is_none_or(|own| !own.skips_app_access));
@@ -323,7 +306,7 @@ fn copied_headers(access: &AccessConfig) -> impl Iterator<Item = &str> {
     names.filter(|name| !matches!(*name, "authorization" | "cookie"))
 }
 
-fn path_consumers(config: &AppConfig, own: Option<&RoutePolicy>) -> PathConsumers {
+fn path_consumers(config: &AppSettings, own: Option<&RoutePolicy>) -> PathConsumers {
     let has_service =
         access_in_effect(config, own).any(|access| access.forward.is_some() || access.grpc.is_some());
     let has_filters = !filter_indexes(config, own.and_then(|own| own.filters.as_deref())).is_empty();

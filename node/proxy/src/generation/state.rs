@@ -23,11 +23,11 @@ use crate::{
     access_log,
     app_group::Membership,
     bans::LocalBans,
-    config::{AppConfig, ClientAuth, PortConfig, Protocol},
+    config::{AppSettings, ClientAuth, PortConfig, Protocol},
     generation::{
         filters::Filter,
         layers::Next,
-        policy::{Policies, RouteOverrides},
+        policy::Policies,
         stats::{LocalStats, SharedStats},
     },
     http::{
@@ -57,10 +57,10 @@ pub(crate) struct Generation {
     /// A process-wide unique id of the config generation, which differs even between generations with the same app and
     /// generation number.
     pub(crate) uid: u64,
-    /// The app's configuration without its routes and pools, which are stored separately in compiled form. Removing
+    /// The app's settings without its pools, which are stored separately in compiled form. Removing
     /// them saves memory, because an empty `BTreeMap` allocates nothing, while one with a single entry allocates space
     /// for eleven.
-    pub(crate) config: AppConfig,
+    pub(crate) config: AppSettings,
     pub(crate) router: Arc<Router>,
     /// SHA-256 digest of the app's whole configuration in this config generation.
     pub(crate) digest: [u8; 32],
@@ -76,8 +76,6 @@ pub(crate) struct Generation {
     /// Limits on concurrent requests and sessions, if any are configured.
     pub(crate) concurrency_limits: Option<Arc<ConcurrencyLimits>>,
     pub(crate) policies: Policies,
-    /// The name of each route and the app settings that it overrides, from which the per-route policies were compiled.
-    pub(crate) route_policies: Arc<RouteOverrides>,
     /// Whether any of the app's ports is configured with a CA to verify client certificates.
     pub(crate) verifies_client_certificates: bool,
     /// The listener filters of each port (PROXY header, TLS), in the order of `config.ports`.

@@ -10,8 +10,8 @@ use ipnet::{Ipv4Net, Ipv6Net};
 
 use crate::{
     app_group::GroupFull,
-    config::{AppConfig, LimitScope, Protocol},
-    generation::policy::{RouteOverrides, has_connection_wide_access},
+    config::{AppSettings, LimitScope, Protocol},
+    generation::policy::has_connection_wide_access,
     generation::{
         session::{AdmittedConnection, SourceLimitPermit},
         state::WorkerConfig,
@@ -43,13 +43,12 @@ impl AccessRules {
     /// Compiles an app's IP access lists and per-client connection limit; `None` if the app has neither. The connection
     /// counts per client (`sources`) are created by the app's first config generation that has such a limit.
     pub(crate) fn compile(
-        app: &AppConfig,
-        routes: &RouteOverrides,
+        app: &AppSettings,
         sources: &mut Option<Arc<SourceCounts>>,
         shared_limits: &Arc<SharedLimits>,
     ) -> Option<Arc<AccessRules>> {
         let access = IpAccessList::new(&app.access.allow, &app.access.deny)
-            .filter(|_| has_connection_wide_access(app, routes));
+            .filter(|_| has_connection_wide_access(app));
         let max = app.limits.max_connections_per_source;
         let sources = (max > 0).then(|| (Arc::clone(sources.get_or_insert_default()), max));
         let is_shared = max > 0 && app.limits.scope == LimitScope::Fleet && shared_limits.is_enabled();

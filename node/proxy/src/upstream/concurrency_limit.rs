@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 pub(crate) use crate::limit::semaphore::{Permit, Semaphore, WaitQueue, wait};
 use crate::{
-    config::{AppConfig, LimitScope, Limits},
+    config::{AppSettings, LimitScope, Limits},
     limit::{
         lock,
         shared::{SharedLimits, lease::Resource},
@@ -69,7 +69,7 @@ impl ConcurrencyLimits {
     /// concurrency limit. The state is shared between generations through `existing`, which is filled in if it is
     /// empty.
     pub(crate) fn compile(
-        config: &AppConfig,
+        config: &AppSettings,
         existing: &mut Option<Arc<Self>>,
         shared: &Arc<SharedLimits>,
     ) -> Option<Arc<Self>> {
@@ -101,7 +101,7 @@ impl ConcurrencyLimits {
     }
 
     /// Whether an app or one of its pools has a concurrency limit.
-    fn is_configured(config: &AppConfig) -> bool {
+    fn is_configured(config: &AppSettings) -> bool {
         config.limits.max_in_flight > 0
             || config.pools.values().any(|pool| pool.target_limits(&config.limits) != (0, 0))
     }

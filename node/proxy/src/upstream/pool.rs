@@ -6,7 +6,7 @@ use flotilla_http::head::Head;
 use tokio_util::sync::DropGuard;
 
 use crate::{
-    config::{AppConfig, CheckKind, HashOn, LimitScope, MetricsDetail, PoolConfig},
+    config::{AppSettings, CheckKind, HashOn, LimitScope, MetricsDetail, PoolConfig},
     limit::shared::{SharedLimits, lease::Resource},
     tls::upstream::UpstreamTransport,
     upstream::{
@@ -91,7 +91,7 @@ pub(crate) struct EndpointView {
 impl LocalPool {
     pub(crate) fn new(
         pool: &Pool,
-        config: &AppConfig,
+        config: &AppSettings,
         concurrency_limits: Option<&ConcurrencyLimits>,
         strategies: &Strategies,
         apps: Rc<LocalApps>,

@@ -14,7 +14,7 @@ use super::{
     http_client::{self, RootCerts},
 };
 use crate::{
-    config::{AccessConfig, AppConfig, OidcClientConfig, OidcConfig},
+    config::{AppSettings, OidcClientConfig, OidcConfig},
     files::{
         SecretValue,
         watch::{self, DisplayPath},
@@ -41,15 +41,14 @@ pub(crate) struct LoginRule {
 }
 
 impl Logins {
-    /// Starts the OpenID Connect clients in `access_configs`, the access settings of an app and of its routes. Returns
+    /// Starts the OpenID Connect clients of an app and of its routes. Returns
     /// `None` if there are none.
-    pub(crate) fn compile<'a>(
-        config: &AppConfig,
-        access_configs: impl Iterator<Item = &'a AccessConfig>,
+    pub(crate) fn compile(
+        config: &AppSettings,
         context: &AuthContext<'_>,
     ) -> Result<Option<Logins>, String> {
         let mut by_path = BTreeMap::new();
-        for oidc in access_configs.filter_map(|access| access.oidc.as_ref()) {
+        for oidc in config.access_configs().filter_map(|access| access.oidc.as_ref()) {
             let (client, keeps_access_token) =
                 by_path.entry(&oidc.client.path).or_insert((&oidc.client, false));
             if **client != oidc.client {

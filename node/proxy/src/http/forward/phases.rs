@@ -14,7 +14,7 @@ use flotilla_http::{
 use http::Method;
 
 use crate::{
-    config::{AppConfig, HashOn, PoolConfig},
+    config::{AppSettings, HashOn, PoolConfig},
     generation::{policy::Policies, state::ActiveConfig},
     http::{
         cors,
@@ -33,7 +33,7 @@ use crate::{
 /// The compiled settings of one app on one port that decide how a request is handled.
 #[derive(Clone, Copy)]
 pub(crate) struct Rules<'a> {
-    pub(crate) config: &'a AppConfig,
+    pub(crate) config: &'a AppSettings,
     pub(crate) router: &'a Router,
     pub(crate) policies: &'a Policies,
     /// The IP allow and deny lists that apply before a request is routed.

@@ -1,0 +1,128 @@
+//! What the proxy keeps of an app's configuration once its routes are compiled.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{
+    AccessConfig, AppConfig, CacheConfig, CompressionConfig, CorsConfig, ErrorPageConfig, FilterConfig,
+    Limits, LogConfig, MetricsDetail, PoolConfig, PortConfig, RetryConfig, RoutePolicy, Timeouts,
+    TraceConfig,
+};
+
+/// An app's configuration with only the policies of its routes. The router has the rest of the routes, which can be most
+/// of an app's memory. The other fields are those of [`AppConfig`].
+///
+/// This is a separate type so that it cannot be passed to code that reads the routes.
+#[derive(Clone)]
+pub(crate) struct AppSettings {
+    /// The name and the policy of each route, in the order of the app's configuration; empty if no route has a policy.
+    pub(crate) route_policies: Arc<[(String, Option<Box<RoutePolicy>>)]>,
+    pub(crate) app: Arc<str>,
+    pub(crate) generation: u64,
+    pub(crate) ports: Vec<PortConfig>,
+    pub(crate) pools: BTreeMap<String, PoolConfig>,
+    pub(crate) raw_paths: bool,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) limits: Limits,
+    pub(crate) retry: RetryConfig,
+    pub(crate) access: AccessConfig,
+    pub(crate) cors: Option<CorsConfig>,
+    pub(crate) cache: Option<CacheConfig>,
+    pub(crate) compression: Option<CompressionConfig>,
+    pub(crate) error_pages: Vec<ErrorPageConfig>,
+    pub(crate) log: Option<Arc<LogConfig>>,
+    pub(crate) trace: Option<TraceConfig>,
+    pub(crate) metrics: MetricsDetail,
+    pub(crate) filters: Vec<FilterConfig>,
+    pub(crate) default_filters: Option<Vec<String>>,
+    pub(crate) layers: Vec<String>,
+}
+
+impl AppSettings {
+    /// Returns the policies of the routes that have one.
+    pub(crate) fn policies(&self) -> impl Iterator<Item = &RoutePolicy> {
+        self.route_policies.iter().filter_map(|(_, policy)| policy.as_deref())
+    }
+
+    /// Returns the access control settings of the app, and those of each route that has a policy.
+    pub(crate) fn access_configs(&self) -> impl Iterator<Item = &AccessConfig> {
+        std::iter::once(&self.access).chain(self.policies().map(|policy| &policy.access))
+    }
+
+    /// Whether any port of the app has a CA for client certificates.
+    pub(crate) fn verifies_client_certificates(&self) -> bool {
+        self.ports.iter().any(|port| port.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()))
+    }
+}
+
+impl From<AppConfig> for AppSettings {
+    fn from(config: AppConfig) -> Self {
+        let AppConfig {
+            routes,
+            app,
+            generation,
+            ports,
+            pools,
+            raw_paths,
+            timeouts,
+            limits,
+            retry,
+            access,
+            cors,
+            cache,
+            compression,
+            error_pages,
+            log,
+            trace,
+            metrics,
+            filters,
+            default_filters,
+            layers,
+        } = config;
+        let route_policies = match routes.iter().any(|route| route.policy.is_some()) {
+            true => routes.into_iter().map(|route| (route.name, route.policy)).collect(),
+            false => Arc::default(),
+        };
+        Self {
+            route_policies,
+            app,
+            generation,
+            ports,
+            pools,
+            raw_paths,
+            timeouts,
+            limits,
+            retry,
+            access,
+            cors,
+            cache,
+            compression,
+            error_pages,
+            log,
+            trace,
+            metrics,
+            filters,
+            default_filters,
+            layers,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::RouteConfig;
+
+    #[test]
+    fn the_access_settings_of_routes_are_kept() {
+        let access = AccessConfig { deny: vec!["192.0.2.0/24".parse().unwrap()], ..AccessConfig::default() };
+        let policy = Some(Box::new(RoutePolicy { access: access.clone(), ..RoutePolicy::default() }));
+        let route = |name: &str| RouteConfig::hosts(name, ["a.example"], "default");
+        let config = AppConfig {
+            routes: vec![route("public"), RouteConfig { policy, ..route("admin") }],
+            ..AppConfig::http("web", ([127, 0, 0, 1], 80).into(), ["a:1"])
+        };
+        let expected = [&AccessConfig::default(), &access];
+        assert!(config.access_configs().eq(expected));
+        assert!(AppSettings::from(config).access_configs().eq(expected));
+    }
+}
