@@ -110,6 +110,10 @@ async function injectFaults(ctx, next) {
     ctx.status = 503;
     return;
   }
+  if (mode === 'DenyingUserInfo' && ctx.path === '/me') {
+    ctx.status = 403;
+    return;
+  }
   await next();
   if (ctx.path === '/token' && mode === 'SlowTokens') await delay(SLOW_RESPONSE_MS);
   if (ctx.path === '/token' && mode === 'LosingTokens') stall(ctx);

@@ -5,7 +5,11 @@
 //! refresh token is used by only one process. The crate opens no sockets: its users, the proxy and the dashboard, pass
 //! requests in and provide the HTTP client.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use tokio_util::task::TaskTracker;
@@ -25,7 +29,7 @@ mod store;
 pub use cookie::is_own_cookie;
 pub use message::{Request, Response};
 pub use refresh_table::{Claim, RefreshOutcome, RefreshTable};
-pub use relying_party::{Endpoint, NoSession, RelyingParty, User};
+pub use relying_party::{Endpoint, NoSession, RelyingParty, RenewedCookies, User};
 pub use store::{ClusterRequest, Digest, Revocation, SessionStore};
 
 /// The settings of one OpenID Connect client.
@@ -49,6 +53,9 @@ pub struct Settings {
     pub logout_redirect: Option<String>,
     /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
     pub uses_userinfo: bool,
+    /// The names of the claims on which access depends. A login fails if the UserInfo response is unusable and the ID
+    /// token lacks one of them, because the session would deny access for longer than the provider's failure lasts.
+    pub required_claims: BTreeSet<String>,
     /// Whether the access token is kept in the session cookie, so that it can be passed to upstream servers.
     pub keeps_access_token: bool,
 }

@@ -17,6 +17,8 @@ use crate::{
 const LOOP_SECONDS: u64 = 10;
 const PROVIDER_FAILED: &str =
     "The identity provider is unavailable, or its response is invalid. The proxy's log has the details.";
+const SESSION_TOO_LARGE: &str = "Your account's data is too large for the session cookies, for example because you are in \
+                                 many groups. Contact the administrator of this site.";
 
 /// The state of an OpenID Connect login in progress, which is encrypted into the `state` parameter of the authorization
 /// request.
@@ -66,6 +68,16 @@ impl RelyingParty {
         }
     }
 
+    /// Returns the 403 page for a signed-in user who lacks a required claim. It links to a new login, which fetches the
+    /// user's current claims, and to the logout.
+    pub fn access_denied_page(&self, request: &Request<'_>) -> Response {
+        let text = "Your account has no access to this page. If you have just been given access, sign in again. To use \
+                    another account, sign out.";
+        let login = self.login_url(request, &request.return_path());
+        let logout = self.path_of(Endpoint::Logout, request);
+        Response::page(403, "Access denied", text, &[("Sign in again", &login), ("Sign out", &logout)])
+    }
+
     pub(crate) async fn start_login(&self, request: &Request<'_>, return_path: String) -> Response {
         self.redirect_to_provider(request, LoginState { return_path, ..LoginState::default() }).await
     }
@@ -84,7 +96,7 @@ impl RelyingParty {
         if current.as_ref().is_some_and(|id| *id != state.replaces) {
             return back;
         }
-        if let Err((status, text)) = self.check_authorization_response(request) {
+        if let Err((status, text)) = self.check_authorization_response(request).await {
             return self.failure_page(request, status, &text, &state.return_path);
         }
         let cookies = self.cookies(request);
@@ -94,7 +106,14 @@ impl RelyingParty {
             return self.restart_login(request, state, text).await;
         }
         match self.create_session(request, &state).await {
-            Ok(session_cookies) => {
+            Ok(session) => {
+                let session_cookies = match self.seal_session(&session) {
+                    Ok(sealed) => self.session_cookies(request, &session, &sealed),
+                    Err(error) => {
+                        warn!(app = self.settings.realm, error, "OIDC login failed");
+                        return self.failure_page(request, 502, SESSION_TOO_LARGE, &state.return_path);
+                    }
+                };
                 (self.on_event)(Event::Login);
                 if let Some(replaced) = current {
                     let _logged = self.revoke(["session", &replaced], u64::MAX).await;
@@ -124,9 +143,10 @@ impl RelyingParty {
 
     /// Checks that the OpenID provider's redirect after a login carries an authorization code. The error holds the HTTP
     /// status and the message to show to the user.
-    fn check_authorization_response(&self, request: &Request<'_>) -> Result<(), (u16, String)> {
+    async fn check_authorization_response(&self, request: &Request<'_>) -> Result<(), (u16, String)> {
         // RFC 9207 §2.4.
-        if request.parameter("iss").is_some_and(|issuer| issuer != self.settings.issuer) {
+        let issuer = request.parameter("iss");
+        if issuer.as_ref().is_some_and(|issuer| *issuer != self.settings.issuer) {
             return Err((400, "The response comes from another identity provider.".to_owned()));
         }
         if let Some(mut error) = request.parameter("error") {
@@ -137,22 +157,29 @@ impl RelyingParty {
             info!(app = self.settings.realm, error, ?description, "the OIDC provider refused a login");
             return Err((403, format!("The identity provider refused the sign-in: {error}.")));
         }
+        if issuer.is_none() && self.provider.sends_issuer().await {
+            return Err((400, "The response does not name its identity provider.".to_owned()));
+        }
         request.parameter("code").map(drop).ok_or((400, "The response has no authorization code.".to_owned()))
     }
 
-    /// Exchanges the OAuth authorization code for tokens at the OpenID provider, and returns the `Set-Cookie` values of
-    /// the new session.
+    /// Exchanges the OAuth authorization code for tokens at the OpenID provider, and returns the new session.
     async fn create_session(
         &self,
         request: &Request<'_>,
         state: &LoginState,
-    ) -> Result<Vec<String>, ProviderError> {
+    ) -> Result<Session, ProviderError> {
         let (code, secret) = (request.parameter("code").unwrap_or_default(), (self.secrets)().client_secret);
         let authorization = self.authorization(request, state)?;
         let tokens = self.provider.exchange_code(authorization, code, &secret, request.now).await?;
+        let lacks_userinfo = tokens.userinfo.is_none();
         let session = Session::new(state.nonce.clone(), tokens, &self.settings, request.now);
-        let sealed = self.seal_session(&session).map_err(ProviderError::Unavailable)?;
-        Ok(self.session_cookies(request, &session, &sealed))
+        if lacks_userinfo && let Some(name) = session.missing_claim(&self.settings) {
+            return Err(ProviderError::Unavailable(format!(
+                "the UserInfo response is unusable, and the ID token lacks the required claim `{name}`"
+            )));
+        }
+        Ok(session)
     }
 
     /// Retries a failed OpenID Connect login by redirecting to the provider again, which needs no user input while the
@@ -196,9 +223,18 @@ impl RelyingParty {
 
     fn failure_page(&self, request: &Request<'_>, status: u16, text: &str, return_path: &str) -> Response {
         (self.on_event)(Event::LoginFailed);
+        Response::page(
+            status,
+            "Sign-in failed",
+            text,
+            &[("Try again", &self.login_url(request, return_path))],
+        )
+    }
+
+    /// Returns the local URL that starts a login, after which the browser returns to `return_path`.
+    fn login_url(&self, request: &Request<'_>, return_path: &str) -> String {
         let query = form_urlencoded::Serializer::new(String::new()).append_pair("rd", return_path).finish();
-        let url = format!("{}?{query}", self.path_of(Endpoint::Login, request));
-        Response::page(status, "Sign-in failed", text, ("Try again", &url))
+        format!("{}?{query}", self.path_of(Endpoint::Login, request))
     }
 }
 

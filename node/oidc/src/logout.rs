@@ -20,13 +20,17 @@ const CLOCK_MARGIN: Duration = Duration::from_secs(300);
 
 impl RelyingParty {
     pub(crate) fn is_logged_out(&self, session: &Session) -> bool {
+        self.store.is_revoked(self.revocation_keys(session), session.issued_at)
+    }
+
+    /// Returns the keys under which a logout that ends `session` may be recorded.
+    pub(crate) fn revocation_keys(&self, session: &Session) -> impl Iterator<Item = Digest> {
         let ids = [
             ("session", Some(&session.id)),
             ("sid", session.provider_session.as_ref()),
             ("sub", Some(&session.subject)),
         ];
-        let keys = ids.into_iter().filter_map(|(kind, id)| Some(Digest::of(&self.settings, &[kind, id?])));
-        self.store.is_revoked(keys, session.issued_at)
+        ids.into_iter().filter_map(|(kind, id)| Some(Digest::of(&self.settings, &[kind, id?])))
     }
 
     /// Handles a logout request: ends the user's OpenID Connect session on all nodes, and redirects the browser to the
@@ -36,7 +40,7 @@ impl RelyingParty {
             request.header("sec-fetch-dest").is_some_and(|kind| !matches!(kind, "document" | "empty"));
         if request.header("sec-fetch-site") == Some("cross-site") || request.is_prefetch() || is_embedded {
             let link = ("Sign out", &*self.path_of(Endpoint::Logout, request));
-            return Response::page(200, "Sign out", "Do you want to sign out of this site?", link);
+            return Response::page(200, "Sign out", "Do you want to sign out of this site?", &[link]);
         }
         let session = self.session_of(request);
         if let Some(session) = session.as_ref().filter(|session| !self.is_logged_out(session)) {
@@ -53,7 +57,12 @@ impl RelyingParty {
             None => {
                 let text =
                     "You are signed out of this site, but may still be signed in at the identity provider.";
-                Response::page(200, "Signed out", text, ("Sign in", &self.path_of(Endpoint::Login, request)))
+                Response::page(
+                    200,
+                    "Signed out",
+                    text,
+                    &[("Sign in", &self.path_of(Endpoint::Login, request))],
+                )
             }
         };
         response.with_cookies(self.cookies(request).delete_all())

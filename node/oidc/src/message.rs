@@ -118,12 +118,16 @@ impl Response {
         Response::empty(303).with_header("Location", location)
     }
 
-    /// Builds an HTML page with a heading, one paragraph and one link, which is given as its label and its URL.
-    pub(crate) fn page(status: u16, heading: &str, text: &str, (label, url): (&str, &str)) -> Response {
-        let [heading, text, label, url] = [heading, text, label, url].map(escape_html);
+    /// Builds an HTML page with a heading, one paragraph and links, each given as its label and its URL.
+    pub(crate) fn page(status: u16, heading: &str, text: &str, links: &[(&str, &str)]) -> Response {
+        let [heading, text] = [heading, text].map(escape_html);
+        let link = |(label, url): &(&str, &str)| {
+            format!("<p><a href=\"{}\">{}</a></p>\n", escape_html(url), escape_html(label))
+        };
+        let links: String = links.iter().map(link).collect();
         let body = format!(
             "<!doctype html>\n<html lang=\"en\">\n<meta name=\"viewport\" content=\"width=device-width\">\n\
-             <title>{heading}</title>\n<h1>{heading}</h1>\n<p>{text}</p>\n<p><a href=\"{url}\">{label}</a></p>\n</html>\n"
+             <title>{heading}</title>\n<h1>{heading}</h1>\n<p>{text}</p>\n{links}</html>\n"
         );
         Response { body, ..Response::empty(status) }
             .with_header("Content-Type", "text/html; charset=utf-8".to_owned())
@@ -197,7 +201,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_page_escapes_its_text() {
-        let page = Response::page(400, "a", "<script>", ("b", "/\"onload="));
+        let page = Response::page(400, "a", "<script>", &[("b", "/\"onload=")]);
         assert!(
             page.body.contains("&lt;script&gt;") && page.body.contains("/&quot;onload="),
             "{}",

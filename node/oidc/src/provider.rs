@@ -14,8 +14,8 @@ use http::header;
 use openidconnect::{
     AuthType, AuthorizationCode, ClaimsVerificationError, ClientId, ClientSecret, ConfigurationError,
     CsrfToken, EndpointMaybeSet, EndpointNotSet, EndpointSet, IssuerUrl, Nonce, OAuth2TokenResponse as _,
-    PkceCodeChallenge, PkceCodeVerifier, ProviderMetadataWithLogout, RedirectUrl, RefreshToken,
-    RequestTokenError, Scope, TokenResponse as _,
+    PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RefreshToken, RequestTokenError, Scope,
+    TokenResponse as _,
     core::{
         CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreIdToken, CoreRequestTokenError,
         CoreTokenResponse,
@@ -34,8 +34,10 @@ use crate::{
 };
 
 pub(crate) mod logout_token;
+mod metadata;
 mod transport;
 
+use metadata::Metadata;
 use transport::{CallError, Transport};
 
 /// How long the provider's discovery document and signing keys are used before they are fetched again.
@@ -48,8 +50,6 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Allowed clock skew between the OpenID provider and this process, in seconds.
 const LEEWAY_SECONDS: u64 = 60;
 
-/// The OpenID provider's discovery document, and the keys with which it signs tokens.
-pub(crate) type Metadata = ProviderMetadataWithLogout;
 type Client = CoreClient<
     EndpointSet,
     EndpointNotSet,
@@ -140,6 +140,13 @@ impl Provider {
             Some((metadata, _)) if self.last_discovery.try_lock().is_err() => Ok(metadata),
             Some(_) | None => self.discover().await,
         }
+    }
+
+    /// Whether the OpenID provider's discovery document states that its authorization responses name their issuer.
+    pub(crate) async fn sends_issuer(&self) -> bool {
+        self.metadata().await.is_ok_and(|metadata| {
+            metadata.additional_metadata().authorization_response_iss_parameter_supported == Some(true)
+        })
     }
 
     /// Builds the URL of an OpenID Connect authorization request, which takes the browser to the provider's login page.

@@ -15,6 +15,9 @@ use crate::{
 /// How long after the start of an OAuth token refresh the session's requests wait for its result. After that, requests
 /// proceed with the session's old tokens.
 const WAIT: Duration = Duration::from_secs(3);
+/// The shorter wait for a token refresh while the OpenID provider is known to be failing. It is not zero, because the
+/// provider may have recovered, and may reject the user.
+const WAIT_WHILE_FAILING: Duration = Duration::from_secs(1);
 /// Maximum number of successive OIDC token refreshes that one request follows. A request with an outdated session
 /// cookie reaches the current session by applying the result of each later refresh in turn.
 const CATCH_UP_MAX: usize = 16;
@@ -45,7 +48,7 @@ impl RelyingParty {
     }
 
     /// Starts refreshing the tokens of an OpenID Connect session, unless a refresh is already running, and waits for
-    /// the outcome. Does not wait if the OpenID provider is known to be failing.
+    /// the outcome. Waits only briefly if the OpenID provider is known to be failing.
     async fn wait_for_refresh(self: &Arc<Self>, session: &Session, now: u64) -> RefreshOutcome {
         let key = Digest::of(&self.settings, &["refresh", &session.id, &session.refresh_count.to_string()]);
         loop {
@@ -59,7 +62,8 @@ impl RelyingParty {
                     Instant::now()
                 }
             };
-            if self.provider.transport.is_failing() || timeout_at(started + WAIT, finished).await.is_err() {
+            let wait = if self.provider.transport.is_failing() { WAIT_WHILE_FAILING } else { WAIT };
+            if timeout_at(started + wait, finished).await.is_err() {
                 return RefreshOutcome::Unavailable;
             }
         }

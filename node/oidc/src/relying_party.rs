@@ -43,10 +43,18 @@ pub enum Endpoint {
 pub struct User {
     /// The claims of the user's ID token and UserInfo response, as a JSON object.
     pub claims: Value,
-    /// The `Set-Cookie` values to add to the response if the user's OpenID Connect tokens were refreshed during this
-    /// request; usually empty.
-    pub set_cookies: Vec<String>,
+    /// The cookies to add to the response if the user's OpenID Connect tokens were refreshed during this request.
+    pub renewed_cookies: Option<RenewedCookies>,
     pub(crate) session: Session,
+}
+
+/// The new cookies of an OpenID Connect session whose tokens were refreshed during a request.
+pub struct RenewedCookies {
+    values: Vec<String>,
+    store: Arc<SessionStore>,
+    revocation_keys: Vec<Digest>,
+    /// The issue time of the session's first ID token, in Unix seconds.
+    issued_at: u64,
 }
 
 /// Why a request has no signed-in user.
@@ -78,6 +86,17 @@ impl User {
     /// `None` if the session has no refresh token.
     pub fn refresh_at(&self) -> Option<u64> {
         self.session.next_refresh()
+    }
+}
+
+impl RenewedCookies {
+    /// Returns the `Set-Cookie` values for a response that is sent now. There are none if the session was logged out
+    /// during the request, because they would overwrite the cookies of a later login.
+    pub fn values(&self) -> &[String] {
+        match self.store.is_revoked(self.revocation_keys.iter().copied(), self.issued_at) {
+            true => &[],
+            false => &self.values,
+        }
     }
 }
 
@@ -135,12 +154,13 @@ impl RelyingParty {
             return Err(NoSession::Ended);
         }
         let (session, sealed) = self.keep_fresh(session, request.now).await.ok_or(NoSession::Ended)?;
-        let set_cookies = sealed.map(|sealed| self.session_cookies(request, &session, &sealed));
-        Ok(User {
-            claims: Value::Object(session.claims()),
-            set_cookies: set_cookies.unwrap_or_default(),
-            session,
-        })
+        let renewed_cookies = sealed.map(|sealed| RenewedCookies {
+            values: self.session_cookies(request, &session, &sealed),
+            store: Arc::clone(&self.store),
+            revocation_keys: self.revocation_keys(&session).collect(),
+            issued_at: session.issued_at,
+        });
+        Ok(User { claims: Value::Object(session.claims()), renewed_cookies, session })
     }
 
     /// Whether a user's session has been logged out since it authenticated a request. Long responses can poll this.
@@ -202,5 +222,81 @@ impl Endpoint {
             Endpoint::Logout => "/logout",
             Endpoint::BackChannelLogout => "/backchannel-logout",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::{message::tests::request, seal::tests::settings, session::Tokens};
+
+    /// Starts a client whose provider responds to token requests with `responses`, each a status and a body, in order.
+    fn start(responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
+        let responses = Mutex::new(responses.into_iter());
+        let discovery = json!({
+            "issuer": "https://id.example",
+            "authorization_endpoint": "https://id.example/auth",
+            "token_endpoint": "https://id.example/token",
+            "jwks_uri": "https://id.example/keys",
+            "response_types_supported": ["code"],
+            "subject_types_supported": ["public"],
+            "id_token_signing_alg_values_supported": ["RS256"],
+        });
+        let environment = Environment {
+            secrets: Box::new(|| Secrets { cluster_key: [1; 32], client_secret: "secret".to_owned() }),
+            http: Box::new(move |request| {
+                let (status, body) = match request.uri().path() {
+                    "/token" => responses.lock().unwrap().next().unwrap(),
+                    "/keys" => (200, json!({ "keys": [] })),
+                    _ => (200, discovery.clone()),
+                };
+                let response =
+                    http::Response::builder().status(status).header("content-type", "application/json");
+                Box::pin(std::future::ready(Ok(response.body(body.to_string().into_bytes()).unwrap())))
+            }),
+            store: Arc::default(),
+            tasks: Default::default(),
+            runtime: tokio::runtime::Handle::current(),
+            on_event: Box::new(drop),
+        };
+        RelyingParty::start(settings(), environment)
+    }
+
+    /// Authenticates a request with the cookie of a session whose tokens are due for a refresh.
+    async fn authenticate_due(party: &Arc<RelyingParty>, session_id: &str) -> Result<User, NoSession> {
+        let tokens = Tokens {
+            id_token: None,
+            access_token: String::new(),
+            refresh_token: Some("refresh".to_owned()),
+            expires_in: None,
+            userinfo: None,
+        };
+        let session = Session::new(session_id.to_owned(), tokens, &party.settings, 0);
+        let set = party.session_cookies(&request(&[]), &session, &party.seal_session(&session).unwrap());
+        let cookie = set[0].split(';').next().unwrap();
+        party.authenticate(&request(&[(b"cookie", cookie.as_bytes())])).await
+    }
+
+    #[tokio::test]
+    async fn a_response_does_not_renew_the_cookie_of_a_session_that_was_logged_out_during_its_request() {
+        let party =
+            start(vec![(200, json!({ "access_token": "a", "token_type": "Bearer", "expires_in": 60 }))]);
+        let cookies = authenticate_due(&party, "ann").await.unwrap().renewed_cookies.unwrap();
+        party.revoke(["session", "bob"], u64::MAX).await.unwrap();
+        assert_eq!(cookies.values().len(), 1);
+        party.revoke(["session", "ann"], u64::MAX).await.unwrap();
+        assert!(cookies.values().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_disabled_user_is_rejected_on_the_first_request_after_an_outage() {
+        let party = start(vec![(503, Value::Null), (400, json!({ "error": "invalid_grant" }))]);
+        assert!(authenticate_due(&party, "ann").await.is_ok());
+        assert!(party.provider.transport.is_failing());
+        assert_eq!(authenticate_due(&party, "bob").await.err(), Some(NoSession::Ended));
     }
 }

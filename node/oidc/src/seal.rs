@@ -105,6 +105,7 @@ pub(crate) mod tests {
             session_lifetime: Duration::from_secs(3_600),
             logout_redirect: None,
             uses_userinfo: true,
+            required_claims: Default::default(),
             keeps_access_token: false,
         }
     }

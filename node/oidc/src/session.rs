@@ -135,6 +135,15 @@ impl Session {
         claims
     }
 
+    /// Returns the first of [`Settings::required_claims`] that the session lacks. A name with dots may refer to a nested
+    /// claim.
+    pub(crate) fn missing_claim<'a>(&self, settings: &'a Settings) -> Option<&'a str> {
+        let claims = Value::Object(self.claims());
+        let nested = |name: &str| name.split('.').try_fold(&claims, |value, key| value.get(key));
+        let mut names = settings.required_claims.iter().map(String::as_str);
+        names.find(|name| claims.get(name).or_else(|| nested(name)).is_none())
+    }
+
     /// Returns the latest ID token in compact form.
     pub(crate) fn id_token(&self) -> String {
         self.id_token.iter().map(|part| URL_SAFE_NO_PAD.encode(part)).collect::<Vec<_>>().join(".")
@@ -254,6 +263,18 @@ mod tests {
             0,
         );
         assert_eq!((&refreshed.claims()["groups"], refreshed.refresh_at), (&json!([]), 3_570));
+    }
+
+    #[test]
+    fn a_required_claim_may_be_nested_or_have_dots_in_its_name() {
+        let id_token = Some(id_token(&json!({ "realm": { "roles": [] }, "a.example/groups": [] })));
+        let session = Session::new(String::new(), Tokens { id_token, ..tokens(None) }, &settings(), 0);
+        for (name, is_missing) in
+            [("realm.roles", false), ("a.example/groups", false), ("realm.groups", true)]
+        {
+            let settings = Settings { required_claims: [name.to_owned()].into(), ..settings() };
+            assert_eq!(session.missing_claim(&settings), is_missing.then_some(name));
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use flotilla_chaos_tests::{client::get, poll::eventually, process::SOON};
 
 use super::{
     FIELDS, HOST, LONG_LIFETIME, SHORT_LIFETIME, Site, WIKI, issue_certificate, outlive_short_tokens,
-    provider::{Client, Provider},
+    provider::{Client, Mode, Provider},
     received, trust,
     user_agent::NAVIGATION,
 };
@@ -19,6 +19,9 @@ const WIKI_TABLES: &str = r#"
     rewrite = { strip_prefix = "/admin" }
     access = { oidc = { require = { groups = ["admins"] }, headers = { authorization = "Bearer {access_token}" } } }
     request_headers = { set = { x-subject = "{claim.sub}" } }
+    [[app.route]]
+    match = { path_prefix = "/ann" }
+    access = { oidc = { require = { nickname = ["ann"] } } }
     [[app.route]]
     match = { path_prefix = "/" }
     [app.cache]
@@ -42,6 +45,7 @@ async fn a_login_admits_only_the_users_that_its_rules_allow() {
     check_rules_and_headers(&site).await;
     check_cache(&site).await;
     check_callbacks(&site).await;
+    check_userinfo_failure(&site).await;
     check_large_sessions(&site).await;
     check_path_prefix(&site).await;
     check_provider_settings(&site).await;
@@ -152,7 +156,11 @@ async fn check_callbacks(site: &Site) {
     let before = site.provider.counters().await;
     // Another browser does not get the session, but its own login form.
     assert!(site.visitor(0).open(&callback).await.body.contains("Provider login"));
-    for modified in [callback.replace("state=", "state=A"), callback.replace("iss=http", "iss=https")] {
+    for modified in [
+        callback.replace("state=", "state=A"),
+        callback.replace("iss=http", "iss=https"),
+        callback.replace("&iss=", "&other="),
+    ] {
         assert_eq!(agent.open(&modified).await.status, 400, "{modified}");
     }
     assert_eq!(site.provider.counters().await, before);
@@ -173,6 +181,16 @@ async fn check_callbacks(site: &Site) {
     }
 }
 
+/// Checks that a UserInfo failure during a login creates no session without the claim `nickname`, which a route requires
+/// and only UserInfo has.
+async fn check_userinfo_failure(site: &Site) {
+    let (mut agent, url) = (site.visitor(0), format!("{WIKI}/ann"));
+    site.provider.set_mode(Mode::DenyingUserInfo).await;
+    assert_eq!(agent.log_in(&url, "ann").await.status, 502);
+    site.provider.set_mode(Mode::Up).await;
+    assert_eq!(agent.open(&url).await.status, 200);
+}
+
 async fn check_large_sessions(site: &Site) {
     let mut agent = site.log_in(0, "max").await;
     assert!(agent.cookies.names(HOST).len() >= 4, "{:?}", agent.cookies.names(HOST));
@@ -187,7 +205,8 @@ async fn check_large_sessions(site: &Site) {
     site.provider.set_large_account("near-limit", 24_000).await;
     site.assert_status(&site.log_in(0, "near-limit").await, 200).await;
     site.provider.set_large_account("over-limit", 40_000).await;
-    assert_eq!(site.visitor(0).log_in(FIELDS, "over-limit").await.status, 502);
+    let page = site.visitor(0).log_in(FIELDS, "over-limit").await;
+    assert!(page.status == 502 && page.body.contains("too large for the session cookies"), "{page:?}");
     assert!(site.fleet.node(0).log().contains("request fewer claims"));
 }
 
@@ -217,7 +236,10 @@ async fn check_path_prefix(site: &Site) {
 
     let mut agent = site.visitor(1);
     assert_eq!(agent.get("http://wiki.example:8081/notes/open", &[]).await.status, 200);
+    // This app requires no claim, so its logins do not depend on UserInfo.
+    site.provider.set_mode(Mode::DenyingUserInfo).await;
     let page = agent.log_in(notes, "eve").await;
+    site.provider.set_mode(Mode::Up).await;
     assert_eq!((&*page.url, received(&page, "x-token").len()), (notes, 1));
     assert_eq!(received(&page, "x-id")[0].split('.').count(), 3);
     assert_eq!(agent.cookies.header(HOST, "/"), None, "the cookies stay below the prefix");

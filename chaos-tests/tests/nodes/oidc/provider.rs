@@ -72,6 +72,8 @@ pub(crate) enum Mode {
     /// The test's OpenID provider processes requests to its token endpoint but never responds, so the tokens that it
     /// issues are lost.
     LosingTokens,
+    /// The provider's UserInfo endpoint responds with 403.
+    DenyingUserInfo,
 }
 
 /// The numbers of requests that the test's OpenID provider has handled since its start.

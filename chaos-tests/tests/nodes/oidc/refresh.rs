@@ -4,7 +4,7 @@ use flotilla_chaos_tests::{poll::eventually, process::SOON};
 use futures_util::future::join_all;
 
 use super::{
-    FIELDS, LONG_LIFETIME, SHORT_LIFETIME, Site, outlive_short_tokens,
+    FIELDS, LONG_LIFETIME, SHORT_LIFETIME, Site, WIKI, outlive_short_tokens,
     provider::Mode,
     received,
     user_agent::{Page, UserAgent},
@@ -53,6 +53,18 @@ async fn a_refresh_applies_the_changes_of_an_account() {
     assert_eq!(max.cookies.names(super::HOST), eve.cookies.names(super::HOST), "unused chunks are deleted");
     let counters = site.provider.counters().await;
     assert_eq!((counters.refreshes, counters.rejected), (3, 1));
+    check_access_denied_page(&site).await;
+}
+
+/// Checks that the 403 page links to a login that applies a new group without waiting for a refresh.
+async fn check_access_denied_page(site: &Site) {
+    let mut ann = site.log_in(0, "ann").await;
+    assert_eq!(ann.get(FIELDS, &[]).await.header("content-type"), "text/plain");
+    let (page, login) = (ann.open(FIELDS).await, "/oauth2/login?rd=%2Ffields");
+    let links_to = |url: &str| page.body.contains(&format!("href=\"{url}\""));
+    assert!(page.status == 403 && links_to(login) && links_to("/oauth2/logout"), "{page:?}");
+    site.provider.set_account("ann", &["staff"]).await;
+    assert_eq!(received(&ann.open(&format!("{WIKI}{login}")).await, "x-user"), ["ann@example.com"]);
 }
 
 /// Repeats a signed-in user's request until a response renews the session cookie, and returns that response. Repeating

@@ -27,6 +27,7 @@ async fn sessions_and_logouts_apply_on_all_nodes_and_survive_restarts() {
         check_backchannel_logout(&site).await,
         check_logout_tokens(&site).await,
     ];
+    check_logouts_in_maintenance(&site).await;
     site.assert_status(&ann, 200).await;
 
     let mut unfinished = site.visitor(0);
@@ -137,6 +138,22 @@ async fn check_logout_tokens(site: &Site) -> UserAgent {
         wait_until_ended(site, session).await;
     }
     sessions[0].clone()
+}
+
+/// Checks that maintenance mode rejects pages and logins, but not logouts.
+async fn check_logouts_in_maintenance(site: &Site) {
+    let sessions = [site.log_in(0, "ann").await, site.log_in(0, "ann").await];
+    let [mut at_app, mut at_provider] = sessions.clone();
+    site.fleet.cli(["app", "maintenance", "wiki", "on"]).await.assert_exit(0);
+    site.wait_for_status(0, &at_app, 503).await;
+    assert_eq!(at_app.get(&format!("{WIKI}/oauth2/login"), &[]).await.status, 503);
+    assert_eq!(at_app.get(LOGOUT, &[]).await.status, 303);
+    let form = at_provider.open(&format!("{}/session/end", site.provider.issuer)).await;
+    at_provider.confirm_logout(&form).await;
+    site.fleet.cli(["app", "maintenance", "wiki", "off"]).await.assert_exit(0);
+    for session in &sessions {
+        wait_until_ended(site, session).await;
+    }
 }
 
 /// Kills node 0 after it has redeemed an authorization code, and checks that a reload on another node signs the user in.

@@ -91,6 +91,7 @@ impl OidcLogin {
             session_lifetime: config.session_lifetime,
             logout_redirect: Some("/".to_owned()),
             uses_userinfo: true,
+            required_claims: [config.groups_claim.clone()].into(),
             keeps_access_token: false,
         };
         let (key, client_secret) = (shared.secrets.sticky_key().clone(), Arc::clone(&secret));

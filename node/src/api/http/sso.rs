@@ -12,7 +12,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{any, get},
 };
-use flotilla_oidc::{Endpoint, User, is_own_cookie};
+use flotilla_oidc::{Endpoint, RenewedCookies, User, is_own_cookie};
 use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -47,7 +47,7 @@ pub(super) async fn attach_session(
     let Some(mut user) = authenticate(login, &parts).await? else {
         return Ok(next.run(Request::from_parts(parts, body)).await);
     };
-    let cookies = std::mem::take(&mut user.set_cookies);
+    let renewed = user.renewed_cookies.take();
     let session = match csrf::may_use_session(&parts.method, &parts.headers, &login.config.origin) {
         true => login.session_of(user).map_err(Problem::from),
         false => Err(Problem::not_from_dashboard(&login.config.origin)),
@@ -61,7 +61,8 @@ pub(super) async fn attach_session(
     };
     // Unlike `Authorization`, a cookie does not keep shared caches from storing the response (RFC 9111 §3.5).
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    append_headers(&mut response, cookies.into_iter().map(|cookie| ("Set-Cookie", cookie)));
+    let cookies = renewed.iter().flat_map(RenewedCookies::values);
+    append_headers(&mut response, cookies.map(|cookie| ("Set-Cookie", cookie.clone())));
     Ok(response)
 }
 

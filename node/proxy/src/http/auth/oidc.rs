@@ -1,10 +1,14 @@
 //! The OpenID Connect clients of an app, and the rules that its routes apply to signed-in users. The protocol itself is
 //! in [`flotilla_oidc`].
 
-use std::{collections::BTreeMap, path::Path, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
 
 use flotilla_http::head::Head;
-use flotilla_oidc::{Environment, HttpClient, RelyingParty, Secrets, Settings, User};
+use flotilla_oidc::{Endpoint, Environment, HttpClient, RelyingParty, Secrets, Settings, User};
 use flotilla_spec::OidcHeaderPart;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -19,7 +23,7 @@ use crate::{
         SecretValue,
         watch::{self, DisplayPath},
     },
-    http::headers::without_port,
+    http::headers::{host_of, without_port},
 };
 
 /// The OpenID Connect clients of one config generation of an app. Routes with the same client settings share one.
@@ -41,30 +45,27 @@ pub(crate) struct LoginRule {
 }
 
 impl Logins {
-    /// Starts the OpenID Connect clients of an app and of its routes. Returns
-    /// `None` if there are none.
-    pub(crate) fn compile(
-        config: &AppSettings,
-        context: &AuthContext<'_>,
-    ) -> Result<Option<Logins>, String> {
+    /// Starts the OpenID Connect clients of an app and of its routes. Returns `None` if there are none.
+    pub(crate) fn compile(config: &AppSettings, context: &AuthContext<'_>) -> Result<Option<Logins>, String> {
         let mut by_path = BTreeMap::new();
         for oidc in config.access_configs().filter_map(|access| access.oidc.as_ref()) {
-            let (client, keeps_access_token) =
-                by_path.entry(&oidc.client.path).or_insert((&oidc.client, false));
+            let (client, settings) = by_path
+                .entry(&oidc.client.path)
+                .or_insert_with(|| (&oidc.client, settings(&oidc.client, context.app)));
             if **client != oidc.client {
                 return Err(format!("access: two OIDC clients use the path `{}`", oidc.client.path));
             }
             let rule = LoginRule::compile(oidc)?;
-            *keeps_access_token |=
+            settings.required_claims.extend(rule.require.keys().cloned());
+            settings.keeps_access_token |=
                 rule.headers.iter().any(|(_, parts)| parts.contains(&OidcHeaderPart::AccessToken));
         }
         if by_path.is_empty() {
             return Ok(None);
         }
-        let start = |(client, keeps_access_token): (&OidcClientConfig, bool)| {
+        let start = |(client, settings): (&OidcClientConfig, Settings)| {
             let environment =
                 environment(client, context).map_err(|error| format!("access: oidc: {error}"))?;
-            let settings = Settings { keeps_access_token, ..settings(client, context.app) };
             Ok::<_, String>(RelyingParty::start(settings, environment))
         };
         let claims =
@@ -81,6 +82,13 @@ impl Logins {
     pub(crate) fn index_of(&self, rule: &LoginRule) -> usize {
         let index = self.clients.iter().position(|client| client.settings().path == rule.client_path);
         index.expect("the client of every rule was started")
+    }
+
+    /// Returns the OpenID Connect endpoint, such as the login callback, that a request is for, and the client that
+    /// serves it.
+    pub(crate) fn endpoint_of(&self, request: &Head) -> Option<(&Arc<RelyingParty>, Endpoint)> {
+        let base = self.base(host_of(request), request.path());
+        self.clients.iter().find_map(|client| Some((client, client.endpoint(base, request.path())?)))
     }
 
     /// Returns the configured path prefix under which the app serves this request's `host` and `path`; empty if the app
@@ -158,6 +166,7 @@ fn settings(config: &OidcClientConfig, app: &str) -> Settings {
         session_lifetime: config.session_lifetime,
         logout_redirect: config.logout_redirect.clone(),
         uses_userinfo: config.uses_userinfo,
+        required_claims: BTreeSet::new(),
         keeps_access_token: false,
     }
 }

@@ -103,7 +103,7 @@ pub(super) fn parse<C: Downstream>(
         parsed.body,
     )
     .inspect_err(|error| count_rejection(connection, exchange, error))?;
-    restrictions::check_suspension(connection, exchange)?;
+    restrictions::check_suspension(connection, exchange, request)?;
     Ok(parsed)
 }
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_http::head::{Head, header_lines::write_line};
-use flotilla_oidc::{Endpoint, RelyingParty, Request, Response, User, is_own_cookie};
+use flotilla_oidc::{Endpoint, RelyingParty, RenewedCookies, Request, Response, User, is_own_cookie};
 
 use super::{Exchange, RequestBuffers, buffer::read_body};
 use crate::http::{
@@ -11,6 +11,7 @@ use crate::http::{
     connection::{Connection, Downstream},
     direct_response::LocalResponse,
     error::ProxyError,
+    error_page,
     headers::{self, BadRequest, ClientInfo},
 };
 
@@ -19,9 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum body size of an OpenID Connect back-channel logout request, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// The `Set-Cookie` values of an OpenID Connect session that was refreshed during a request; usually none.
+/// The cookies of the OpenID Connect sessions that were refreshed during a request; usually none.
 #[derive(Default)]
-pub(super) struct SessionCookies(Vec<String>);
+pub(super) struct SessionCookies(Vec<RenewedCookies>);
 
 /// The origin and path prefix under which the browser has reached the app, and the time of its request.
 struct Site<'a> {
@@ -38,10 +39,7 @@ pub(super) async fn serve_endpoint<C: Downstream>(
     bufs: &mut RequestBuffers,
     logins: &Logins,
 ) -> Result<(), ProxyError> {
-    let base = logins.base(headers::host_of(&bufs.request), bufs.request.path());
-    let mut clients = logins.clients.iter();
-    let found = clients.find_map(|client| Some((client, client.endpoint(base, bufs.request.path())?)));
-    let Some((client, endpoint)) = found else { return Ok(()) };
+    let Some((client, endpoint)) = logins.endpoint_of(&bufs.request) else { return Ok(()) };
     let mut body = Vec::new();
     if endpoint == Endpoint::BackChannelLogout && !bufs.upload.is_done() {
         let expects_continue = !bufs.request.is_http10() && headers::expects_continue(&bufs.request);
@@ -52,6 +50,14 @@ pub(super) async fn serve_endpoint<C: Downstream>(
     let request = site.request(&bufs.request, &headers);
     let response = Box::pin(client.serve(endpoint, &request, &body));
     Err(respond(with_timeout(connection, TIMEOUT, response).await?))
+}
+
+/// Whether a request is for the app's OpenID Connect logout or back-channel logout endpoint.
+#[cold]
+pub(super) fn is_logout(exchange: &Exchange, request: &Head) -> bool {
+    let logins = exchange.worker_config.local.generation.policies.logins.as_ref();
+    let found = logins.and_then(|logins| logins.endpoint_of(request));
+    matches!(found, Some((_, Endpoint::Logout | Endpoint::BackChannelLogout)))
 }
 
 /// Checks that a request has OpenID Connect sessions that satisfy the login rules of its app and route, and sets the
@@ -72,14 +78,14 @@ pub(super) async fn require_session<C: Downstream>(
             None => {
                 let mut user =
                     authenticate(connection, exchange, head, logins, &logins.clients[index]).await?;
-                policy_state.get_or_insert_default().session_cookies.0.append(&mut user.set_cookies);
+                policy_state.get_or_insert_default().session_cookies.0.extend(user.renewed_cookies.take());
                 let claims = Claims::of_login(user.claims.take());
                 current.insert((index, user, claims))
             }
         };
         if !rule.allows(claims) {
             count_denial(exchange);
-            return Err(auth::forbidden(""));
+            return Err(deny(connection, exchange, head, logins, &logins.clients[index]));
         }
         rule.set_headers(user, claims, head);
     }
@@ -112,6 +118,26 @@ async fn authenticate<C: Downstream>(
     }
     let login = client.path_of(Endpoint::Login, &request);
     Err(auth::unauthorized(&format!("WWW-Authenticate: OIDC login=\"{login}\"\r\n")))
+}
+
+/// Returns the 403 for a signed-in user who lacks a required claim. A browser gets a page with links to sign in again
+/// and to sign out, unless the app has its own error page.
+fn deny<C>(
+    connection: &Connection<C>,
+    exchange: &Exchange,
+    head: &Head,
+    logins: &Logins,
+    client: &RelyingParty,
+) -> ProxyError {
+    let (forbidden, pages) =
+        (auth::forbidden(""), &exchange.worker_config.local.generation.config.error_pages);
+    let Ok(site) = Site::of(head, &connection.client_info, logins) else { return forbidden };
+    let headers = header_list(head);
+    let request = site.request(head, &headers);
+    match request.is_navigation() && error_page::for_proxy_error(pages, &forbidden, head).is_none() {
+        true => respond(Some(client.access_denied_page(&request))),
+        false => forbidden,
+    }
 }
 
 fn count_denial(exchange: &Exchange) {
@@ -195,7 +221,8 @@ impl SessionCookies {
     }
 
     fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|cookie| ("Set-Cookie", cookie.as_str())).chain([("Cache-Control", "no-store")])
+        let cookies = self.0.iter().flat_map(RenewedCookies::values);
+        cookies.map(|cookie| ("Set-Cookie", cookie.as_str())).chain([("Cache-Control", "no-store")])
     }
 }
 

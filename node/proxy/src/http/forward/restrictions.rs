@@ -2,9 +2,10 @@
 
 use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll, time::Duration};
 
+use flotilla_http::head::Head;
 use tokio::time::Instant;
 
-use super::{Exchange, RequestBuffers};
+use super::{Exchange, RequestBuffers, login};
 use crate::{
     generation::state::WorkerConfig,
     http::{
@@ -106,8 +107,11 @@ pub(super) fn check_ban<C>(connection: &Connection<C>, exchange: &mut Exchange) 
 pub(super) fn check_suspension<C>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
+    request: &Head,
 ) -> Result<(), ProxyError> {
     let error = match exchange.worker_config.suspension(connection.client_info.ip) {
+        // A logout reaches no target. Providers do not retry one, so the session would outlast the maintenance.
+        Decision::Reject(_) if login::is_logout(exchange, request) => return Ok(()),
         Decision::Reject(maintenance) => {
             exchange.metrics().rejected_maintenance.inc();
             ProxyError::Maintenance(maintenance)
