@@ -184,7 +184,7 @@ async fn assert_stream_ends(user: &UserAgent, node: SocketAddr, action: impl Fut
 #[tokio::test]
 async fn sessions_and_their_streams_follow_refreshes_logouts_teams_and_the_client_secret() {
     const URL: &str = "http://fleet.example:7401";
-    let Some((fleet, provider)) = start(URL, 1).await else { return };
+    let Some((fleet, provider)) = start(URL, 3).await else { return };
     let node = fleet.node(0).admin_address();
     let (login, me) = (format!("{URL}/oauth2/login"), format!("{URL}/v1/me"));
     let anonymous =
@@ -221,11 +221,32 @@ async fn sessions_and_their_streams_follow_refreshes_logouts_teams_and_the_clien
     let token = format!("Bearer {}", run(&fleet, "cluster user add joe --role viewer").await.trim());
     assert!(ann.get(&me, &[("authorization", &token)]).await.body.contains("joe"));
 
-    // A copy of the cookie is invalid after the logout.
+    // Every node accepts the session, and followers forward its writes to the leader.
     let copy = ann.clone();
+    let copy_at = |index: usize| UserAgent {
+        hosts: [("fleet.example".to_owned(), fleet.node(index).admin_address().ip())].into(),
+        ..copy.clone()
+    };
+    let wait_on_every_node = async |status: u16| {
+        for index in 0..3 {
+            eventually(&format!("node {index} responds with {status}"), SOON, async || {
+                let found = status_of(&copy_at(index)).await;
+                if found == status { Ok(()) } else { Err(found) }
+            })
+            .await;
+            let page = copy_at(index).get(&me, &[]).await;
+            assert_eq!(page.body.contains("ann@example.com"), status == 200, "node {index}: {page:?}");
+        }
+    };
+    wait_on_every_node(200).await;
+    let (mut at_follower, team) = (copy_at((fleet.leader().await + 1) % 3), format!("{URL}/v1/teams/news"));
+    assert_eq!(at_follower.send("POST", &team, &[("origin", URL), json], create).await.unwrap().status, 200);
+
+    // After the logout, every node rejects a copy of the cookie.
     assert_stream_ends(&copy, node, async { drop(ann.get(&format!("{URL}/oauth2/logout"), &[]).await) })
         .await;
     assert_eq!((status_of(&copy).await, status_of(&bob).await), (401, 200));
+    wait_on_every_node(401).await;
 
     // Tom is also in a group of viewers, but does not become one.
     let tom = log_in("tom").await;
