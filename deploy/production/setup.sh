@@ -8,6 +8,8 @@ flotilla --addr 10.0.0.11 cluster init --name fra
 until [ "$(flotilla cluster status -o json | jq .votersLive)" = 3 ]; do sleep 1; done
 
 flotilla cert import shop --cert secrets/shop.pem
+flotilla cert import dashboard --cert secrets/dashboard.pem
+flotilla secret put dashboard-oidc -f secrets/dashboard-oidc
 flotilla secret put chat -f secrets/chat.pem
 flotilla secret put users -f secrets/users
 flotilla secret put api-key -f secrets/api-key

@@ -9,6 +9,7 @@
 
 mod balancer;
 mod clients;
+mod dashboard;
 mod deployment;
 mod machine;
 mod oracle;

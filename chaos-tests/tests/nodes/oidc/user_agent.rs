@@ -126,7 +126,7 @@ impl UserAgent {
         Ok(Page { url: uri.to_string(), status: head.status.as_u16(), headers: head.headers, body })
     }
 
-    fn tls_connector(&self) -> anyhow::Result<TlsConnector> {
+    pub(crate) fn tls_connector(&self) -> anyhow::Result<TlsConnector> {
         let config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(self.roots.clone().context("the client trusts no CA")?)

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::{
     balancer::Balancer,
     clients::{self, Credentials},
+    dashboard::Dashboard,
     machine::{Machine, State},
     oracle::{self, Placement},
     pki::{self, Pki},
@@ -31,6 +32,7 @@ pub(super) struct Deployment {
     pub(super) targets: Targets,
     pub(super) pki: Pki,
     pub(super) credentials: Arc<Credentials>,
+    pub(super) dashboard: Dashboard,
     pub(super) expected: ExpectedState,
     /// The nodes and ports on which each app was served when the test last checked the fleet's state.
     pub(super) placement: Placement,
@@ -80,10 +82,10 @@ impl Deployment {
     /// traffic.
     pub(super) async fn start(site: Site, random: Option<Random>) -> Self {
         let pki = Pki::create();
-        let (shop, chat) = (pki.renew_shop(), pki.renew_chat());
+        let (shop, chat, dashboard) = (pki.renew_shop(), pki.renew_chat(), pki.renew_dashboard());
         pki::write_users(1);
         pki::write_api_key();
-        pki::write_client_secret();
+        pki::write_client_secrets();
         let (targets, balancer) = tokio::join!(Targets::start(&site, &pki), Balancer::start(&site));
         let release = if site.released.is_some() { "0.2" } else { "a" };
         let mut nodes = Vec::new();
@@ -113,6 +115,7 @@ impl Deployment {
         let roots = pki::roots(
             &[pki.public.pem(), pki.backend.pem(), targets.acme_root().await, internal_ca].join("\n"),
         );
+        let mut dashboard = Dashboard::new(dashboard, &roots);
         let credentials = Arc::new(Credentials {
             roots,
             staff: pki.staff.issue(&["ann"]),
@@ -137,6 +140,7 @@ impl Deployment {
         let placement = oracle::converge(&nodes, &balancer, &expected).await;
         if site.released.is_none() {
             clients::sign_in(&credentials).await;
+            dashboard.sign_in(&nodes[0]).await;
         }
         let traffic = Traffic::start(&credentials);
         let logs = oracle::Logs::default();
@@ -147,6 +151,7 @@ impl Deployment {
             targets,
             pki,
             credentials,
+            dashboard,
             expected,
             placement,
             logs,

@@ -56,17 +56,16 @@ impl Machine {
             "install -D -m 644 {WORK}/nodes/{name}.toml {root}/etc/node.toml
              echo {READ_TOKEN} | install -m 400 -o {USER} /dev/stdin {root}/etc/consul.token
              install -m 400 -o {USER} {KUBECONFIG} {root}/etc/kubeconfig
+             install -m 644 {WORK}/secrets/backend-ca.pem {root}/etc
              mkdir {disk}
              mount -t tmpfs -o size=256m,uid={USER},gid={USER},mode=700 none {disk}
              ip netns exec {name} sh -c 'echo 1 > /proc/sys/net/ipv4/tcp_synack_retries'"
         ))
         .await;
         if release == "0.2" {
-            // Version 0.2 does not support `[admin] certificate`, `[kubernetes]` and `[consul]`.
-            sh(&format!(
-                "sed -i '/^certificate = /d; /^.kubernetes.$/,/^$/d; /^.consul.$/,/^$/d' {root}/etc/node.toml"
-            ))
-            .await;
+            // Version 0.2 does not support `[admin] certificate`, `[admin.oidc]`, `[kubernetes]` and `[consul]`.
+            let tables = "/^.(admin.oidc|kubernetes|consul).$/,/^$/d";
+            sh(&format!("sed -Ei '/^certificate = /d; {tables}' {root}/etc/node.toml")).await;
         }
         machine.install(release).await;
         machine

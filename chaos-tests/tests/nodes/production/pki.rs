@@ -15,7 +15,7 @@ use rustls::{
 };
 use serde_json::json;
 
-use super::site::WORK;
+use super::{dashboard, site::WORK};
 
 /// The Basic auth login for the app `files` whose password never changes, used by the background traffic.
 pub(super) const STEADY_LOGIN: (&str, &str) = ("ann", "steady");
@@ -110,6 +110,11 @@ impl Pki {
         self.renew("chat.pem", &["chat.example.com"])
     }
 
+    /// Issues a new certificate for the dashboard, writes it to `secrets/dashboard.pem`, and returns it.
+    pub(super) fn renew_dashboard(&self) -> CertificateDer<'static> {
+        self.renew("dashboard.pem", &[dashboard::HOST])
+    }
+
     fn renew(&self, file: &str, hosts: &[&str]) -> CertificateDer<'static> {
         let identity = self.public.issue(hosts);
         write_secret(file, &identity.0);
@@ -150,8 +155,10 @@ pub(super) fn write_api_key() {
     write_secret("api-key", &format!("{API_KEY}\n"));
 }
 
-pub(super) fn write_client_secret() {
-    write_secret("wiki-oidc", &format!("{}\n", crate::oidc::provider::CLIENT_SECRET));
+pub(super) fn write_client_secrets() {
+    for name in ["wiki-oidc", "dashboard-oidc"] {
+        write_secret(name, &format!("{}\n", crate::oidc::provider::CLIENT_SECRET));
+    }
 }
 
 /// The first certificate in a PEM text.

@@ -48,7 +48,7 @@ pub(super) const VERSIONS: [u16; 2] = [3000, 3001];
 /// The backend port of a version of the app `shop` that responds correctly, but exceeds the latency limit of the app's
 /// rollouts.
 pub(super) const SLOW_VERSION: u16 = 3002;
-/// The address of `sso.internal`, the OpenID provider of the app `wiki`.
+/// The address of `sso.internal`, the OpenID provider of the app `wiki` and of the dashboard.
 pub(super) const SSO_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 1, 95);
 /// The lifetime of the OpenID provider's access tokens, in seconds. It is short so that every test step sees a refresh.
 const TOKEN_LIFETIME: u32 = 4;
@@ -67,7 +67,7 @@ pub(super) struct Targets {
     pub(super) www_checks: Arc<AtomicU64>,
     pub(super) consul: ConsulAgent,
     pub(super) kubernetes: ApiServer,
-    /// The OpenID provider of the app `wiki`.
+    /// The OpenID provider of the app `wiki` and of the dashboard.
     pub(super) sso: Provider,
     _servers: Servers,
     _origins: [origin::Http; 2],
@@ -149,7 +149,10 @@ pub(super) fn help_instance(host: u8) -> serde_json::Value {
 }
 
 async fn openid_provider(pki: &Pki) -> Provider {
-    let clients = [Client::new("wiki", "https://wiki.example.com/oauth2/callback")];
+    // Without refresh tokens for the dashboard, the provider counts only the refreshes of `wiki`.
+    let callback = format!("{}/oauth2/callback", super::dashboard::URL);
+    let dashboard = Client { lacks_refresh_tokens: true, ..Client::new("flotilla", &callback) };
+    let clients = [Client::new("wiki", "https://wiki.example.com/oauth2/callback"), dashboard];
     let (address, pem) = ((SSO_ADDRESS, 443).into(), pki.backend.issue(&["sso.internal"]).0);
     let provider = Provider::start_with_tls(address, "https://sso.internal", &pem, &clients).await.unwrap();
     provider.set_token_lifetime(TOKEN_LIFETIME).await;

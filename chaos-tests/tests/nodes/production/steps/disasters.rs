@@ -57,6 +57,7 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     // The new cluster has its own data key, from which the key of session cookies is derived.
     oracle::converge(&deployment.nodes, &deployment.balancer, &deployment.expected).await;
     clients::sign_in_again(&deployment.credentials).await;
+    deployment.dashboard.sign_in_again(&deployment.nodes[0]).await;
 
     oracle::check(deployment).await;
     let ports = &deployment.placement["reports"];

@@ -3,15 +3,15 @@
 use crate::production::{
     deployment::{Deployment, ISSUED_CERTIFICATES, flotilla, issued_certificate, try_flotilla, wait_until},
     oracle, pki,
-    shell::sh,
-    site::WORK,
 };
 
 /// Test step: renews the fleet's ACME certificate, the certificates issued by its internal CA, and the imported
-/// certificate.
+/// certificates.
 pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     let shop = deployment.pki.renew_shop();
     flotilla("cert import shop --cert secrets/shop.pem").await;
+    deployment.dashboard.certificate = deployment.pki.renew_dashboard();
+    flotilla("cert import dashboard --cert secrets/dashboard.pem").await;
     let certificates = &mut deployment.expected.certificates;
     certificates.extend(["shop", "api", "files", "wiki"].map(|app| (app, shop.clone())));
     for (app, name) in ISSUED_CERTIFICATES {
@@ -24,12 +24,7 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
         certificates.insert(app, renewed);
     }
     wait_for_reload(deployment).await;
-    // The admin port has the certificate of `admin`.
-    let address = deployment.nodes[0].address;
-    sh(&format!(
-        "curl -sSf --noproxy '*' --cacert {WORK}/internal-ca.pem --resolve admin.internal:7401:{address} https://admin.internal:7401/livez"
-    ))
-    .await;
+    deployment.dashboard.check(&deployment.nodes).await;
 }
 
 /// Waits until every node serves the reissued certificates: the first leader that runs version 0.3 re-signs the

@@ -121,6 +121,7 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
     create_teams().await;
     oracle::converge(&deployment.nodes, &deployment.balancer, &deployment.expected).await;
     clients::sign_in(&deployment.credentials).await;
+    deployment.dashboard.sign_in(&deployment.nodes[0]).await;
 }
 
 async fn wait_for_old_processes(nodes: &[Machine]) {
