@@ -197,8 +197,9 @@ impl Node {
     }
 }
 
-/// Parses a YAML document that is not a spec, such as a kubeconfig. Every scalar except null becomes a string. The error
-/// is only the line number of the syntax error, because the text may contain credentials.
+/// Parses a YAML document that is not a spec, such as a kubeconfig. Every scalar except null becomes a string. Aliases
+/// and merge keys (`<<`) are resolved. The error is only the line number of the syntax error, because the text may
+/// contain credentials.
 pub fn parse_untyped_yaml(text: &str) -> Result<serde_json::Value, usize> {
     fn convert(node: Node) -> serde_json::Value {
         if node.is_null() {
@@ -208,7 +209,17 @@ pub fn parse_untyped_yaml(text: &str) -> Result<serde_json::Value, usize> {
             Value::Text(text) | Value::Plain(text) => text.into(),
             Value::List(items) => items.into_iter().map(convert).collect(),
             Value::Table(entries) => {
-                entries.into_iter().map(|entry| (entry.key, convert(entry.value))).collect()
+                let mut table: serde_json::Map<_, _> =
+                    entries.into_iter().map(|entry| (entry.key, convert(entry.value))).collect();
+                let merged = match table.remove("<<") {
+                    Some(serde_json::Value::Array(tables)) => tables,
+                    other => Vec::from_iter(other),
+                };
+                // The table's own keys take precedence, and then those of earlier merged tables.
+                for (key, value) in merged.iter().filter_map(serde_json::Value::as_object).flatten() {
+                    table.entry(key).or_insert_with(|| value.clone());
+                }
+                table.into()
             }
             // The YAML parser does not produce these.
             Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Date => {
@@ -218,7 +229,7 @@ pub fn parse_untyped_yaml(text: &str) -> Result<serde_json::Value, usize> {
     }
     let line =
         |error: SyntaxError| text.bytes().take(error.span.start).filter(|byte| *byte == b'\n').count() + 1;
-    yaml::parse(text).map(convert).map_err(line)
+    yaml::parse_with_aliases(text).map(convert).map_err(line)
 }
 
 /// Maps an alternative key in an app spec file to the name of its field, such as `Ports` (from the JSON config of

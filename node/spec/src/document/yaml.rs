@@ -1,12 +1,16 @@
-//! Parses YAML 1.2 from the events of its parser: a single document, without anchors and tags.
+//! Parses YAML 1.2 from the events of its parser: a single document, without tags.
 //!
-//! Aliases are rejected: a few lines of nested aliases can expand to gigabytes, and a spec does not need them.
+//! Aliases are rejected in a spec: a few lines of nested aliases can expand to gigabytes, and a spec does not need them.
+//! In other documents they are expanded up to a size limit.
 
-use std::ops::Range;
+use std::{collections::HashMap, ops::Range};
 
 use granit_parser::{Event, Marker, Options, Parser, ScalarStyle, Span};
 
 use super::{Entry, Format, MAX_DEPTH, Node, SyntaxError, Value, duplicate_key, too_deep};
+
+/// Maximum size of the values that the YAML aliases of one document expand to, in bytes. A larger document is rejected.
+const ALIAS_BYTES_MAX: usize = 16 << 20;
 
 /// A YAML sequence or mapping whose end the parser has not reached yet.
 enum OpenCollection {
@@ -15,15 +19,69 @@ enum OpenCollection {
 }
 
 pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
+    build_tree(text, events(text))
+}
+
+/// Parses a YAML document, and replaces each alias with a copy of the value that its anchor marks.
+pub(super) fn parse_with_aliases(text: &str) -> Result<Node, SyntaxError> {
+    let mut expanded: Vec<(Event<'_>, Span)> = Vec::new();
+    // The events of each complete value that has an anchor, by anchor id.
+    let mut anchors: HashMap<usize, Range<usize>> = HashMap::new();
+    // The anchor id and the first event of each open collection.
+    let mut open = Vec::new();
+    let mut alias_bytes = 0;
+    for event in events(text) {
+        let (event, span) = event?;
+        let index = expanded.len();
+        let completed = match event {
+            Event::Alias(anchor) => {
+                let error = |message| syntax_error(message, "repeat the value instead", range(text, &span));
+                let value = anchors.get(&anchor).ok_or_else(|| error("the alias is recursive"))?.clone();
+                alias_bytes += expanded[value.clone()].iter().map(|(event, _)| size(event)).sum::<usize>();
+                if alias_bytes > ALIAS_BYTES_MAX {
+                    return Err(error("the aliases expand to too much data"));
+                }
+                expanded.extend_from_within(value);
+                continue;
+            }
+            Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
+                open.push((anchor, index));
+                None
+            }
+            Event::SequenceEnd | Event::MappingEnd => open.pop(),
+            Event::Scalar(_, _, anchor, _) => Some((anchor, index)),
+            _ => None,
+        };
+        anchors.extend(completed.map(|(anchor, start)| (anchor, start..index + 1)));
+        expanded.push((event, span));
+    }
+    build_tree(text, expanded.into_iter().map(Ok))
+}
+
+fn events(text: &str) -> impl Iterator<Item = Result<(Event<'_>, Span), SyntaxError>> {
     let mut options = Options::default();
     options.set_emit_comments(false);
-    let mut open: Vec<OpenCollection> = Vec::new();
-    let mut root: Option<Node> = None;
-    for event in Parser::new_from_str_with_options(text, options) {
-        let (event, span) = event.map_err(|error| {
+    Parser::new_from_str_with_options(text, options).map(move |event| {
+        event.map_err(|error| {
             let at = offset(text, error.marker());
             SyntaxError::with_hint(&error.info(), at..at, text, Format::Yaml)
-        })?;
+        })
+    })
+}
+
+/// Returns the approximate memory that a copy of a YAML event needs, in bytes.
+fn size(event: &Event<'_>) -> usize {
+    size_of::<(Event<'_>, Span)>() + if let Event::Scalar(scalar, ..) = event { scalar.len() } else { 0 }
+}
+
+fn build_tree<'a>(
+    text: &str,
+    events: impl Iterator<Item = Result<(Event<'a>, Span), SyntaxError>>,
+) -> Result<Node, SyntaxError> {
+    let mut open: Vec<OpenCollection> = Vec::new();
+    let mut root: Option<Node> = None;
+    for event in events {
+        let (event, span) = event?;
         let span = range(text, &span);
         let completed = match event {
             Event::Scalar(_, _, _, Some(_))

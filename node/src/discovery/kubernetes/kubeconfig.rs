@@ -142,4 +142,22 @@ mod tests {
             assert!(error.contains(reason) && !error.contains("s3cret"), "{error}");
         }
     }
+
+    #[test]
+    fn aliases_and_merge_keys_are_resolved_up_to_a_size_limit() {
+        let text = "current-context: &name a\n\
+                    defaults: [&one { server: 'http://one.test:1' }, &two { server: 'http://two.test:2' }]\n\
+                    contexts: [{ name: *name, context: { cluster: *name } }]\n";
+        let load = |cluster: &str| {
+            let text = format!("{text}clusters: [{{ name: a, cluster: {cluster} }}]\n");
+            let client = from_kubeconfig(&text, Path::new(""), None);
+            client.map_or_else(|error| error.to_string(), |client| client.to_string())
+        };
+        assert_eq!(load("*one"), "http://one.test:1");
+        assert_eq!(load("{ <<: [*two, *one] }"), "http://two.test:2");
+        assert_eq!(load("{ server: 'http://own.test:3', <<: *one }"), "http://own.test:3");
+        assert_eq!(load("&loop [*loop]"), "invalid or unsupported YAML in line 4");
+        let doubling: String = (1..40).map(|n| format!(", &a{n} [*a{0}, *a{0}]", n - 1)).collect();
+        assert_eq!(load(&format!("[&a0 x{doubling}]")), "invalid or unsupported YAML in line 4");
+    }
 }
