@@ -1,17 +1,19 @@
 //! Container discovery: the target `docker:app=web` resolves to the running containers with that label. Their addresses
 //! and health come from the local container engine through the Docker API, which Podman also implements.
 
-use std::{collections::BTreeMap, env, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, env, net::SocketAddr, time::Duration};
 
 use flotilla_proxy::DiscoveredEndpoint;
 use futures_util::{StreamExt as _, stream};
-use tokio::time::sleep;
+use tokio::{task::spawn_blocking, time::sleep};
+use tracing::warn;
 
 use super::{
     Transport,
     follow::{Snapshot, Watcher},
 };
 
+mod address;
 mod endpoints;
 mod engine;
 mod interfaces;
@@ -25,10 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(2);
 /// Debounce delay after a Docker event, because containers often start and stop together.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// Default Unix socket paths of Docker and Podman.
-const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
-/// Default Unix socket paths of rootless Docker and Podman, relative to `XDG_RUNTIME_DIR`.
-const ROOTLESS_SOCKETS: [&str; 2] = ["docker.sock", "podman/podman.sock"];
 /// Maximum number of containers that are inspected concurrently.
 const INSPECTIONS_MAX: usize = 16;
 
@@ -68,7 +66,8 @@ impl Watcher for DockerWatcher {
         let (engine, events) = match connection {
             Some(connection) => connection,
             None => {
-                let engine = Engine::new(socket_path());
+                let client = spawn_blocking(|| address::client(|name| env::var(name).ok())).await??;
+                let engine = Engine::new(client);
                 // Subscribe before the first listing, so that no later change is missed.
                 let events = engine.events(&self.query.filter()).await.ok();
                 (engine, events)
@@ -88,23 +87,12 @@ async fn wait_for_change(events: &mut EventStream) -> bool {
     }
 }
 
-/// Returns the Unix socket in `DOCKER_HOST` if set, otherwise the first default socket that exists.
-fn socket_path() -> PathBuf {
-    let configured = env::var("DOCKER_HOST").ok();
-    let configured = configured.as_deref().and_then(|host| host.strip_prefix("unix://")).map(PathBuf::from);
-    let runtime_dir = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let rootless = runtime_dir.iter().flat_map(|dir| ROOTLESS_SOCKETS.map(|socket| dir.join(socket)));
-    let first_default =
-        || DEFAULT_SOCKETS.iter().map(PathBuf::from).chain(rootless).find(|socket| socket.exists());
-    configured.or_else(first_default).unwrap_or_else(|| DEFAULT_SOCKETS[0].into())
-}
-
 /// Returns the running containers that match the query. A container that cannot be inspected keeps its entry from
 /// `previous`, and does not affect the others.
 async fn discover(engine: &Engine, query: &Query, previous: &Containers) -> anyhow::Result<Containers> {
     let listed = engine.list(&query.filter()).await?;
     let host = &Host { is_rootless: engine.is_rootless().await, interfaces: interfaces::list() };
-    let resolve = |id: String| async move { (inspect(engine, query, host, &id).await, id) };
+    let resolve = |id: String| async move { (inspect(engine, query, host, &id, previous).await, id) };
     let mut results: Vec<_> =
         stream::iter(listed).map(resolve).buffer_unordered(INSPECTIONS_MAX).collect().await;
     // If the engine stopped responding after the listing, that is an outage, and not a lack of containers. An outage
@@ -124,12 +112,13 @@ async fn discover(engine: &Engine, query: &Query, previous: &Containers) -> anyh
 }
 
 /// Determines the endpoint of one container. The outer error is a failed request to the engine; the inner one is the
-/// reason why the container has no endpoint.
+/// reason why the container has no endpoint. Problems are logged unless `previous` shows that they were already.
 async fn inspect(
     engine: &Engine,
     query: &Query,
     host: &Host,
     id: &str,
+    previous: &Containers,
 ) -> anyhow::Result<Result<Option<SocketAddr>, String>> {
     // The container may have been removed after the listing.
     let Some(mut container) = engine.inspect(id).await? else { return Ok(Ok(None)) };
@@ -138,7 +127,15 @@ async fn inspect(
     {
         container.use_network_of(owner);
     }
-    Ok(endpoint(&container, query, host))
+    let result = endpoint(&container, query, host);
+    if previous.get(id) != Some(&result) {
+        match (&result, container.labeled_port()) {
+            (Err(error), _) => warn!(error, "skipping a container"),
+            (Ok(Some(_)), Err(error)) => warn!(error, "ignoring the port label of a container"),
+            (Ok(_), _) => {}
+        }
+    }
+    Ok(result)
 }
 
 /// Returns the addresses of the discovered Docker containers as endpoints, or the first container's error if none has a

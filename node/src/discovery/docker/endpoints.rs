@@ -127,6 +127,17 @@ struct PortBinding {
 }
 
 impl ContainerDetails {
+    /// Returns the port in the container's `flotilla.port` label, if it has that label. Fails if it is not a port.
+    pub(super) fn labeled_port(&self) -> Result<Option<u16>, String> {
+        let Some(text) = label(&self.config, PORT_LABEL) else { return Ok(None) };
+        text.parse().ok().filter(|port| *port > 0).map(Some).ok_or_else(|| {
+            let name = self.name.trim_start_matches('/');
+            format!(
+                "the label `{PORT_LABEL}` of container {name} is {text:?}, and not a number from 1 to 65535"
+            )
+        })
+    }
+
     /// Returns the id or name of the container whose network stack this one shares (`--network container:ID`).
     pub(super) fn network_owner(&self) -> Option<&str> {
         self.host_config.network_mode.strip_prefix("container:")
@@ -176,13 +187,16 @@ pub(super) fn endpoint(
     }
     let name = name.trim_start_matches('/');
     let protocol = if query.is_udp { "udp" } else { "tcp" };
-    let labeled_port = || label(config, PORT_LABEL)?.parse().ok();
-    let port = query.port.or_else(labeled_port).or_else(|| single_exposed_port(config, protocol)).ok_or_else(|| {
-        format!(
+    let labeled = container.labeled_port();
+    let port =
+        query.port.or(labeled.clone().unwrap_or(None)).or_else(|| single_exposed_port(config, protocol));
+    let Some(port) = port else {
+        labeled?;
+        return Err(format!(
             "failed to determine the port of container {name}: append `:PORT` to the target, or set the container \
              label `{PORT_LABEL}`"
-        )
-    })?;
+        ));
+    };
     if host_config.network_mode == "host" {
         return Ok(Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)));
     }
@@ -294,6 +308,14 @@ mod tests {
             None,
             "failed to determine the port of container web-1",
         );
+        let invalid_label = |details: &mut Value| details["Config"]["Labels"][PORT_LABEL] = "http".into();
+        check(&invalid_label, None, "10.88.0.7:3000");
+        assert!(container(&invalid_label).labeled_port().is_err());
+        let without_other_port = |details: &mut Value| {
+            invalid_label(details);
+            details["Config"]["ExposedPorts"] = json!({});
+        };
+        check(&without_other_port, None, "`flotilla.port` of container web-1 is \"http\", and not a number");
         for (status, expected) in
             [("healthy", "10."), ("none", "10."), ("starting", "none"), ("unhealthy", "none")]
         {

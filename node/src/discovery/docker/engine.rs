@@ -1,6 +1,6 @@
-//! A minimal client for the Docker Engine API over a Unix socket.
+//! A minimal client for the Docker Engine API.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -35,8 +35,8 @@ struct ContainerSummary {
 }
 
 impl Engine {
-    pub(super) fn new(socket: PathBuf) -> Self {
-        Self { client: Client::unix(socket), is_rootless: OnceCell::new() }
+    pub(super) fn new(client: Client) -> Self {
+        Self { client, is_rootless: OnceCell::new() }
     }
 
     /// Whether the Docker engine runs in rootless mode. False if the `/info` request fails: Docker socket proxies often
