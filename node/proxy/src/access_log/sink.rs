@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use jiff::{Timestamp, tz::TimeZone};
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpStream, UdpSocket, UnixDatagram},
@@ -73,9 +74,10 @@ pub(super) fn write_prefix(record: Record<'_>, config: &LogConfig, out: &mut Vec
             out.extend_from_slice(record.app().as_bytes());
             out.extend_from_slice(b"\nMESSAGE=");
         }
-        // On a local socket, rsyslog and the journal parse the format of syslog(3), not RFC 5424. That format's timestamp
-        // is in local time and optional: the receiver uses the time of arrival.
-        LogTo::SyslogUnix(_) => out.extend_from_slice(format!("<{PRIORITY}>flotilla: ").as_bytes()),
+        // On a local socket, rsyslog and the journal parse the format of syslog(3), not RFC 5424.
+        LogTo::SyslogUnix(_) => {
+            out.extend_from_slice(local_syslog_header(record.time_micros(), TimeZone::system()).as_bytes());
+        }
         // RFC 5424 §6: PRI, VERSION, TIMESTAMP, HOSTNAME, APP-NAME, PROCID, MSGID, STRUCTURED-DATA.
         LogTo::SyslogUdp(_) | LogTo::SyslogTcp(_) => {
             out.extend_from_slice(format!("<{PRIORITY}>1 ").as_bytes());
@@ -88,6 +90,13 @@ pub(super) fn write_prefix(record: Record<'_>, config: &LogConfig, out: &mut Vec
             );
         }
     }
+}
+
+/// Formats the header that syslog(3) sends. Its timestamp is in local time (RFC 3164 §4.1.2).
+fn local_syslog_header(unix_micros: u64, zone: TimeZone) -> String {
+    let time = i64::try_from(unix_micros).ok().and_then(|micros| Timestamp::from_microsecond(micros).ok());
+    let time = time.unwrap_or_default().to_zoned(zone);
+    format!("<{PRIORITY}>{} flotilla: ", time.strftime("%b %e %H:%M:%S"))
 }
 
 fn is_syslog_hostname(text: &str) -> bool {
@@ -256,5 +265,17 @@ impl LogFile {
         }
         self.file.write_all(text)?;
         Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_local_syslog_header_has_the_local_time_with_a_space_padded_day() {
+        // 2024-02-29T12:34:56Z
+        let header = local_syslog_header(1_709_210_096_789_012, TimeZone::fixed(jiff::tz::offset(12)));
+        assert_eq!(header, "<134>Mar  1 00:34:56 flotilla: ");
     }
 }
