@@ -115,8 +115,8 @@ impl CollectorClient {
         };
         let response = self.exchange(body).await.map_err(|err| ExportError::Retryable(err.to_string()))?;
         let delay = retry_after(response.headers(), UNIX_EPOCH + Duration::from_millis(clock::now().0));
-        let (status, response) = (response.status(), response.into_body());
-        let text = || format!("{status}: {}", String::from_utf8_lossy(&response).trim());
+        let status = response.status();
+        let text = || format!("{status}: {}", String::from_utf8_lossy(response.body()).trim());
         match status {
             status if status.is_success() => {}
             // OTLP 1.x, "Failures": only these four status codes are retryable.
@@ -126,13 +126,7 @@ impl CollectorClient {
             | StatusCode::GATEWAY_TIMEOUT => return Err(ExportError::retryable(text(), delay)),
             _ => return Err(ExportError::Permanent(text())),
         }
-        let partial = match message {
-            OtlpRequest::Traces(_) => ExportTraceServiceResponse::decode(response).map(PartialSuccess::from),
-            OtlpRequest::Metrics(_) => {
-                ExportMetricsServiceResponse::decode(response).map(PartialSuccess::from)
-            }
-        };
-        partial.map_err(|err| ExportError::Permanent(format!("invalid OTLP response: {err}")))
+        decode_success(message, response)
     }
 
     /// Sends an HTTP request to the OTLP collector over a new connection, which is cheap enough at one request every
@@ -159,6 +153,21 @@ impl ExportError {
             None => Self::Retryable(message),
         }
     }
+}
+
+/// Decodes a 2xx response to an OTLP/HTTP export request. Some receivers respond with JSON or text instead of protobuf;
+/// such a response counts as a full success.
+fn decode_success(request: &OtlpRequest, response: Response<Bytes>) -> Result<PartialSuccess, ExportError> {
+    let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    if !content_type.is_some_and(|value| value.to_ascii_lowercase().contains("protobuf")) {
+        return Ok(PartialSuccess::default());
+    }
+    let body = response.into_body();
+    let partial = match request {
+        OtlpRequest::Traces(_) => ExportTraceServiceResponse::decode(body).map(PartialSuccess::from),
+        OtlpRequest::Metrics(_) => ExportMetricsServiceResponse::decode(body).map(PartialSuccess::from),
+    };
+    partial.map_err(|err| ExportError::Permanent(format!("invalid OTLP response: {err}")))
 }
 
 /// Classifies a gRPC status as retryable or permanent, according to the OTLP specification.
@@ -260,5 +269,17 @@ mod tests {
         assert!(matches!(classify(Code::Unavailable, b"\xff"), ExportError::Retryable(_)));
         assert!(matches!(classify(Code::ResourceExhausted, b""), ExportError::Permanent(_)));
         assert!(matches!(classify(Code::InvalidArgument, details), ExportError::Permanent(_)));
+    }
+
+    #[test]
+    fn only_a_protobuf_response_is_decoded() {
+        let rejected = |content_type, body: &'static [u8]| {
+            let response = Response::builder().header(header::CONTENT_TYPE, content_type).body(body.into());
+            let request = OtlpRequest::Traces(ExportTraceServiceRequest::default());
+            decode_success(&request, response.unwrap()).ok().map(|partial| partial.rejected)
+        };
+        assert_eq!(rejected("application/json", br#"{"partialSuccess":{}}"#), Some(0));
+        assert_eq!(rejected("application/x-protobuf", b"\x0a\x02\x08\x03"), Some(3));
+        assert_eq!(rejected("application/x-protobuf", b"\xff"), None);
     }
 }
