@@ -192,6 +192,9 @@ pub(crate) fn json(record: &LogRecord) -> Value {
     for (name, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
         object[name] = json!(text);
     }
+    if record.version > 0 {
+        object["version"] = json!(record.version);
+    }
     if record.status > 0 {
         object["status"] = json!(record.status);
     }

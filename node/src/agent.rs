@@ -603,6 +603,7 @@ impl Agent {
         let code = self.modules.load(fleet, &generation.spec).await?;
         let config =
             translate::translate(&generation.spec, key.1, &assignment.ports, &code, &self.node_settings);
+        let config = translate::with_version(config, fleet, &key.0);
         let compiled = match self.compile(config, generation.spec.clone()).await {
             Ok(compiled) => compiled?,
             // Compiling the generation again would fail in the same way.

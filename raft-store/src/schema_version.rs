@@ -116,6 +116,7 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("limits.rate.ban_for", None, SchemaVersion::V0_3),
     ("limits.buffer_requests", None, SchemaVersion::V0_3),
     ("route.rewrite.reverse", None, SchemaVersion::V0_3),
+    ("log.fields", Some("version"), SchemaVersion::V0_3),
     // In version 0.1 an absent field means 30 s, so its members cannot distinguish the two.
     ("timeouts.response_header", Some("30s"), SchemaVersion::V0_2),
 ];
@@ -484,7 +485,11 @@ fn is_set(part: &Value, path: &str, value: Option<&str>) -> bool {
             part.as_object().is_some_and(|tables| tables.values().any(|table| is_set(table, rest, value)))
         }
         Some((table, rest)) => part.get(table).is_some_and(|inner| is_set(inner, rest, value)),
-        None => part.get(path).is_some_and(|set| value.is_none_or(|value| set == value)),
+        None => part.get(path).is_some_and(|set| {
+            let is_listed =
+                |value| set.as_array().is_some_and(|items| items.iter().any(|item| item == value));
+            value.is_none_or(|value| set == value || is_listed(value))
+        }),
     }
 }
 
@@ -719,5 +724,16 @@ mod tests {
         let spec = serde_json::json!({"listen": [80, {"port": 81, "tls": {"acme": true}}]});
         assert!(is_set(&spec, "listen.tls.acme", None));
         assert!(!is_set(&spec, "listen.tls.file", None));
+    }
+
+    #[test]
+    fn only_the_new_log_field_requires_version_0_3() {
+        let required = |fields: &str| {
+            let text =
+                format!("[[app]]\nname = 'web'\nlisten = [80]\ntargets = ['a:80']\nlog.fields = [{fields}]");
+            required_by_fields(&parse(&text, Format::Toml).unwrap()[0]).map(|required| required.since)
+        };
+        assert_eq!(required("'time'"), Some(SchemaVersion::V0_2));
+        assert_eq!(required("'time', 'version'"), Some(SchemaVersion::V0_3));
     }
 }

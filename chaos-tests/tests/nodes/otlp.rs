@@ -84,17 +84,19 @@ async fn start_node(otlp: String) -> TestFleet {
     fleet
 }
 
-/// Sends a GET request with the given `traceparent` header, and asserts that the response status is 200.
-async fn send_traced(address: SocketAddr, path: &str, parent: &str) {
+/// Sends a GET request with the given `traceparent` header, and asserts that the response status is 200. Returns
+/// the client's address.
+async fn send_traced(address: SocketAddr, path: &str, parent: &str) -> SocketAddr {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!(
         "GET {path} HTTP/1.1\r\nhost: web:81\r\nconnection: close\r\ntraceparent: {parent}\r\n\
-                 tracestate: a=1\r\nuser-agent: test\r\ntracestate: b=2\r\n\r\n"
+                 tracestate: a=1\r\nuser-agent: test\r\nx-request-id: a\r\ntracestate: b=2\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    stream.local_addr().unwrap()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -106,6 +108,7 @@ fn attribute(attributes: &[KeyValue], key: &str) -> Option<String> {
     match found.value.as_ref()?.value.as_ref()? {
         Value::StringValue(text) => Some(text.clone()),
         Value::IntValue(number) => Some(number.to_string()),
+        Value::ArrayValue(array) => Some(format!("array of {}", array.values.len())),
         other => panic!("{key}: {other:?}"),
     }
 }
@@ -147,8 +150,7 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
         assert_eq!(attribute(&request.attributes, "http.response.status_code").as_deref(), Some("200"));
         assert_eq!(attribute(&request.attributes, "flotilla.app").as_deref(), Some("web"));
         assert_eq!(attribute(&request.attributes, "url.scheme").as_deref(), Some("http"));
-        let sent = format!("00-{}-{}-01", hex(&request.trace_id), hex(&request.span_id));
-        assert_eq!(target.traceparent(path), Some(sent), "the trace context is propagated to the target");
+        assert_eq!(attribute(&request.attributes, "flotilla.version").as_deref(), Some("1"));
         let of_kind = |kind| children.iter().filter(move |span| span.kind() == kind).collect::<Vec<_>>();
         let (picks, attempts) = (of_kind(SpanKind::Internal), of_kind(SpanKind::Client));
         assert_eq!(picks.len(), attempts.len(), "{children:#?}");
@@ -158,6 +160,10 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
             assert!(span.start_time_unix_nano <= span.end_time_unix_nano);
         }
         let last = attempts.last().unwrap();
+        let sent = format!("00-{}-{}-01", hex(&request.trace_id), hex(&last.span_id));
+        assert_eq!(target.traceparent(path), Some(sent), "the parent of the target's span is the attempt");
+        assert_eq!(attribute(&last.attributes, "network.protocol.version").as_deref(), Some("1.1"));
+        assert_eq!(attribute(&last.attributes, "network.peer.port"), Some(target.address.port().to_string()));
         assert_eq!(attribute(&last.attributes, "flotilla.result").as_deref(), Some("served"));
         assert_eq!(attribute(&last.attributes, "server.port"), Some(target.address.port().to_string()));
         assert_eq!(attribute(&last.attributes, "url.full"), Some(format!("http://{}{path}", target.address)));
@@ -181,8 +187,8 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
     // The sampled flag of an incoming `traceparent` decides whether the trace is recorded.
     let [sampled, unsampled] = ["01", "00"].map(|flags| format!("00-{TRACE}-00f067aa0ba902b7-{flags}"));
     send_traced(address, "/not", &unsampled).await;
-    send_traced(address, "/sampled", &sampled).await;
-    let (request, _) = wait_for_trace(&collector, "/sampled").await;
+    let client = send_traced(address, "/sampled", &sampled).await;
+    let (request, children) = wait_for_trace(&collector, "/sampled").await;
     assert_eq!(
         (hex(&request.trace_id), hex(&request.parent_span_id)),
         (TRACE.to_owned(), "00f067aa0ba902b7".to_owned())
@@ -191,7 +197,12 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
     assert_eq!(server, ["web", "81"]);
     assert_eq!(request.trace_state, "a=1,b=2");
     assert_eq!(attribute(&request.attributes, "user_agent.original").as_deref(), Some("test"));
-    assert_eq!(target.traceparent("/sampled"), Some(format!("00-{TRACE}-{}-01", hex(&request.span_id))));
+    let request_id = attribute(&request.attributes, "http.request.header.x-request-id");
+    assert_eq!(request_id.as_deref(), Some("array of 1"));
+    let peer = ["network.peer.address", "network.peer.port"].map(|key| attribute(&request.attributes, key));
+    assert_eq!(peer, [Some(client.ip().to_string()), Some(client.port().to_string())]);
+    let attempt = children.iter().rfind(|span| span.kind() == SpanKind::Client).unwrap();
+    assert_eq!(target.traceparent("/sampled"), Some(format!("00-{TRACE}-{}-01", hex(&attempt.span_id))));
     assert_eq!(target.traceparent("/not"), Some(unsampled), "the header is forwarded unchanged");
     let paths = collector.spans();
     assert!(paths.iter().all(|span| attribute(&span.attributes, "url.path").as_deref() != Some("/not")));

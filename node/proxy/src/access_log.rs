@@ -32,7 +32,7 @@ pub(crate) use attempts::AttemptLog;
 pub(crate) use builder::{RecordBuilder, WorkerLog, request_id};
 pub use record::{Batch, Kind, Reason, Record};
 pub(crate) use record::{LogSource, TextField};
-pub use trace::{Attempt, SpanId, Trace, Traces};
+pub use trace::{Attempt, AttemptDetails, SpanId, Trace, Traces};
 
 /// Capacity of the access log writer's queue, in record batches per worker.
 const QUEUED_BATCHES_MAX: usize = 64;

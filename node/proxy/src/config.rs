@@ -57,6 +57,9 @@ pub struct AppConfig {
     /// Number of this config generation (one version of the app's configuration), chosen by the caller and never reused
     /// for the same app.
     pub generation: u64,
+    /// The version of the app that users know this config generation by, for access logs and traces; `None` = it has
+    /// none.
+    pub version: Option<u64>,
     pub ports: Vec<PortConfig>,
     /// The app's upstream pools (groups of targets), by name. TCP sessions, and requests that match no route, go to the
     /// pool `default`.
@@ -136,6 +139,7 @@ impl AppConfig {
         Self {
             app: app.into(),
             generation: 1,
+            version: None,
             ports: vec![port],
             pools: BTreeMap::from([("default".to_owned(), pool)]),
             routes: Vec::new(),

@@ -16,7 +16,7 @@ use tracing::{error, info};
 
 use super::{
     GenerationKey,
-    translate::{NodeSettings, translate},
+    translate::{NodeSettings, translate, with_version},
     wasm_modules::ModuleCache,
 };
 use crate::{config::Config, security::DecryptedSecrets};
@@ -127,7 +127,7 @@ impl PausedAppUpdater {
         let spec = &fleet.generation(app, generation)?.spec;
         self.secrets.update(fleet);
         let code = ModuleCache::default().load(fleet, spec).await.map_err(anyhow::Error::msg)?;
-        Ok(translate(spec, generation, ports, &code, &self.settings))
+        Ok(with_version(translate(spec, generation, ports, &code, &self.settings), fleet, app))
     }
 
     async fn warm_up(&self, app: &AppName, generation: GenerationId, started: Instant) {

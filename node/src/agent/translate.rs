@@ -11,7 +11,7 @@ use flotilla_proxy::{
     certificate::{select::Request, store::Store},
     config as proxy,
 };
-use flotilla_raft_store::GenerationId;
+use flotilla_raft_store::{Fleet, GenerationId};
 use flotilla_spec as spec;
 
 use crate::{
@@ -90,6 +90,7 @@ pub(crate) fn translate(
     proxy::AppConfig {
         app: Arc::from(app.name.as_str()),
         generation: generation.0,
+        version: None,
         ports: app
             .listen
             .iter()
@@ -138,6 +139,13 @@ pub(crate) fn translate(
         metrics: app.metrics.detail,
         access: access::access(app, &app.access, settings, None),
     }
+}
+
+/// Adds to an app's proxy configuration the version of the app that its config generation was created for.
+pub(crate) fn with_version(config: proxy::AppConfig, fleet: &Fleet, app: &spec::AppName) -> proxy::AppConfig {
+    let mut history = fleet.apps.get(app).into_iter().flat_map(|app| &app.history);
+    let version = history.find(|entry| entry.generation.0 == config.generation).map(|entry| entry.version);
+    proxy::AppConfig { version, ..config }
 }
 
 fn compression(compression: &spec::Compression) -> proxy::CompressionConfig {

@@ -5,6 +5,7 @@ use std::{
     time::Instant,
 };
 
+use super::SpanId;
 use crate::{metrics::Outcome, net::address::Address};
 
 /// A record of the attempts to reach an upstream target for one request or session.
@@ -17,6 +18,8 @@ pub(crate) struct AttemptLog {
     selection_started_at: Cell<Option<Instant>>,
     /// The details of each upstream attempt of a request; `None` if the request is not traced.
     attempts: RefCell<Option<Vec<AttemptRecord>>>,
+    /// The id of the traced request's server span, which is the parent of the spans of its attempts.
+    server_span_id: Cell<SpanId>,
 }
 
 /// One upstream attempt of a traced request.
@@ -30,12 +33,46 @@ pub(super) struct AttemptRecord {
     pub(super) ended: Option<(Instant, Outcome)>,
     /// The status code of the target's response; `None` if there was no response.
     pub(super) status: Option<u16>,
+    /// The id of the attempt's client span, which the target receives in `traceparent`; `None` if the request was not
+    /// sent.
+    pub(super) span_id: Option<SpanId>,
+    /// The HTTP version of the upstream connection, `1.1` or `2`; `None` if the request was not sent.
+    pub(super) http_version: Option<&'static str>,
 }
 
 impl AttemptLog {
     /// Enables tracing: records the start and end times of all upstream attempts from now on.
-    pub(super) fn enable_tracing(&self) {
+    pub(super) fn enable_tracing(&self, server_span_id: SpanId) {
         *self.attempts.borrow_mut() = Some(Vec::new());
+        self.server_span_id.set(server_span_id);
+    }
+
+    #[inline]
+    pub(crate) fn is_traced(&self) -> bool {
+        self.attempts.borrow().is_some()
+    }
+
+    pub(crate) fn server_span_id(&self) -> SpanId {
+        self.server_span_id.get()
+    }
+
+    /// Records that a traced request is being sent to `target`, and returns the span id of that attempt. The id is
+    /// `new_id`, unless the same attempt is resending the request over another connection.
+    pub(crate) fn record_send(
+        &self,
+        target: &Address,
+        http_version: &'static str,
+        new_id: SpanId,
+    ) -> Option<SpanId> {
+        let mut attempts = self.attempts.borrow_mut();
+        let pending = attempts
+            .iter_mut()
+            .flatten()
+            .filter(|attempt| attempt.ended.is_none() && attempt.target == *target);
+        // Hedged attempts may run concurrently at the same target, so one that has not sent yet comes first.
+        let attempt = pending.max_by_key(|attempt| attempt.span_id.is_none())?;
+        attempt.http_version = Some(http_version);
+        Some(*attempt.span_id.get_or_insert(new_id))
     }
 
     /// Records when a traced request starts to select an upstream target, which may take a while if all targets are
@@ -58,6 +95,8 @@ impl AttemptLog {
                 selected_at,
                 ended: None,
                 status: None,
+                span_id: None,
+                http_version: None,
             });
         }
     }
@@ -115,7 +154,7 @@ mod tests {
         attempt_log.start_selection();
         attempt_log.record_attempt(&a);
         assert_eq!((attempt_log.tries(), attempt_log.take().2.len()), (1, 0), "tracing is not enabled");
-        attempt_log.enable_tracing();
+        attempt_log.enable_tracing([9; 8]);
         attempt_log.start_selection();
         attempt_log.record_attempt(&a);
         attempt_log.record_attempt(&b);
@@ -129,5 +168,19 @@ mod tests {
         assert_eq!(outcomes, [Some(Outcome::Failed), None, Some(Outcome::Success)]);
         assert_eq!(attempts[2].selection_started_at, attempts[0].ended.unwrap().0);
         assert!(attempts.iter().all(|attempt| attempt.selection_started_at <= attempt.selected_at));
+    }
+
+    #[test]
+    fn each_attempt_has_its_own_span_id_and_keeps_it_when_it_resends() {
+        let target = Address::Inet(([127, 0, 0, 1], 1).into());
+        let attempt_log = AttemptLog::default();
+        attempt_log.enable_tracing([9; 8]);
+        let send = |id| attempt_log.record_send(&target, "1.1", [id; 8]).unwrap()[0];
+        attempt_log.record_attempt(&target);
+        assert_eq!([send(1), send(2)], [1, 1]);
+        attempt_log.record_outcome(&target, Outcome::Failed);
+        attempt_log.record_attempt(&target);
+        attempt_log.record_attempt(&target);
+        assert_eq!([send(3), send(4)], [3, 4], "hedged attempts");
     }
 }

@@ -173,9 +173,9 @@ impl RecordBuilder {
     /// `span` is given.
     pub(crate) fn begin_request(&mut self, version: &'static str, span: Option<Box<Span>>) {
         self.entry.protocol = version;
-        if span.is_some() {
-            self.attempt_log.enable_tracing();
-            self.span = span;
+        if let Some(span) = span {
+            self.attempt_log.enable_tracing(span.id);
+            self.span = Some(span);
         }
     }
 
@@ -389,7 +389,7 @@ fn random_id(services: &Services) -> [u8; 32] {
     id
 }
 
-fn hex(bytes: [u8; 8]) -> [u8; 16] {
+pub(super) fn hex(bytes: [u8; 8]) -> [u8; 16] {
     let mut digits = [0; 16];
     for (pair, byte) in digits.chunks_mut(2).zip(bytes) {
         pair.copy_from_slice(&[HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]);

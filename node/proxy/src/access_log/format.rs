@@ -76,6 +76,7 @@ fn field_value<'a>(record: Record<'a>, config: &'a LogConfig, field: LogField) -
         LogField::TraceId => text(record.trace_id()),
         LogField::End => FieldValue::Plain(record.reason().word()),
         LogField::Cache => plain(record.cache()),
+        LogField::Version => record.version().map_or(FieldValue::None, FieldValue::Number),
     }
 }
 
@@ -358,6 +359,7 @@ mod tests {
         let source = LogSource {
             app: "web".into(),
             generation: 7,
+            version: Some(2),
             config: Some(config),
             headers: headers.iter().map(|(name, _)| (*name).to_owned()).collect(),
             generates_trace_ids: false,
@@ -413,7 +415,7 @@ mod tests {
              \"client\":\"203.0.113.7\",\"method\":\"GET\",\"host\":\"example.com\",\"path\":\"/cart?a=1\",\
              \"protocol\":\"HTTP/1.1\",\"status\":200,\"received\":0,\"sent\":1234,\"duration_ms\":12.345,\
              \"first_byte_ms\":3,\"target\":\"10.0.0.11:3000\",\"tries\":1,\"tls\":\"1.3\",\"route\":\"all\",\
-             \"request_id\":\"abc\",\"end\":\"done\",\"headers\":{\"x-user\":\"ann\"}}",
+             \"request_id\":\"abc\",\"end\":\"done\",\"version\":2,\"headers\":{\"x-user\":\"ann\"}}",
         );
         let few = [LogField::Path, LogField::Status, LogField::TraceId];
         check(

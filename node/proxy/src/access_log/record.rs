@@ -175,6 +175,7 @@ pub(super) const TEXT_FIELDS: usize = 5;
 pub(crate) struct LogSource {
     pub(super) app: Arc<str>,
     pub(super) generation: u64,
+    pub(super) version: Option<u64>,
     /// The access log settings; `None` if the app has no access log, and its requests are recorded only for live log
     /// streaming and tracing.
     pub(super) config: Option<LogConfig>,
@@ -201,6 +202,7 @@ impl LogSource {
         LogSource {
             app: Arc::clone(&app.app),
             generation: app.generation,
+            version: app.version,
             headers,
             generates_trace_ids: config.as_ref().is_some_and(|log| log.fields.contains(&LogField::TraceId)),
             samples_traces: app.trace.is_some(),
@@ -273,6 +275,7 @@ impl Batch {
         let source = LogSource {
             app: Arc::clone(app),
             generation: 0,
+            version: None,
             config: None,
             headers: Vec::new(),
             generates_trace_ids: false,
@@ -350,6 +353,11 @@ impl<'a> Record<'a> {
     /// Version number (generation) of the app configuration that served the logged request or session.
     pub fn generation(&self) -> u64 {
         self.source().generation
+    }
+
+    /// The version of the app that served the logged request or session; `None` if the app has no versions.
+    pub fn version(&self) -> Option<u64> {
+        self.source().version
     }
 
     /// Port that the client connected to.

@@ -5,6 +5,7 @@
 //! sender's sampling decision; a sampled fraction of the other requests starts a new trace at this proxy.
 
 use std::{
+    net::SocketAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::SystemTime,
 };
@@ -14,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::{
     AccessLog, attempts,
-    builder::should_sample,
+    builder::{hex, should_sample},
     record::{Batch, Record},
 };
 use crate::{config::TraceConfig, metrics::Outcome, net::address::Address, worker_services::Services};
@@ -73,6 +74,8 @@ pub(crate) struct Span {
     /// The path that was sent to the targets, after any rewrite; empty if the request was not forwarded.
     pub(super) upstream_path: Vec<u8>,
     pub(super) is_upstream_tls: bool,
+    /// The direct peer of the downstream connection: the client itself, or a proxy in front of this one.
+    peer: SocketAddr,
     /// The `tracestate` of the client's trace; empty if it has none, or if the trace starts at this proxy.
     state: Vec<u8>,
     user_agent: Vec<u8>,
@@ -80,17 +83,21 @@ pub(crate) struct Span {
 
 impl Span {
     /// Starts the span of a request; `None` if the request is not traced.
-    pub(crate) fn start(services: &Services, trace: &TraceConfig, request: &Head) -> Option<Box<Span>> {
+    pub(crate) fn start(
+        services: &Services,
+        trace: &TraceConfig,
+        request: &Head,
+        peer: SocketAddr,
+    ) -> Option<Box<Span>> {
         let mut incoming =
             request.iter().filter(|header| header.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()));
         let incoming = incoming.next().and_then(|header| TraceParent::parse(header.value));
         let should_trace =
             incoming.map_or_else(|| should_sample(trace.sample, services), |parent| parent.is_sampled);
         should_trace.then(|| {
-            // An all-zero span id is invalid.
-            let id = services.random().max(1).to_be_bytes();
             Box::new(Span {
-                id,
+                id: new_span_id(services),
+                peer,
                 parent: incoming.map(|parent| parent.span_id),
                 attempts: Vec::new(),
                 upstream_path: Vec::new(),
@@ -108,6 +115,21 @@ impl Span {
             + self.user_agent.capacity()
             + self.attempts.capacity() * size_of::<attempts::AttemptRecord>()
     }
+}
+
+/// Returns a random span id. It is never all zeros, which would be invalid.
+pub(crate) fn new_span_id(services: &Services) -> SpanId {
+    services.random().max(1).to_be_bytes()
+}
+
+/// Changes the parent id in a request's `traceparent` header from `old` to `new`. A header that a filter or a header
+/// rule has replaced or removed is left as it is.
+pub(crate) fn replace_parent_id(request: &mut Head, old: SpanId, new: SpanId) {
+    let names_old = |value: &&[u8]| TraceParent::parse(value).is_some_and(|parent| parent.span_id == old);
+    let value = request.get_all_named(TRACE_PARENT.as_bytes()).next().filter(names_old).map(<[u8]>::to_vec);
+    let Some(value) = value else { return };
+    request.remove_named(TRACE_PARENT.as_bytes());
+    request.add(TRACE_PARENT, &[&value[..36], &hex(new), &value[52..]]);
 }
 
 /// Joins the values of a request header with commas. Returns an empty vector if the result is longer than
@@ -181,6 +203,18 @@ pub struct Attempt<'a> {
     pub result: &'static str,
 }
 
+/// What was sent and received in one upstream attempt of a traced request.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct AttemptDetails {
+    /// The span id that the target received as the parent id in `traceparent`; `None` if the request was not sent.
+    pub span_id: Option<SpanId>,
+    /// The HTTP version of the upstream connection, `1.1` or `2`; `None` if the request was not sent.
+    pub http_version: Option<&'static str>,
+    /// The status code of the target's response; `None` if there was no response.
+    pub status: Option<u16>,
+}
+
 impl Batch {
     /// Iterates over the traced requests in this batch of access log records.
     pub fn traces(&self) -> impl Iterator<Item = Trace<'_>> {
@@ -227,10 +261,18 @@ impl<'a> Trace<'a> {
         &self.span.upstream_path
     }
 
-    /// The response status of each upstream attempt of a traced request, in the order of [`Trace::attempts`]; `None`
-    /// for an attempt without a response.
-    pub fn attempt_statuses(&self) -> impl Iterator<Item = Option<u16>> + use<'a> {
-        self.span.attempts.iter().map(|attempt| attempt.status)
+    /// Returns the direct peer of the downstream connection: the client itself, or a proxy in front of this one.
+    pub fn peer(&self) -> SocketAddr {
+        self.span.peer
+    }
+
+    /// Returns the details of each upstream attempt of a traced request, in the order of [`Trace::attempts`].
+    pub fn attempt_details(&self) -> impl Iterator<Item = AttemptDetails> + use<'a> {
+        self.span.attempts.iter().map(|attempt| AttemptDetails {
+            span_id: attempt.span_id,
+            http_version: attempt.http_version,
+            status: attempt.status,
+        })
     }
 
     pub fn attempts(&self) -> impl Iterator<Item = Attempt<'a>> + use<'a> {

@@ -124,4 +124,6 @@ fields! {
     End "end",
     /// How the cache handled the request: `hit`, `stale`, `collapsed`, `revalidated`, `miss` or `bypass`.
     Cache "cache",
+    /// The version of the app that served the request or session, as in `flotilla app history`.
+    Version "version",
 }

@@ -130,7 +130,7 @@ impl Compiled {
 
 /// Validates and compiles an app's proxy configuration, without affecting the running proxy.
 pub(crate) fn check(
-    config: AppConfig,
+    mut config: AppConfig,
     strategies: &Strategies,
     layers: &Layers,
     filters: &Filters,
@@ -213,7 +213,10 @@ pub(crate) fn check(
     if has_tcp && config.routes.iter().filter_map(|route| route.policy.as_deref()).any(has_own_access) {
         return invalid("access control on a route requires all ports to be HTTP".to_owned());
     }
+    // The version only labels logs, and the caller may no longer know it when it computes the digest again.
+    let version = config.version.take();
     let (digest, bytes) = digest(&config);
+    config.version = version;
     if bytes > COMPILED_BYTES_MAX {
         return invalid(format!(
             "configuration is too large: {bytes} bytes, the limit is {COMPILED_BYTES_MAX}"

@@ -45,7 +45,7 @@ impl WorkerConfig {
             .trace
             .as_ref()
             .filter(|_| !self.shared.is_probe_listener && worker.log.is_traced());
-        let span = trace.and_then(|trace| Span::start(worker, trace, request));
+        let span = trace.and_then(|trace| Span::start(worker, trace, request, client_info.peer_address()));
         let mut record = (span.is_some() || self.is_logged(worker)).then(|| self.new_record(worker))?;
         record.begin_request(
             version.unwrap_or(if request.is_http10() { "HTTP/1.0" } else { "HTTP/1.1" }),

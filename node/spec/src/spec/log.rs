@@ -71,7 +71,7 @@ impl Default for Log {
 
 impl LogField {
     /// The names of all access log fields.
-    pub const WORDS: [&'static str; 23] = [
+    pub const WORDS: [&'static str; 24] = [
         "time",
         "app",
         "generation",
@@ -95,6 +95,7 @@ impl LogField {
         "trace_id",
         "end",
         "cache",
+        "version",
     ];
 
     pub fn parse(name: &str) -> Option<Self> {

@@ -159,6 +159,7 @@ fn every_field_of_a_spec_is_translated() {
         default_filters: None,
         app: "web".into(),
         generation: 7,
+        version: None,
         ports: vec![
             proxy::PortConfig {
                 address: "192.0.2.1".parse().unwrap(),

@@ -24,6 +24,7 @@ pub(crate) fn log_record_to_pb(record: Record<'_>, node: &str) -> LogRecord {
     LogRecord {
         kind: kind.into(),
         generation: record.generation(),
+        version: record.version().unwrap_or(0),
         port: record.port().into(),
         client: record.client().map(|client| client.to_string()).unwrap_or_default(),
         method: text(record.method()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use opentelemetry_proto::tonic::{
-    common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value::Value},
+    common::v1::{AnyValue, ArrayValue, InstrumentationScope, KeyValue, any_value::Value},
     resource::v1::Resource,
 };
 
@@ -31,6 +31,12 @@ pub(super) fn scope() -> Option<InstrumentationScope> {
 
 pub(super) fn string_attribute(key: &str, value: &str) -> KeyValue {
     attribute(key, Value::StringValue(value.to_owned()))
+}
+
+/// Builds an attribute whose value is an array with one string.
+pub(super) fn string_array_attribute(key: &str, value: &str) -> KeyValue {
+    let values = vec![AnyValue { value: Some(Value::StringValue(value.to_owned())) }];
+    attribute(key, Value::ArrayValue(ArrayValue { values }))
 }
 
 pub(super) fn int_attribute(key: &str, value: impl TryInto<i64>) -> KeyValue {

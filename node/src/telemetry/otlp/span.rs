@@ -1,9 +1,11 @@
 //! Builds the spans of a traced request: one for the request, and one for each target selection and upstream attempt.
 //! Names and attributes follow the OpenTelemetry semantic conventions for HTTP where those apply. Performs no I/O.
 
+use std::net::SocketAddr;
+
 use flotilla_proxy::{
     Address,
-    access_log::{Attempt, Reason, Trace},
+    access_log::{Attempt, AttemptDetails, Reason, Trace},
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest,
@@ -12,7 +14,7 @@ use opentelemetry_proto::tonic::{
     trace::v1::{ResourceSpans, ScopeSpans, Span, Status, span::SpanKind, status::StatusCode},
 };
 
-use super::common::{int_attribute, scope, string_attribute, unix_nanos};
+use super::common::{int_attribute, scope, string_array_attribute, string_attribute, unix_nanos};
 
 pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServiceRequest {
     let scope_spans = vec![ScopeSpans { scope: scope(), spans, ..ScopeSpans::default() }];
@@ -55,7 +57,8 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
         kind: kind.into(),
         ..Span::default()
     };
-    for (index, (attempt, response)) in trace.attempts().zip(trace.attempt_statuses()).enumerate() {
+    for (index, (attempt, details)) in trace.attempts().zip(trace.attempt_details()).enumerate() {
+        let AttemptDetails { span_id, http_version, status: response, .. } = details;
         let Attempt { target, choosing, chosen, ended, result } = attempt;
         spans.push(Span {
             start_time_unix_nano: unix_nanos(choosing),
@@ -67,7 +70,9 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
         let mut attributes = common_attributes(&method, error.as_deref());
         attributes.extend(client_attributes(trace, target, index, result));
         attributes.extend(response.map(|status| int_attribute("http.response.status_code", status)));
+        attributes.extend(http_version.map(|version| string_attribute("network.protocol.version", version)));
         spans.push(Span {
+            span_id: span_id.unwrap_or_else(rand::random).to_vec(),
             start_time_unix_nano: unix_nanos(chosen),
             end_time_unix_nano: unix_nanos(ended),
             attributes,
@@ -126,7 +131,7 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
         protocol => protocol.trim_start_matches("HTTP/"),
     };
     let client = record.client().map(|client| client.to_string()).unwrap_or_default();
-    let texts: [(&str, &str); 12] = [
+    let texts: [(&str, &str); 11] = [
         ("flotilla.app", record.app()),
         ("flotilla.route", record.route()),
         ("flotilla.end", record.reason().word()),
@@ -138,7 +143,6 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
         ("user_agent.original", &user_agent),
         ("network.protocol.version", protocol),
         ("tls.protocol.version", record.tls()),
-        ("http.request.header.x-request-id", &id),
     ];
     let texts = texts.into_iter().filter(|(_, value)| !value.is_empty());
     let numbers = [
@@ -148,7 +152,21 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
         int_attribute("http.request.body.size", record.received()),
         int_attribute("http.response.body.size", record.sent()),
     ];
-    texts.map(|(key, value)| string_attribute(key, value)).chain(numbers).collect()
+    let mut attributes: Vec<_> =
+        texts.map(|(key, value)| string_attribute(key, value)).chain(numbers).collect();
+    attributes.extend(peer_attributes(trace.peer()));
+    attributes.extend(record.version().map(|version| int_attribute("flotilla.version", version)));
+    if !id.is_empty() {
+        attributes.push(string_array_attribute("http.request.header.x-request-id", &id));
+    }
+    attributes
+}
+
+fn peer_attributes(peer: SocketAddr) -> [KeyValue; 2] {
+    [
+        string_attribute("network.peer.address", &peer.ip().to_string()),
+        int_attribute("network.peer.port", peer.port()),
+    ]
 }
 
 /// Replaces the values of the query parameters that carry the credentials of signed URLs, as OpenTelemetry's conventions
@@ -190,10 +208,12 @@ fn client_attributes(
         Address::Inet(address) => {
             attributes.push(string_attribute("server.address", &address.ip().to_string()));
             attributes.push(int_attribute("server.port", address.port()));
+            attributes.extend(peer_attributes(*address));
             address.to_string()
         }
         Address::Unix(_) => {
             attributes.push(string_attribute("server.address", &target.to_string()));
+            attributes.push(string_attribute("network.peer.address", &target.to_string()));
             "localhost".to_owned()
         }
     };

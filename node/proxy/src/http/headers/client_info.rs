@@ -131,6 +131,11 @@ impl ClientInfo {
         }
     }
 
+    /// Returns the address of the connection's direct peer, from the socket or a PROXY protocol header.
+    pub(crate) fn peer_address(&self) -> SocketAddr {
+        SocketAddr::new(self.peer.ip.to_canonical(), self.peer.port)
+    }
+
     pub(crate) fn is_peer_trusted(&self) -> bool {
         self.is_peer_trusted
     }

@@ -10,6 +10,7 @@ use flotilla_http::{h2::client::HeadError, head::Head};
 
 use super::{AttemptError, RequestSource, UploadState, UpstreamRequest};
 use crate::{
+    access_log::{AttemptLog, trace},
     config::UpstreamProtocol,
     generation::state::WorkerConfig,
     http::{
@@ -84,6 +85,7 @@ pub(super) fn send<'a, F: RequestSource>(
     let policy = req.policy;
     let sends_target_host = worker_config.local.pools[req.pool].config.sends_target_host;
     let metrics = &worker_config.local.metrics;
+    let traced = req.attempt_log.filter(|attempt_log| attempt_log.is_traced());
     let UpstreamRequest { request, request_writer, response, has_body, expects_continue, .. } = req;
     // A gRPC stream may be idle for longer than an upload.
     let is_stream = required_protocol == UpstreamProtocol::Http2;
@@ -107,8 +109,11 @@ pub(super) fn send<'a, F: RequestSource>(
         request_writer,
         response,
     };
-    let started = match sends_target_host && request.method() != b"CONNECT" {
-        true => attempt.start_with_host(request, endpoint.authority()),
+    let replaces_host = sends_target_host && request.method() != b"CONNECT";
+    let started = match replaces_host || traced.is_some() {
+        true => {
+            attempt.start_with_copy(request, endpoint, replaces_host.then(|| endpoint.authority()), traced)
+        }
         false => attempt.start(request),
     };
     let mut failure = started.err();
@@ -116,11 +121,27 @@ pub(super) fn send<'a, F: RequestSource>(
 }
 
 impl<F: RequestSource> Attempt<'_, F> {
-    /// Starts an attempt to send a request upstream, with its `Host` header replaced by the given host.
+    /// Starts an upstream attempt with its own copy of the request head. `host` replaces the `Host` header. If the
+    /// request is `traced`, `traceparent` gets the span id of this attempt.
     #[cold]
-    fn start_with_host(&mut self, request: &Head, host: &str) -> Result<(), AttemptError> {
+    fn start_with_copy(
+        &mut self,
+        request: &Head,
+        endpoint: &LocalEndpoint,
+        host: Option<&str>,
+        traced: Option<&AttemptLog>,
+    ) -> Result<(), AttemptError> {
         let mut request = request.clone();
-        headers::set_host(&mut request, host);
+        if let Some(host) = host {
+            headers::set_host(&mut request, host);
+        }
+        let http_version = if self.conn.is_http2() { "2" } else { "1.1" };
+        if let Some(attempt_log) = traced
+            && let Some(id) =
+                attempt_log.record_send(&endpoint.address, http_version, trace::new_span_id(self.worker))
+        {
+            trace::replace_parent_id(&mut request, attempt_log.server_span_id(), id);
+        }
         self.request_writer.replace_request_head(&request);
         self.start(&request)
     }
