@@ -1,7 +1,7 @@
 //! `flotilla app describe`: shows one app and its state on each node.
 
 use flotilla_api::v1::{
-    App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout,
+    App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout, TargetStatus,
 };
 
 use super::{describe, failed_apply, history, suspension};
@@ -95,6 +95,7 @@ fn render(description: &AppDescription, style: Style, format: Format, zone: &jif
     }
     match &description.rollout.as_ref().map(follow::for_display) {
         Some(rollout) if !rollout.finished => {
+            let rollout = &without_repeated_details(rollout, &description.nodes);
             parts.push(format!(
                 "{}\n{}\n",
                 follow::render_summary(rollout, style),
@@ -113,6 +114,20 @@ fn render(description: &AppDescription, style: Style, format: Format, zone: &jif
         parts.push(history::render(&description.history, style, format, true, zone));
     }
     parts.join("\n")
+}
+
+/// Removes from a rollout the messages that repeat a detail of `nodes`, which is printed below the table of nodes.
+fn without_repeated_details(rollout: &Rollout, nodes: &[NodeGeneration]) -> Rollout {
+    let details = || nodes.iter().map(|node| node.detail.as_str()).filter(|detail| !detail.is_empty());
+    let mut rollout = rollout.clone();
+    rollout.waiting.retain(|reason| !details().any(|detail| reason.ends_with(detail)));
+    for step in &mut rollout.steps {
+        step.warnings.retain(|warning| !details().any(|detail| detail.contains(warning)));
+        if details().any(|detail| detail == step.detail) {
+            step.detail.clear();
+        }
+    }
+    rollout
 }
 
 /// Formats an app's upstream targets, followed by any manual drain or weight overrides, as in `a:1, b:1; b:1 is
@@ -200,7 +215,11 @@ fn render_nodes(description: &AppDescription, style: Style, format: Format) -> S
             rendered +=
                 &format!("{} {}: configuration drift was repaired {times}×\n", style.yellow("!"), node.node);
         }
-        for target in node.targets.iter().filter(|target| !target.detail.is_empty()) {
+        let is_new = |target: &&TargetStatus| {
+            let is_printed = node.detail.contains(&target.target) && node.detail.contains(&target.detail);
+            !target.detail.is_empty() && !is_printed
+        };
+        for target in node.targets.iter().filter(is_new) {
             rendered += &format!(
                 "{} {}: target {}: {}\n",
                 style.yellow("!"),
@@ -240,7 +259,7 @@ fn targets_cell(node: &NodeGeneration) -> String {
     if node.targets.is_empty() {
         return "-".to_owned();
     }
-    let sum = |count: fn(&flotilla_api::v1::TargetStatus) -> u32| node.targets.iter().map(count).sum::<u32>();
+    let sum = |count: fn(&TargetStatus) -> u32| node.targets.iter().map(count).sum::<u32>();
     let unresolved = node.targets.iter().filter(|target| target.resolution != "resolved").count();
     let up = format!(
         "{}/{} up",
@@ -252,7 +271,7 @@ fn targets_cell(node: &NodeGeneration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_api::v1::{ProbeStatus, TargetSetting, TargetStatus};
+    use flotilla_api::v1::{ProbeStatus, RolloutStep, TargetSetting};
 
     use super::*;
 
@@ -319,5 +338,23 @@ n1    -        prepare  preparing  0123456789ab  8080   0       1/2 up   0/1 pas
 ! n1: target b:1: connection refused
 ";
         assert_eq!(render(&description, Style::PLAIN, Format::Table, &jiff::tz::TimeZone::UTC), expected);
+    }
+
+    #[test]
+    fn the_error_that_blocks_a_rollout_is_printed_once() {
+        let warning = "target k8s:a/b does not resolve: 403 Forbidden".to_owned();
+        let detail = format!("0 of 1 targets are healthy: {warning}");
+        let target =
+            TargetStatus { target: "k8s:a/b".into(), detail: "403 Forbidden".into(), ..Default::default() };
+        let step =
+            RolloutStep { live: true, detail: detail.clone(), warnings: vec![warning], ..Default::default() };
+        let waiting = vec![format!("node n1 is not ready: {detail}")];
+        let description = AppDescription {
+            nodes: vec![NodeGeneration { detail, targets: vec![target], ..NodeGeneration::default() }],
+            rollout: Some(Rollout { steps: vec![step], waiting, ..Rollout::default() }),
+            ..AppDescription::default()
+        };
+        let rendered = render(&description, Style::PLAIN, Format::Table, &jiff::tz::TimeZone::UTC);
+        assert_eq!(rendered.matches("403 Forbidden").count(), 1, "{rendered}");
     }
 }

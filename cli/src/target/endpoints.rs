@@ -66,7 +66,7 @@ fn to_json(surveys: &[NodeSurvey]) -> Value {
 fn render(surveys: &[NodeSurvey], output: &Output) -> String {
     const COLUMNS: [&str; 6] = ["APP", "TARGET", "ENDPOINT", "STATE", "NODES", "REASON"];
     let row = |([app, target, address], nodes): ([&str; 3], Vec<(&str, &EndpointHealth)>)| {
-        let up = nodes.iter().filter(|(_, health)| health.state == "up").count();
+        let up = nodes.iter().filter(|(_, health)| matches!(&*health.state, "up" | "terminating")).count();
         let reason = nodes.iter().map(|(_, health)| &*health.detail).find(|detail| !detail.is_empty());
         vec![
             text(app),

@@ -73,7 +73,7 @@ problem_kinds! {
     /// One node fails to reach several targets that the other nodes reach.
     NodeConnectivity = "node_connectivity" of "node",
     TargetDown = "target_down" of "target",
-    /// A lookup in DNS or another discovery source fails, and the last known endpoints stay in use.
+    /// A lookup in DNS or another discovery source fails, and the last known endpoints stay in use or a rollout waits.
     DiscoveryError = "discovery_error" of "target",
     /// An app is not served by any node, and no other health problem explains why.
     AppDown = "app_down" of "app",

@@ -80,6 +80,7 @@ mod tests {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
         let endpoint = |available| EndpointStatus {
             address: address.into(),
+            is_terminating: false,
             available,
             last_error: None,
             ejected: false,

@@ -246,6 +246,9 @@ pub struct EndpointStatus {
     pub last_error: Option<String>,
     /// Whether the endpoint is temporarily ejected after consecutive failures, regardless of its health checks.
     pub ejected: bool,
+    /// Whether service discovery lists the endpoint as shutting down, or has already replaced it. It gets new traffic
+    /// only while no other endpoint is available.
+    pub is_terminating: bool,
 }
 
 /// The error text in the status of an upstream endpoint that fails every request but still receives traffic.

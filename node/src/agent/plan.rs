@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use flotilla_proxy::{GenerationStatus, Phase, PortState, TargetStatus};
+use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
 use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, GenerationId, Traffic, traffic};
 use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
@@ -366,6 +366,10 @@ fn target_report(target: &TargetStatus) -> TargetReport {
         flotilla_proxy::Resolution::Failed(reason) => (Resolution::Failed, Some(reason.as_str())),
     };
     let error = target.endpoints.iter().find_map(|endpoint| endpoint.last_error.as_deref());
+    let is_last_resort =
+        |endpoint: &EndpointStatus| endpoint.is_terminating && endpoint.available == Some(true);
+    let terminating = (!target.endpoints.is_empty() && target.endpoints.iter().all(is_last_resort))
+        .then_some("all its endpoints are terminating");
     TargetReport {
         target: target.target.to_string(),
         pool: target.pool.clone(),
@@ -374,8 +378,9 @@ fn target_report(target: &TargetStatus) -> TargetReport {
         available: count(target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)).count()),
         ejected: count(target.endpoints.iter().filter(|endpoint| endpoint.ejected).count()),
         failing: count(target.endpoints.iter().filter(|endpoint| endpoint.is_failing()).count()),
+        terminating: count(target.endpoints.iter().filter(|endpoint| endpoint.is_terminating).count()),
         failing_since_ms: 0,
-        detail: reason.or(error).unwrap_or_default().to_owned(),
+        detail: reason.or(error).or(terminating).unwrap_or_default().to_owned(),
     }
 }
 
@@ -386,7 +391,7 @@ pub(crate) fn set_failure_times(targets: &mut [TargetReport], previous: &[&Targe
     let is_failing = |target: &&mut TargetReport| {
         let has_no_address = target.endpoints == 0 && target.resolution != Resolution::Pending;
         let fails_checks = target.available < target.endpoints && !target.detail.is_empty();
-        has_no_address || fails_checks || target.ejected + target.failing > 0
+        has_no_address || fails_checks || target.ejected + target.failing > 0 || target.is_terminating()
     };
     for target in targets.iter_mut().filter(is_failing) {
         let same = previous.iter().filter(|old| old.target == target.target && old.pool == target.pool);
@@ -420,6 +425,7 @@ mod tests {
             available,
             ejected,
             failing: 0,
+            terminating: 0,
             failing_since_ms,
             detail: detail.to_owned(),
         };
@@ -629,7 +635,7 @@ mod tests {
     fn readiness_needs_names_resolved_and_enough_healthy_targets() {
         use std::net::SocketAddr;
 
-        use flotilla_proxy::{EndpointStatus, Resolution as R};
+        use flotilla_proxy::Resolution as R;
         let target = |name: &str, resolution: R, available: &[Option<bool>]| TargetStatus {
             pool: "default".to_owned(),
             target: name.into(),
@@ -639,6 +645,7 @@ mod tests {
                 .map(|&available| EndpointStatus {
                     address: SocketAddr::from(([127, 0, 0, 1], 1)).into(),
                     available,
+                    is_terminating: false,
                     last_error: (available == Some(false)).then(|| "connection refused".to_owned()),
                     ejected: false,
                 })

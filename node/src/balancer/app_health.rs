@@ -108,7 +108,8 @@ mod tests {
 
     fn running(phase: Phase, available: Option<bool>) -> GenerationStatus {
         let address = std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into();
-        let endpoint = EndpointStatus { address, available, last_error: None, ejected: false };
+        let endpoint =
+            EndpointStatus { address, available, last_error: None, ejected: false, is_terminating: false };
         GenerationStatus {
             app: Arc::from("web"),
             generation: 7,

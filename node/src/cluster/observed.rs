@@ -203,10 +203,19 @@ pub(crate) struct TargetReport {
     pub(crate) ejected: u32,
     /// Number of endpoints that are not ejected, but fail every request or have an open circuit breaker.
     pub(crate) failing: u32,
+    /// Number of endpoints that service discovery lists as shutting down, or has already replaced.
+    pub(crate) terminating: u32,
     /// When the node first observed the target's current failure, in milliseconds since the Unix epoch; 0 if the target
     /// does not fail or the node is older than version 0.3.
     pub(crate) failing_since_ms: u64,
     pub(crate) detail: String,
+}
+
+impl TargetReport {
+    /// Whether the target has endpoints, and all of them are shutting down.
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.endpoints > 0 && self.terminating == self.endpoints
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,14 +2,14 @@
 //! node problem, and does not make its apps degraded.
 
 use flotilla_api::v1;
-use flotilla_raft_store::{App, Fleet, Rollout};
+use flotilla_raft_store::{App, Fleet, Rollout, RolloutState};
 
 use super::{
     ExpiredCertificates,
     instance::{self, Cause, Instance, InstanceState},
     node,
 };
-use crate::cluster::observed::ObservedState;
+use crate::cluster::observed::{ObservedState, Readiness, Resolution, TargetReport};
 
 /// An app with its state on each node that should serve it.
 pub(super) struct AppAssessment<'a> {
@@ -20,6 +20,9 @@ pub(super) struct AppAssessment<'a> {
     pub(super) suspension: v1::Suspension,
     /// The app's health on each node that should serve it, sorted by node name.
     pub(super) instances: Vec<Instance<'a>>,
+    /// The targets for which the app's rollout waits because their lookup fails, each with the name of the reporting
+    /// node. Targets that already fail in a serving version are not included.
+    pub(super) unresolved: Vec<(&'a str, &'a TargetReport)>,
     has_leader: bool,
 }
 
@@ -48,14 +51,44 @@ pub(super) fn assess<'a>(
     };
     let mut instances: Vec<_> = fleet.current_members().filter_map(instance).collect();
     instances.sort_by_key(|instance| instance.node);
+    let rollout = fleet.rollouts.get(&(name.clone(), app.wanted)).map(|rollout| &**rollout);
+    let mut unresolved = match rollout.is_some_and(|rollout| rollout.state == RolloutState::Progressing) {
+        true => unresolved_targets(fleet, observed, app),
+        false => Vec::new(),
+    };
+    let faults = || instances.iter().flat_map(|instance| &instance.faults);
+    unresolved.retain(|(_, report)| faults().all(|fault| fault.report.target != report.target));
     AppAssessment {
         name: name.as_str(),
         app,
-        rollout: fleet.rollouts.get(&(name.clone(), app.wanted)).map(|rollout| &**rollout),
+        rollout,
+        unresolved,
         suspension: suspension.unwrap_or_default(),
         instances,
         has_leader: observed.is_some(),
     }
+}
+
+/// Returns the targets that have no endpoint because their lookup fails, on each node that is still preparing the app's
+/// newest version, with the name of that node.
+fn unresolved_targets<'a>(
+    fleet: &'a Fleet,
+    observed: Option<&'a ObservedState>,
+    app: &App,
+) -> Vec<(&'a str, &'a TargetReport)> {
+    let key = (app.spec.name.clone(), app.wanted);
+    let mut unresolved = Vec::new();
+    for (node, member) in fleet.current_members() {
+        let node::NodeStatus::Reporting(report) = node::status(fleet, observed, node) else { continue };
+        let preparing = report.generations.get(&key).filter(|one| one.readiness == Readiness::Preparing);
+        let failed = preparing.into_iter().flat_map(|generation| &generation.targets).filter(|target| {
+            target.resolution == Resolution::Failed
+                && target.endpoints == 0
+                && !app.is_drained(&target.target)
+        });
+        unresolved.extend(failed.map(|target| (member.name.as_str(), target)));
+    }
+    unresolved
 }
 
 impl<'a> AppAssessment<'a> {

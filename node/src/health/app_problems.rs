@@ -132,6 +132,8 @@ fn of_rollout<'a>(
             (ProblemKind::RolloutPaused, Severity::Info, "the rollout waits to be promoted".to_owned())
         }
         RolloutState::Progressing if input.now.since(rollout.progressed) < STUCK_AFTER => return None,
+        // The failed lookup is reported as a discovery problem.
+        RolloutState::Progressing if !app.unresolved.is_empty() => return None,
         RolloutState::Progressing => {
             let blocker = waiting.find_map(|waiting| waiting.blocker(input.fleet))?;
             (ProblemKind::RolloutStuck, Severity::Warning, format!("the rollout is stuck: {blocker}"))

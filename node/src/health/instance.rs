@@ -63,7 +63,7 @@ pub(super) struct TargetFault<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TargetState {
     Up,
-    /// Some of the target's endpoints fail their checks or their requests.
+    /// Some of the target's endpoints fail their checks or their requests, or all of them are shutting down.
     PartlyUp,
     /// The upstream target's first address lookup or health check has not finished.
     Pending,
@@ -80,6 +80,7 @@ impl TargetState {
             0 => Self::Down,
             _ if failed >= endpoints => Self::Down,
             _ if failed > 0 || (available < endpoints && !is_unchecked) => Self::PartlyUp,
+            _ if report.is_terminating() => Self::PartlyUp,
             _ => Self::Up,
         }
     }

@@ -1,6 +1,7 @@
-//! Reports health problems of upstream targets: one problem per target address, however many apps use it.
+//! Reports health problems of upstream targets: one problem per target address or discovered service, however many
+//! apps use it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use flotilla_api::{
     health::{ProblemKind, Severity, list_names},
@@ -40,6 +41,8 @@ struct Impact<'a> {
     /// The earliest time at which a node observed the target's failure, in milliseconds since the Unix epoch; `None` if
     /// no node reports one.
     since_ms: Option<u64>,
+    /// The apps whose rollout waits for the failing DNS or service discovery lookup.
+    waiting: BTreeSet<&'a str>,
 }
 
 pub(super) fn problems(apps: &[AppAssessment<'_>]) -> Vec<HealthProblem> {
@@ -52,16 +55,14 @@ pub(super) fn problems(apps: &[AppAssessment<'_>]) -> Vec<HealthProblem> {
                 if fault.state != TargetState::Up {
                     targets.entry(target).or_default().add(app, instance, fault);
                 } else if fault.report.resolution == Resolution::Failed {
-                    let source = target.split_once(':').map_or(target, |(prefix, _)| prefix);
-                    sources.entry(source).or_default().add(app, instance, fault);
+                    sources.entry(source_of(target)).or_default().add(app, instance, fault);
                 }
             }
         }
     }
     let mut by_node = BTreeMap::<&str, Vec<(&str, Impact<'_>)>>::new();
-    let mut problems: Vec<_> =
-        sources.iter().map(|(source, impact)| discovery_problem(source, impact)).collect();
-    for (target, impact) in targets {
+    let mut problems = discovery_problems(sources, apps);
+    for (target, impact) in group_by_service(targets) {
         match impact.nodes.first() {
             Some(&node) if impact.nodes.len() == 1 && impact.works_elsewhere && !impact.is_outage => {
                 by_node.entry(node).or_default().push((target, impact));
@@ -78,14 +79,69 @@ pub(super) fn problems(apps: &[AppAssessment<'_>]) -> Vec<HealthProblem> {
     problems
 }
 
+/// Returns one problem for each failing DNS or service discovery lookup. `stale` has the lookups whose last known
+/// endpoints are still in use, by source; those that block the rollouts of `apps` are added.
+fn discovery_problems<'a>(
+    stale: BTreeMap<&'a str, Impact<'a>>,
+    apps: &[AppAssessment<'a>],
+) -> Vec<HealthProblem> {
+    let by_error = |(source, impact): (&'a str, Impact<'a>)| {
+        ((source, impact.detail.trim_end_matches(" (using the last known endpoints)")), impact)
+    };
+    let mut lookups: BTreeMap<_, _> = stale.into_iter().map(by_error).collect();
+    for app in apps.iter().filter(|app| !app.app.deleted) {
+        for &(node, report) in &app.unresolved {
+            let impact = lookups.entry((source_of(&report.target), report.detail.as_str())).or_default();
+            impact.waiting.insert(app.name);
+            impact.nodes.insert(node);
+            impact.add_failure_time(report.failing_since_ms);
+        }
+    }
+    lookups.iter().map(|((source, error), impact)| discovery_problem(source, error, impact)).collect()
+}
+
+/// Merges the failing targets that select from the same Kubernetes or Consul service and have the same error. A merged
+/// entry is named after the service.
+fn group_by_service<'a>(targets: BTreeMap<&'a str, Impact<'a>>) -> Vec<(&'a str, Impact<'a>)> {
+    let mut groups = BTreeMap::<(&str, &str), (&str, Impact<'_>)>::new();
+    for (target, impact) in targets {
+        let service = service_of(target);
+        match groups.entry((service, impact.detail)) {
+            Entry::Vacant(entry) => {
+                entry.insert((target, impact));
+            }
+            Entry::Occupied(entry) => {
+                let (name, group) = entry.into_mut();
+                *name = service;
+                group.merge(impact);
+            }
+        }
+    }
+    groups.into_values().collect()
+}
+
+/// Returns the discovery source of a target, or its host name.
+fn source_of(target: &str) -> &str {
+    target.split_once(':').map_or(target, |(prefix, _)| prefix)
+}
+
+/// Returns a `k8s:` target without its port, a `consul:` target without its options, and any other target unchanged.
+fn service_of(target: &str) -> &str {
+    let service = match source_of(target) {
+        "k8s" => target.rsplit_once(':').filter(|(service, _)| service.contains('/')),
+        "consul" => target.split_once('?'),
+        _ => None,
+    };
+    service.map_or(target, |(service, _)| service)
+}
+
 impl<'a> Impact<'a> {
     fn add(&mut self, app: &'a AppAssessment<'_>, instance: &'a Instance<'_>, fault: &'a TargetFault<'_>) {
         if self.detail.is_empty() {
             self.detail = fault.detail();
         }
         self.nodes.insert(instance.node);
-        let since_ms = Some(fault.report.failing_since_ms).filter(|since_ms| *since_ms > 0);
-        self.since_ms = self.since_ms.into_iter().chain(since_ms).min();
+        self.add_failure_time(fault.report.failing_since_ms);
         self.is_down |= fault.state == TargetState::Down;
         if let Some(pool) = fault.empty_pool {
             self.empty_pools.insert(pool);
@@ -100,6 +156,22 @@ impl<'a> Impact<'a> {
             self.is_outage |=
                 faults().all(|fault| fault.is_some_and(|fault| fault.empty_pool.is_some())) || app.is_down();
         }
+    }
+
+    /// Keeps the earliest time at which a failure was observed, in milliseconds since the Unix epoch; 0 = not known.
+    fn add_failure_time(&mut self, since_ms: u64) {
+        self.since_ms = self.since_ms.into_iter().chain((since_ms > 0).then_some(since_ms)).min();
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.apps.extend(other.apps);
+        self.nodes.extend(other.nodes);
+        self.is_down |= other.is_down;
+        self.works_elsewhere |= other.works_elsewhere;
+        self.without_target.extend(other.without_target);
+        self.empty_pools.extend(other.empty_pools);
+        self.is_outage |= other.is_outage;
+        self.add_failure_time(other.since_ms.unwrap_or(0));
     }
 
     fn location(&self) -> String {
@@ -118,8 +190,11 @@ impl<'a> Impact<'a> {
     ) -> HealthProblem {
         let first_app = self.apps.first().copied().unwrap_or_default();
         HealthProblem {
-            hint: format!("flotilla target list {first_app}"),
-            apps: to_names(&self.apps),
+            hint: match self.waiting.first() {
+                Some(app) => format!("flotilla rollout status {app}"),
+                None => format!("flotilla target list {first_app}"),
+            },
+            apps: to_names(&(&self.apps | &self.waiting)),
             nodes: to_names(&self.nodes),
             since_ms: self.since_ms.unwrap_or(0),
             ..HealthProblem::new(kind, severity, subject, message)
@@ -147,14 +222,17 @@ fn target_problem(target: &str, impact: &Impact<'_>) -> HealthProblem {
     impact.problem(ProblemKind::TargetDown, severity, target, message)
 }
 
-/// Describes a failing DNS or service discovery lookup whose last known endpoints are still in use. `source` is the
-/// discovery source or the host name.
-fn discovery_problem(source: &str, impact: &Impact<'_>) -> HealthProblem {
+/// Describes a failing DNS or service discovery lookup that blocks rollouts, or whose last known endpoints are still in
+/// use. `source` is the discovery source or the host name.
+fn discovery_problem(source: &str, error: &str, impact: &Impact<'_>) -> HealthProblem {
     let action = if DISCOVERY_SOURCES.contains(&source) { "discover targets in" } else { "resolve" };
-    let (location, detail) =
-        (impact.location(), impact.detail.trim_end_matches(" (using the last known endpoints)"));
-    let message =
-        format!("failed to {action} {source}{location}: {detail}; the last known endpoints stay in use");
+    let mut message = format!("failed to {action} {source}{}: {error}", impact.location());
+    if !impact.apps.is_empty() {
+        message += "; the last known endpoints stay in use";
+    }
+    if !impact.waiting.is_empty() {
+        message += &format!("; this blocks the rollout of {}", list_names("app", &to_names(&impact.waiting)));
+    }
     impact.problem(ProblemKind::DiscoveryError, Severity::Warning, source, message)
 }
 

@@ -79,6 +79,7 @@ impl Scenario {
             available: 1,
             ejected: 0,
             failing: 0,
+            terminating: 0,
             failing_since_ms: 0,
             detail: String::new(),
         });
@@ -294,6 +295,70 @@ fn an_unavailable_discovery_source_is_one_problem_and_its_apps_stay_healthy() {
     Scenario::new().edit_targets(&NODES, "", fail).check(
         "degraded | healthy healthy healthy | healthy healthy",
         &["warning discovery_error: failed to discover targets in consul: timeout; the last known endpoints stay in use"],
+    );
+}
+
+#[test]
+fn a_failed_lookup_that_blocks_rollouts_is_one_problem_from_the_start() {
+    let mut scenario = Scenario::new();
+    let serving = scenario.node(NODES[0]).generations.values().next().unwrap().targets[0].clone();
+    for (name, listen) in [("c", "82"), ("d", "83")] {
+        scenario.apply(name, listen, "", &NODES);
+        let key = (app(name), scenario.log.fleet.apps[&app(name)].wanted);
+        let target = TargetReport {
+            target: format!("k8s:shop/{name}"),
+            resolution: Resolution::Failed,
+            endpoints: 0,
+            available: 0,
+            detail: "403 Forbidden".into(),
+            ..serving.clone()
+        };
+        let preparing = report(&scenario.log.fleet, &key, Readiness::Preparing);
+        let reason = WaitReason::Preparing { detail: target.detail.clone() };
+        scenario.waiting.push(WaitStatus::new(app(name), key.1, NODES[0], reason));
+        let preparing = GenerationReport { targets: vec![target], ..preparing };
+        scenario.node(NODES[0]).generations.insert(key, Arc::new(preparing));
+    }
+    for _ in 0..2 {
+        let health = scenario.check(
+            "degraded | healthy healthy healthy | healthy healthy pending pending",
+            &["warning discovery_error: failed to discover targets in k8s: 403 Forbidden; this blocks the rollout of apps c, d"],
+        );
+        assert_eq!(health.problems[0].apps, ["c", "d"]);
+        scenario.log.advance_time(app_problems::STUCK_AFTER);
+    }
+}
+
+#[test]
+fn targets_of_one_service_that_fail_for_the_same_reason_are_one_problem() {
+    for (names, service) in [
+        (["k8s:shop/web", "k8s:shop/web:http"], "k8s:shop/web"),
+        (["consul:web?tag=a", "consul:web?tag=b"], "consul:web"),
+    ] {
+        let scenario = Scenario::new()
+            .refuse(&NODES, "10.0.0.2")
+            .refuse(&NODES, "10.0.0.3")
+            .edit_targets(&NODES, "10.0.0.2", |target| target.target = names[0].into())
+            .edit_targets(&NODES, "10.0.0.3", |target| target.target = names[1].into());
+        let problem = format!(
+            "critical target_down: target {service} of app b is down: refused; no healthy target is left in pool api"
+        );
+        scenario.check("critical | healthy healthy healthy | healthy degraded", &[&problem]);
+    }
+}
+
+#[test]
+fn terminating_endpoints_are_a_problem_only_if_a_target_has_no_others() {
+    let terminate = |count| {
+        Scenario::new().edit_targets(&NODES, SHARED, |target| {
+            (target.endpoints, target.available, target.terminating) = (2, 2, count);
+            target.detail = if count == 2 { "terminating" } else { "" }.into();
+        })
+    };
+    terminate(1).check("healthy | healthy healthy healthy | healthy healthy", &[]);
+    terminate(2).check(
+        "degraded | healthy healthy healthy | degraded degraded",
+        &["warning target_down: target 10.0.0.1:80 of apps a, b is partly down: terminating"],
     );
 }
 

@@ -115,6 +115,8 @@ async fn pods_are_targets_through_a_rolling_update_an_outage_and_a_restart() {
     wait_for_targets(polling, &[2, 3]).await;
     server.put_slice("shop", "a", &[terminating(2), terminating(3)]).await;
     wait_for_targets(local, &[2, 3]).await;
+    wait_for_status(&fleet, "shop", "all its endpoints are terminating").await;
+    fleet.cli(["target", "list", "shop", "--endpoints"]).await.assert_contains("terminating");
     // Requests in progress complete, and none fails before the first health check of a pod that replaces all others.
     let (slow, ()) = tokio::join!(get(shop, "/slow?ms=1000"), async {
         for number in [4, 5, 4, 5] {

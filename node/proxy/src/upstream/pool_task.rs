@@ -804,7 +804,8 @@ impl PoolTask {
     }
 
     fn status(&self) -> Vec<TargetStatus> {
-        let endpoint = |address: &Address, is_target_usable: bool| {
+        let endpoint = |target: &Target, target_address: &TargetAddress, is_target_usable: bool| {
+            let (address, is_terminating) = (&target_address.address, target.is_terminating(target_address));
             let state @ EndpointState { health, ejection, circuit, .. } = &self.endpoints[address];
             if is_target_usable && state.is_starting() {
                 return EndpointStatus {
@@ -812,6 +813,7 @@ impl PoolTask {
                     available: None,
                     last_error: None,
                     ejected: false,
+                    is_terminating,
                 };
             }
             let is_circuit_open = state.is_usable() && circuit.state.is_open();
@@ -823,16 +825,16 @@ impl PoolTask {
                     .or(health.last_error())
                     .map(str::to_owned),
                 ejected: ejection.is_ejected(),
+                is_terminating,
             }
         };
         let targets = self.targets.iter().map(|target| {
-            let addresses = || target.addresses.iter().map(|target_address| &target_address.address);
-            let is_usable = addresses().any(|address| self.endpoints[address].is_usable());
+            let is_usable = target.addresses.iter().any(|one| self.endpoints[&one.address].is_usable());
             TargetStatus {
                 pool: self.pool.clone(),
                 target: target.label.clone(),
                 resolution: target.resolution.clone(),
-                endpoints: addresses().map(|address| endpoint(address, is_usable)).collect(),
+                endpoints: target.addresses.iter().map(|one| endpoint(target, one, is_usable)).collect(),
             }
         });
         targets.collect()

@@ -244,6 +244,7 @@ mod tests {
                 available,
                 ejected: 0,
                 failing: 0,
+                terminating: 0,
                 failing_since_ms: 0,
                 detail: String::new(),
             };

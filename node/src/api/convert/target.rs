@@ -85,7 +85,7 @@ pub(crate) fn endpoints_to_pb(
                 };
                 // A target in several pools may pass only the check of its role, such as primary or replica.
                 let key = (&generation.app, &target.target, &endpoint.address);
-                if health.state == "up" || !listed.contains_key(&key) {
+                if matches!(state, "up" | "terminating") || !listed.contains_key(&key) {
                     listed.insert(key, health);
                 }
             }
@@ -100,6 +100,7 @@ fn endpoint_state(endpoint: &EndpointStatus) -> &'static str {
         Some(false) => "down",
         Some(true) if endpoint.ejected => "ejected",
         Some(true) if endpoint.is_failing() => "failing",
+        Some(true) if endpoint.is_terminating => "terminating",
         Some(true) => "up",
     }
 }

@@ -103,6 +103,7 @@ fn target(available: u32) -> TargetReport {
         available,
         ejected: 0,
         failing: 0,
+        terminating: 0,
         failing_since_ms: 0,
         detail: String::new(),
     }

@@ -260,6 +260,7 @@ pub(crate) fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
         detail: target.detail.clone(),
         ejected: target.ejected,
         failing: target.failing,
+        terminating: target.terminating,
         failing_since_ms: target.failing_since_ms,
     }
 }
@@ -282,6 +283,7 @@ pub(crate) fn target(target: v1::TargetReport) -> Result<TargetReport, Malformed
         available: target.available,
         ejected: target.ejected,
         failing: target.failing,
+        terminating: target.terminating,
         failing_since_ms: target.failing_since_ms,
         detail: target.detail,
     })

@@ -178,6 +178,7 @@ mod tests {
             available,
             ejected: 0,
             failing: 0,
+            terminating: 0,
             failing_since_ms: 0,
             detail: detail.to_owned(),
         };
