@@ -125,7 +125,7 @@ pub(crate) fn verify_token(
     BAD_TOKEN_LIMITER.record(from);
     Err(status(
         tonic::Code::PermissionDenied,
-        "the token has expired, was used or was revoked; a cluster admin can issue a new one",
+        "the token has expired, was used or was revoked, or is not valid for this cluster; a cluster admin can issue a new one",
         "E0610",
         "run `flotilla cluster token create` for a node, or `flotilla cluster user add` for a user",
     ))
