@@ -130,5 +130,8 @@ mod tests {
         let text =
             with_versions("generation 20 is rolling back to 10: slow", |generation| Some(generation / 10));
         assert_eq!(text, "version 2 is rolling back to version 1: slow");
+        let text =
+            with_versions("1.0 % of 100 requests failed; with generation 5 0.9 % of 1000", |_| Some(1));
+        assert_eq!(text, "1.0 % of 100 requests failed; with version 1: 0.9 % of 1000");
     }
 }

@@ -44,7 +44,10 @@ pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> Str
     for part in parts {
         let rest = part.trim_start_matches(|character: char| character.is_ascii_digit());
         let generation = part[..part.len() - rest.len()].parse().ok();
+        // A stored event compares error rates as `; with generation 5 0.9 % of 1000`, where two numbers would touch.
+        let is_comparison = text.ends_with("; with ") && rest.contains(" % of ");
         text += &match generation.and_then(&version).filter(|version| *version > 0) {
+            Some(version) if is_comparison => format!("version {version}:{rest}"),
             Some(version) => format!("version {version}{rest}"),
             None => format!("generation {part}"),
         };
