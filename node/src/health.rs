@@ -27,6 +27,10 @@ pub(crate) use certificates::{ExpiredCertificates, Expiry, certificate_problems,
 pub(crate) use instance::TargetState;
 pub(crate) use node::node_health;
 
+/// The reason why the state of nodes, apps and rollouts is unknown, both on a node without a leader and on a leader that
+/// has lost its quorum.
+pub(crate) const NO_LEADER: &str = "there is no leader with a quorum";
+
 /// The inputs from which the health of the fleet is computed.
 pub(crate) struct HealthInput<'a> {
     pub(crate) fleet: &'a Fleet,

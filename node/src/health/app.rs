@@ -5,11 +5,13 @@ use flotilla_api::v1;
 use flotilla_raft_store::{App, Fleet, Rollout};
 
 use super::{
-    ExpiredCertificates,
+    ExpiredCertificates, NO_LEADER,
     instance::{self, Cause, Instance, InstanceState},
     node,
 };
-use crate::cluster::observed::ObservedState;
+use crate::{certificates::first_missing, cluster::observed::ObservedState};
+
+const NOT_SERVING: &str = "it is not serving yet";
 
 /// An app with its state on each node that should serve it.
 pub(super) struct AppAssessment<'a> {
@@ -20,6 +22,8 @@ pub(super) struct AppAssessment<'a> {
     pub(super) suspension: v1::Suspension,
     /// The app's health on each node that should serve it, sorted by node name.
     pub(super) instances: Vec<Instance<'a>>,
+    /// The nodes that prepare the app's first version and do not serve it yet.
+    preparing: Vec<Instance<'a>>,
     has_leader: bool,
 }
 
@@ -48,14 +52,43 @@ pub(super) fn assess<'a>(
     };
     let mut instances: Vec<_> = fleet.current_members().filter_map(instance).collect();
     instances.sort_by_key(|instance| instance.node);
+    let rollout = fleet.rollouts.get(&(name.clone(), app.wanted)).map(|rollout| &**rollout);
     AppAssessment {
         name: name.as_str(),
         app,
-        rollout: fleet.rollouts.get(&(name.clone(), app.wanted)).map(|rollout| &**rollout),
+        rollout,
+        preparing: rollout.map(|rollout| preparing(fleet, observed, app, rollout)).unwrap_or_default(),
         suspension: suspension.unwrap_or_default(),
         instances,
         has_leader: observed.is_some(),
     }
+}
+
+/// Returns the nodes of `rollout` that do not serve the app yet, if it is the app's first rollout and has not finished.
+fn preparing<'a>(
+    fleet: &'a Fleet,
+    observed: Option<&ObservedState>,
+    app: &App,
+    rollout: &Rollout,
+) -> Vec<Instance<'a>> {
+    if rollout.from.is_some() || rollout.state.is_finished() {
+        return Vec::new();
+    }
+    let reason = match first_missing(fleet, &app.spec) {
+        Some((host, _)) => format!("it is waiting for a certificate for {host}"),
+        None => NOT_SERVING.to_owned(),
+    };
+    let nodes = fleet.current_members().filter(|(node, _)| {
+        rollout.steps.contains_key(node) && fleet.newest_serving_generation(*node, &app.spec.name).is_none()
+    });
+    let instances = nodes.map(|(node, member)| {
+        let (state, reason) = match observed.and_then(|observed| observed.recent_report(node)) {
+            Some(_) => (InstanceState::Pending, reason.clone()),
+            None => (InstanceState::Unknown, "the node has no current report".to_owned()),
+        };
+        Instance { node: &member.name, state, reason, cause: Cause::None, faults: Vec::new() }
+    });
+    instances.collect()
 }
 
 impl<'a> AppAssessment<'a> {
@@ -100,7 +133,8 @@ impl<'a> AppAssessment<'a> {
     }
 
     fn count(&self, states: &[InstanceState]) -> u32 {
-        let count = self.instances.iter().filter(|instance| states.contains(&instance.state)).count();
+        let all = self.instances.iter().chain(&self.preparing);
+        let count = all.filter(|instance| states.contains(&instance.state)).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
@@ -109,9 +143,10 @@ impl<'a> AppAssessment<'a> {
         let nodes_unknown = self.count(&[InstanceState::Unknown]);
         let impaired =
             self.reported().find(|one| matches!(one.state, InstanceState::Degraded | InstanceState::Down));
+        let pending = self.preparing.iter().find(|one| one.state == InstanceState::Pending);
         let (state, reason) = match impaired {
             _ if self.app.deleted => ("deleting", String::new()),
-            _ if !self.has_leader => ("unknown", "there is no leader".to_owned()),
+            _ if !self.has_leader => ("unknown", NO_LEADER.to_owned()),
             _ if self.suspension.pause.is_some() => ("paused", String::new()),
             _ if self.suspension.maintenance.is_some() => ("maintenance", String::new()),
             _ if self.is_down() => ("down", self.down_reason().to_owned()),
@@ -120,24 +155,26 @@ impl<'a> AppAssessment<'a> {
                 Some(certificate) => ("degraded", format!("certificate {certificate} has expired")),
                 None => ("healthy", String::new()),
             },
-            None if nodes_unknown > 0 && self.reported().next().is_none() => {
+            None if nodes_unknown > 0 && self.reported().next().or(pending).is_none() => {
                 ("unknown", "its nodes have not reported yet".to_owned())
             }
-            None => ("pending", "it is not serving yet".to_owned()),
+            None => ("pending", pending.map_or(NOT_SERVING, |one| &one.reason).to_owned()),
         };
         let node = |instance: &Instance<'_>| v1::AppNodeHealth {
             node: instance.node.to_owned(),
             state: instance.state.name().to_owned(),
             reason: instance.reason.clone(),
         };
+        let mut nodes: Vec<_> = self.instances.iter().chain(&self.preparing).map(node).collect();
+        nodes.sort_by(|one, other| one.node.cmp(&other.node));
         v1::AppHealth {
             name: self.name.to_owned(),
             state: state.to_owned(),
             reason,
             nodes_serving,
             nodes_unknown,
-            nodes_desired: u32::try_from(self.instances.len()).unwrap_or(u32::MAX),
-            nodes: self.instances.iter().map(node).collect(),
+            nodes_desired: u32::try_from(nodes.len()).unwrap_or(u32::MAX),
+            nodes,
         }
     }
 }

@@ -8,7 +8,7 @@ use flotilla_api::{
 };
 use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
 
-use super::{HealthInput, app::AppAssessment};
+use super::{HealthInput, NO_LEADER, app::AppAssessment};
 use crate::cluster::observed::{ObservedNode, ObservedState};
 
 const DOWN_REASON: &str = "it does not report to the leader";
@@ -29,7 +29,7 @@ pub(super) enum NodeStatus<'a> {
 }
 
 pub(super) fn status<'a>(fleet: &Fleet, observed: Option<&'a ObservedState>, node: NodeId) -> NodeStatus<'a> {
-    let Some(observed) = observed else { return NodeStatus::Unknown("there is no leader") };
+    let Some(observed) = observed else { return NodeStatus::Unknown(NO_LEADER) };
     if let Some(report) = observed.recent_report(node) {
         return NodeStatus::Reporting(report);
     }

@@ -200,6 +200,7 @@ fn a_new_leader_knows_only_the_recorded_absences_and_no_leader_knows_nothing() {
     assert_eq!(states_of(&health), "unknown | unknown unknown unknown | unknown unknown");
     assert!(health.problems.iter().map(|problem| &problem.kind).eq(["no_leader"]));
     assert!(health.summary.starts_with("node n1 has had no quorum for 1m 1s"), "{}", health.summary);
+    assert_eq!(health.apps[0].reason, "there is no leader with a quorum");
     assert_eq!((&*health.source, health.apps[0].nodes_serving), ("local", 0));
 }
 
@@ -283,6 +284,16 @@ fn unchecked_targets_are_pending_and_ejected_ones_are_down() {
         "critical | healthy healthy healthy | down degraded",
         &["critical target_down: target 10.0.0.1:80 of apps a, b is down: ejected after consecutive failures; no healthy target is left"],
     );
+}
+
+#[test]
+fn a_new_app_counts_the_nodes_that_prepare_it_and_names_a_missing_certificate() {
+    let mut scenario = Scenario::new().kill(NODES[2]);
+    scenario.apply("c", r#""https:443""#, r#","hosts":["c.example"],"tls":{"internal":true}"#, &NODES);
+    let health = scenario.evaluate(Some(&scenario.observed));
+    let app = &health.apps[2];
+    assert_eq!((&*app.state, &*app.reason), ("pending", "it is waiting for a certificate for c.example"));
+    assert_eq!((app.nodes_serving, app.nodes_unknown, app.nodes_desired), (0, 1, 3));
 }
 
 #[test]
