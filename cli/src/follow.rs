@@ -16,7 +16,7 @@ use tokio::{
 };
 use tonic::Code;
 
-pub(crate) use self::render::{for_display, render_progress, render_summary, versions};
+pub(crate) use self::render::{for_display, render_progress, render_summary, state_text, versions};
 use self::{
     render::{RolloutOutcome, is_ready, pending_nodes, render_result, rollout_outcome},
     screen::ProgressDisplay,

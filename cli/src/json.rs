@@ -280,6 +280,7 @@ pub(crate) fn rollout(rollout: &Rollout) -> Value {
             "warnings": step.warnings,
         })),
         "waiting": rollout.waiting,
+        "awaitsPromotion": rollout.awaits_promotion,
         "digest": rollout.digest,
         "strategy": rollout.strategy,
     })

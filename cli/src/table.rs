@@ -80,7 +80,7 @@ fn state_color(state: &str) -> Option<Color> {
         "down" | "critical" | "stopped" | "failed" | "rejected" | "unreachable" | "no quorum"
         | "rolled back" => Some(Color::Red),
         "degraded" | "overloaded" | "rolling out" | "rolling back" | "deleting" | "draining" | "cordoned"
-        | "paused" | "progressing" => Some(Color::Yellow),
+        | "paused" | "progressing" | "awaiting promotion" => Some(Color::Yellow),
         _ => None,
     }
 }

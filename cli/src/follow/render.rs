@@ -46,11 +46,22 @@ pub(crate) fn for_display(rollout: &Rollout) -> Rollout {
     shown
 }
 
+/// Returns the state of a rollout for text output, where waiting for a promotion is a state of its own.
+pub(crate) fn state_text(rollout: &Rollout) -> &str {
+    if rollout.awaits_promotion { "awaiting promotion" } else { &rollout.state }
+}
+
 /// Renders the first line of a rollout's progress display: its app, versions, state and strategy.
 pub(crate) fn render_summary(rollout: &Rollout, style: Style) -> String {
     let strategy =
         if rollout.strategy.is_empty() { String::new() } else { format!("   {}", rollout.strategy) };
-    format!("{}  {}   {}{}", style.bold(&rollout.app), versions(rollout), rollout.state, style.dim(&strategy))
+    format!(
+        "{}  {}   {}{}",
+        style.bold(&rollout.app),
+        versions(rollout),
+        state_text(rollout),
+        style.dim(&strategy)
+    )
 }
 
 /// Renders the progress of a rollout: one line per node, followed by what the rollout is waiting for.
@@ -60,7 +71,7 @@ pub(crate) fn render_progress(rollout: &Rollout, style: Style) -> String {
     let width = rollout.steps.iter().map(|step| step.node.chars().count()).max().unwrap_or(0);
     for step in &rollout.steps {
         let node = format!("{:width$}", step.node);
-        let (mark, status) = (status_symbol(step, style), status_text(step, style));
+        let (mark, status) = (status_symbol(step, style), status_text(rollout, step, style));
         let phase = match step.percent {
             0 | 100 => step.step.clone(),
             percent => format!("{} {percent} %", step.step),
@@ -254,8 +265,8 @@ fn status_symbol(step: &RolloutStep, style: Style) -> String {
     }
 }
 
-fn status_text(step: &RolloutStep, style: Style) -> String {
-    if !step.live && step.step != "done" {
+fn status_text(rollout: &Rollout, step: &RolloutStep, style: Style) -> String {
+    if !step.live && step.step != "done" && !rollout.unreported {
         return style.yellow("down, not waited for");
     }
     match (step.readiness.as_str(), step.detail.as_str()) {
@@ -292,7 +303,7 @@ pub(crate) fn is_ready(rollout: &Rollout) -> bool {
 pub(crate) fn pending_nodes(rollout: &Rollout) -> String {
     let pending = rollout.steps.iter().filter(|step| step.step != "done");
     let describe = |step: &RolloutStep| {
-        let status = status_text(step, Style::PLAIN);
+        let status = status_text(rollout, step, Style::PLAIN);
         if status.is_empty() {
             format!("{} ({})", step.node, step.step)
         } else {
@@ -386,6 +397,10 @@ mod tests {
         );
         current.waiting = vec!["node n2: generation 7 waits for 1 target".to_owned()];
         assert_eq!(render_summary(&current, Style::PLAIN), "web  12 → 13   progressing");
+        let held = Rollout { awaits_promotion: true, ..current.clone() };
+        assert_eq!(render_summary(&held, Style::PLAIN), "web  12 → 13   awaiting promotion");
+        let without_quorum = Rollout { unreported: true, ..current.clone() };
+        assert!(!render_progress(&without_quorum, Style::PLAIN).contains("down"));
         assert_eq!(
             render_progress(&current, Style::PLAIN),
             "  ✓ n1      done        serving

@@ -8,7 +8,7 @@ use crate::{
     app::with_suggestion,
     client::{Client, fleet},
     exit::{Exit, Failure},
-    follow::versions,
+    follow::{state_text, versions},
     globals::GlobalArgs,
     humanize::local_time,
     json,
@@ -60,7 +60,7 @@ fn render(rollouts: &[Rollout], output: &Output, zone: &TimeZone) -> String {
         vec![
             text(&rollout.app),
             text(versions(rollout)),
-            state(&rollout.state),
+            state(state_text(rollout)),
             text(format!("{done}/{}", rollout.steps.len())),
             text(local_time(rollout.started_ms, zone)),
             text(table::or_dash(&explanation)),

@@ -109,7 +109,7 @@ fn rollouts(rollouts: &[Rollout], output: &Output) -> String {
         vec![
             text(&rollout.app),
             text(follow::versions(&rollout)),
-            state(&rollout.state),
+            state(follow::state_text(&rollout)),
             text(format!("{done}/{}", rollout.steps.len())),
             text(or_dash(rollout.waiting.first().unwrap_or(&rollout.reason))),
         ]

@@ -160,7 +160,7 @@ mod tests {
             target("b:1", "partly up", vec![node("n1", 1, ""), node("n2", 0, "refused\u{1b}[31m")]),
             Target { pools: vec![], ..drained },
         ];
-        let reply = ListTargetsReply { targets, now_ms: 70_000, unreported: false };
+        let reply = ListTargetsReply { targets, now_ms: 70_000, ..ListTargetsReply::default() };
         let output = Output::new(Format::Table, false, true, ColorChoice::Never);
         assert_eq!(
             render(&reply, &output),

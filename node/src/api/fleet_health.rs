@@ -15,6 +15,7 @@ use crate::{
     balancer::status::{Health, Status},
     certificates,
     cluster::observed::ObservedState,
+    coordinator::plan::WaitStatus,
     health::{self, BalancerError, HealthInput},
     security::teams::Visibility,
 };
@@ -52,6 +53,12 @@ pub(crate) fn current_reports(control: &ControlPlane) -> Option<ObservedState> {
     })
 }
 
+/// Returns what the rollouts are waiting for, sorted by app; `None` unless this node is the leader and has a quorum.
+pub(crate) fn current_waits(control: &ControlPlane) -> Option<Arc<Vec<WaitStatus>>> {
+    let is_leader = control.replica.leader_term().is_some() && control.replica.has_quorum();
+    is_leader.then(|| control.coordinator.waiting.borrow().clone())
+}
+
 /// Computes the health of the fleet as far as this node knows it. If `app` is not empty, only the app with that name is
 /// included.
 pub(crate) fn compute(
@@ -64,8 +71,7 @@ pub(crate) fn compute(
     let (fleet, observed) = (replica.fleet(), current_reports(control));
     let voters: BTreeSet<_> =
         replica.raft.metrics().borrow().membership_config.membership().voter_ids().collect();
-    let waiting =
-        observed.as_ref().map_or_else(Arc::default, |_| control.coordinator.waiting.borrow().clone());
+    let waiting = current_waits(control).unwrap_or_default();
     // Members of a team have no access to balancers.
     let balancers = fleet.balancers.keys().filter(|_| observed.is_some() && visibility.team().is_none());
     let balancers: Vec<_> =

@@ -50,6 +50,13 @@ fn target_addresses(spec: &flotilla_spec::AppSpec) -> Vec<String> {
     spec.targets.iter().chain(of_listeners).map(|target| target.address.clone()).collect()
 }
 
+/// Returns the target addresses of an app's named pools, without duplicates and without those in `listed`.
+fn pool_target_addresses(spec: &flotilla_spec::AppSpec, listed: &[String]) -> Vec<String> {
+    let mut seen: std::collections::BTreeSet<_> = listed.iter().collect();
+    let addresses = spec.pool.values().flat_map(|pool| &pool.targets).map(|target| &target.address);
+    addresses.filter(|address| seen.insert(*address)).cloned().collect()
+}
+
 /// Returns the host names of an app, its listeners and its routes, in that order and without duplicates.
 fn hosts(spec: &flotilla_spec::AppSpec) -> Vec<String> {
     let of_listeners = spec.listen.iter().flat_map(|listen| &listen.hosts);
@@ -70,6 +77,7 @@ pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observe
     let app = fleet.apps.get(name)?;
     let status = app_status::evaluate(fleet, observed, name, app);
     let spec = fleet.current_spec(app);
+    let targets = target_addresses(spec);
     Some(v1::App {
         name: name.to_string(),
         version: app.version,
@@ -78,7 +86,8 @@ pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observe
         state: app_state(fleet, name, app, &status).to_owned(),
         listen: spec.listen.iter().map(Listen::short).collect(),
         hosts: hosts(spec),
-        targets: target_addresses(spec),
+        pool_targets: pool_target_addresses(spec, &targets),
+        targets,
         policy: spec.balance.policy.name().to_owned(),
         nodes_serving: count(status.serving),
         nodes_placed: count(status.placed),
@@ -172,7 +181,7 @@ pub(crate) fn description_to_pb(
     fleet: &Fleet,
     name: &AppName,
     reports: &Reports,
-    waiting: &[WaitStatus],
+    waiting: Option<&[WaitStatus]>,
 ) -> Option<v1::AppDescription> {
     let app = fleet.apps.get(name)?;
     let current = fleet.generation(name, fleet.current_generation(app)).ok()?;

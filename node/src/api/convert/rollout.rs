@@ -12,16 +12,17 @@ use crate::{
     cluster::reports::Reports,
     coordinator::{pace, plan::WaitStatus},
     error::MalformedMessage,
+    health::NO_LEADER,
 };
 
 /// Converts the rollout of a config generation to protobuf. `waiting` lists what rollouts are waiting for, and must be
-/// sorted by app, as the rollout planner returns it.
+/// sorted by app, as the rollout planner returns it; `None` if there is no leader with a quorum.
 pub(crate) fn rollout_to_pb(
     fleet: &Fleet,
     app: &AppName,
     generation: GenerationId,
     reports: &Reports,
-    waiting: &[WaitStatus],
+    waiting: Option<&[WaitStatus]>,
 ) -> Option<v1::Rollout> {
     let key = (app.clone(), generation);
     let rollout = fleet.rollouts.get(&key)?;
@@ -34,6 +35,10 @@ pub(crate) fn rollout_to_pb(
     let progressed = rollout.progressed.0.saturating_sub(rollout.started.0);
     // A paused rollout counts as finished, because it makes no progress without user action.
     let finished = rollout.state.is_finished() || rollout.state == RolloutState::Paused;
+    let all_waits = waiting.unwrap_or_default();
+    let waits = all_waits[all_waits.partition_point(|wait| wait.app() < app)..]
+        .iter()
+        .take_while(|wait| !finished && wait.app() == app);
     Some(v1::Rollout {
         app: app.to_string(),
         from: rollout.from.map_or(0, |from| from.0),
@@ -44,11 +49,13 @@ pub(crate) fn rollout_to_pb(
         started_ms: began.0,
         progressed_ms: began.0 + progressed,
         steps: steps_to_pb(fleet, rollout, &key, reports),
-        waiting: waiting[waiting.partition_point(|waiting| waiting.app() < app)..]
-            .iter()
-            .take_while(|waiting| !finished && *waiting.app() == *app)
-            .map(|waiting| waiting.display(fleet).to_string())
-            .collect(),
+        awaits_promotion: rollout.state == RolloutState::Progressing
+            && waits.clone().any(WaitStatus::awaits_promotion),
+        waiting: match waiting {
+            None if !finished => vec![NO_LEADER.to_owned()],
+            Some(_) | None => waits.map(|wait| wait.display(fleet).to_string()).collect(),
+        },
+        unreported: waiting.is_none(),
         from_version: rollout.from.and_then(version).unwrap_or(0),
         to_version: version(generation).unwrap_or(0),
         digest: fleet.generations.get(&key).map(|record| hex::encode(record.digest)).unwrap_or_default(),
@@ -112,10 +119,14 @@ pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: Generat
         },
         (RolloutStrategy::Rolling | RolloutStrategy::Canary, count) => format!("canary on {}", nodes(count)),
     };
-    let steps: Vec<String> = rollout.steps.iter().map(|percent| format!("{percent} %")).collect();
-    let steps = if steps.len() > 1 { format!(", {}", steps.join(" -> ")) } else { String::new() };
-    let promotion = if rollout.auto_promote { "" } else { ", to be promoted" };
-    format!("{summary}{steps}{promotion}")
+    let mut steps: Vec<String> = rollout.steps.iter().map(|percent| format!("{percent} %")).collect();
+    if steps.len() < 2 {
+        return if rollout.auto_promote { summary } else { format!("{summary}, to be promoted") };
+    }
+    if !rollout.auto_promote {
+        steps.insert(steps.len() - 1, "manual promotion".to_owned());
+    }
+    format!("{summary}, {}", steps.join(" -> "))
 }
 
 pub(crate) fn rollout_action(action: i32) -> Result<RolloutAction, MalformedMessage> {

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_api::v1;
 use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase};
-use flotilla_raft_store::{App, Fleet, GenerationId, NodeId, TargetSetting, targets_of};
-use flotilla_spec::AppName;
+use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, TargetSetting, targets_of};
+use flotilla_spec::{AppName, AppSpec};
 
+use super::app::versions;
 use crate::{
     cluster::observed::{ObservedState, TargetReport},
     health::TargetState,
@@ -20,28 +21,73 @@ pub(super) fn target_setting_to_pb((target, setting): (&String, &TargetSetting))
 /// Lists the targets of one app, or of all apps if `app` is empty, in spec order. Targets that appear only in an
 /// operator's drain or weight override come last.
 pub(crate) fn targets_to_pb(fleet: &Fleet, app: &str, observed: Option<&ObservedState>) -> Vec<v1::Target> {
-    let apps = fleet.apps.iter().filter(|(name, of)| !of.deleted && (app.is_empty() || name.as_str() == app));
-    apps.flat_map(|(name, app)| {
-        let mut seen = BTreeSet::new();
-        let in_spec = targets_of(fleet.current_spec(app)).map(|(_, target)| target.address.as_str());
+    let mut listed = Vec::new();
+    for (name, app) in selected_apps(fleet, app) {
+        let serving = |&node: &NodeId| Some((node, fleet.newest_serving_generation(node, name)?));
+        let nodes: Vec<_> = fleet.assignments.keys().filter_map(serving).collect();
+        let (spec, mut seen) = (fleet.current_spec(app), BTreeSet::new());
+        let in_spec = targets_of(spec).map(|(_, target)| target.address.as_str());
         let all = in_spec.chain(app.targets.keys().map(String::as_str));
-        let targets: Vec<&str> = all.filter(|target| seen.insert(*target)).collect();
-        targets.into_iter().map(move |target| target_to_pb(fleet, (name, app), target, observed))
-    })
-    .collect()
+        let targets = all.filter(|target| seen.insert(*target));
+        listed.extend(targets.map(|target| target_to_pb(fleet, (app, spec), target, &nodes, observed)));
+    }
+    listed
 }
 
+/// Lists the targets of each version that nodes prepare or serve, for one app, or for all apps if `app` is empty. Apps
+/// that run only one version are left out.
+pub(crate) fn targets_by_version_to_pb(
+    fleet: &Fleet,
+    app: &str,
+    observed: Option<&ObservedState>,
+) -> Vec<v1::Target> {
+    let mut listed = Vec::new();
+    for (name, app) in selected_apps(fleet, app) {
+        let mut by_generation = BTreeMap::<GenerationId, Vec<_>>::new();
+        for &node in fleet.assignments.keys() {
+            let active = fleet.assignments_of(node, name).filter(|(_, one)| one.desired <= Desired::Serve);
+            for (generation, _) in active {
+                by_generation.entry(generation).or_default().push((node, generation));
+            }
+        }
+        if by_generation.len() < 2 {
+            continue;
+        }
+        for (generation, nodes) in by_generation {
+            let Ok(record) = fleet.generation(name, generation) else { continue };
+            let version = versions(fleet, name)
+                .find(|(known, _)| *known == generation.0)
+                .map_or(0, |(_, version)| version);
+            let mut seen = BTreeSet::new();
+            let targets = targets_of(&record.spec).filter(|(_, target)| seen.insert(&target.address));
+            listed.extend(targets.map(|(_, target)| v1::Target {
+                version,
+                ..target_to_pb(fleet, (app, &record.spec), &target.address, &nodes, observed)
+            }));
+        }
+    }
+    listed
+}
+
+/// Returns the app with the name `app`, or all apps if it is empty. Deleted apps are left out.
+fn selected_apps<'a>(fleet: &'a Fleet, app: &'a str) -> impl Iterator<Item = (&'a AppName, &'a App)> {
+    let apps = fleet.apps.iter().map(|(name, of)| (name, &**of));
+    apps.filter(move |(name, of)| !of.deleted && (app.is_empty() || name.as_str() == app))
+}
+
+/// Converts a target of `spec` to protobuf. `nodes` pairs each node with the config generation whose report is used.
 fn target_to_pb(
     fleet: &Fleet,
-    (name, app): (&AppName, &App),
+    (app, spec): (&App, &AppSpec),
     target: &str,
+    nodes: &[(NodeId, GenerationId)],
     observed: Option<&ObservedState>,
 ) -> v1::Target {
-    let in_spec: Vec<_> =
-        targets_of(fleet.current_spec(app)).filter(|(_, known)| known.address == target).collect();
+    let name = &spec.name;
+    let in_spec: Vec<_> = targets_of(spec).filter(|(_, known)| known.address == target).collect();
     let setting = app.targets.get_key_value(target);
     let weight_override = setting.and_then(|(_, setting)| setting.weight_override());
-    let (reports, unknown_nodes) = reports_by_node(fleet, observed, name, target);
+    let (reports, unknown_nodes) = reports_by_node(fleet, observed, name, target, nodes);
     let states: Vec<_> = reports.iter().map(|(_, report)| TargetState::of(report)).collect();
     v1::Target {
         app: name.to_string(),
@@ -53,6 +99,7 @@ fn target_to_pb(
         setting: setting.map(target_setting_to_pb),
         nodes: reports.into_iter().map(target_on_node_to_pb).collect(),
         unknown_nodes,
+        version: 0,
     }
 }
 
@@ -129,22 +176,23 @@ fn target_on_node_to_pb((node, report): (String, &TargetReport)) -> v1::TargetOn
     v1::TargetOnNode { node, endpoints, available, ejected, failing, detail: report.detail.clone() }
 }
 
-/// Returns an upstream target's status on each node, from the newest config generation that the node serves, and the
-/// nodes with no recent status report. Both lists are sorted by node name.
+/// Returns an upstream target's status on each of `nodes`, in the config generation that is paired with the node, and
+/// the nodes with no recent status report. Both lists are sorted by node name.
 fn reports_by_node<'a>(
     fleet: &Fleet,
     observed: Option<&'a ObservedState>,
     app: &AppName,
     target: &str,
+    nodes: &[(NodeId, GenerationId)],
 ) -> (Vec<(String, &'a TargetReport)>, Vec<String>) {
     let (mut reports, mut unknown) = (Vec::new(), Vec::new());
-    for &node in fleet.assignments.keys() {
-        let Some(serving) = fleet.newest_serving_generation(node, app) else { continue };
+    for &(node, generation) in nodes {
         let name = fleet.node_name(node);
         match observed.filter(|observed| observed.recent_report(node).is_some()) {
             Some(observed) => {
-                reports
-                    .extend(target_report(observed, node, app, serving, target).map(|report| (name, report)));
+                reports.extend(
+                    target_report(observed, node, app, generation, target).map(|report| (name, report)),
+                );
             }
             None => unknown.push(name),
         }

@@ -19,7 +19,11 @@ use super::{
     watches::{self, EventWatch, ExportWatch},
 };
 use crate::{
-    api::{context::NodeContext, convert, fleet_health::current_reports},
+    api::{
+        context::NodeContext,
+        convert,
+        fleet_health::{current_reports, current_waits},
+    },
     balancer::{self, validate},
     cluster::admission,
     coordinator::pace,
@@ -198,7 +202,7 @@ impl fleet_server::Fleet for Service {
             &app,
             wanted,
             &caller.control.reports,
-            &caller.control.coordinator.waiting.borrow(),
+            current_waits(&caller.control).as_deref().map(Vec::as_slice),
         );
         rollout.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
@@ -238,7 +242,7 @@ impl fleet_server::Fleet for Service {
             &fleet,
             &app,
             &caller.control.reports,
-            &caller.control.coordinator.waiting.borrow(),
+            current_waits(&caller.control).as_deref().map(Vec::as_slice),
         );
         if let Some(description) = &mut description {
             let (current, suspension) =
@@ -281,12 +285,13 @@ impl fleet_server::Fleet for Service {
         if !request.app.is_empty() {
             find_visible_app(&fleet, &visibility, &app_name(&request.app)?)?;
         }
-        let waiting = caller.control.coordinator.waiting.borrow().clone();
+        let waiting = current_waits(&caller.control);
+        let waiting = waiting.as_deref().map(Vec::as_slice);
         let rollouts = newest_rollouts(&fleet, &request.app)
             .iter()
             .filter(|(app, _)| visibility.shows_app(&fleet, app.as_str()))
             .filter_map(|(app, generation)| {
-                convert::rollout_to_pb(&fleet, app, *generation, &caller.control.reports, &waiting)
+                convert::rollout_to_pb(&fleet, app, *generation, &caller.control.reports, waiting)
             })
             .collect();
         Ok(Response::new(v1::ListRolloutsReply { rollouts }))
@@ -524,11 +529,21 @@ impl fleet_server::Fleet for Service {
             find_visible_app(&fleet, &visibility, &app_name(&request.app)?)?;
         }
         let observed = current_reports(&caller.control);
-        let mut targets = convert::targets_to_pb(&fleet, &request.app, observed.as_ref());
-        targets.retain(|target| visibility.shows_app(&fleet, &target.app));
-        targets.retain(|target| !request.troubled || convert::is_degraded(target));
-        let now_ms = fleet.wall_time(caller.now()).0;
-        Ok(Response::new(v1::ListTargetsReply { targets, now_ms, unreported: observed.is_none() }))
+        let filter = |mut targets: Vec<v1::Target>| {
+            targets.retain(|target| visibility.shows_app(&fleet, &target.app));
+            targets.retain(|target| !request.troubled || convert::is_degraded(target));
+            targets
+        };
+        Ok(Response::new(v1::ListTargetsReply {
+            targets: filter(convert::targets_to_pb(&fleet, &request.app, observed.as_ref())),
+            targets_by_version: filter(convert::targets_by_version_to_pb(
+                &fleet,
+                &request.app,
+                observed.as_ref(),
+            )),
+            now_ms: fleet.wall_time(caller.now()).0,
+            unreported: observed.is_none(),
+        }))
     }
 
     async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> RpcResult<v1::Node> {

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::fleet::{app_name, find_app, find_visible_app};
 use crate::{
-    api::{context::ControlPlane, convert},
+    api::{context::ControlPlane, convert, fleet_health::current_waits},
     balancer::{
         desired::{Endpoint, EndpointState, Services},
         export::{self, Export},
@@ -182,7 +182,7 @@ pub(super) fn rollout(
                         &app,
                         generation,
                         &control.reports,
-                        &waiting.borrow_and_update(),
+                        current_waits(&control).as_deref().map(Vec::as_slice),
                     )
                 };
                 let Some(current) = current else {

@@ -188,7 +188,7 @@ struct WaitStatusDisplay<'a> {
 
 impl fmt::Display for WaitStatusDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let WaitStatus { generation, node, reason, .. } = self.waiting;
+        let WaitStatus { app, generation, node, reason } = self.waiting;
         write!(f, "node {}: ", self.fleet.node_name(*node))?;
         match reason {
             WaitReason::Down => write!(f, "down; it gets generation {generation} when it returns"),
@@ -224,7 +224,7 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 write!(f, "generation {generation} passed its bake, waiting for other nodes")
             }
             WaitReason::Promotion => {
-                write!(f, "generation {generation} waits to be promoted: `flotilla rollout promote`")
+                write!(f, "generation {generation} waits to be promoted: `flotilla rollout promote {app}`")
             }
             WaitReason::ShiftLimit => {
                 write!(f, "generation {generation} ready, waiting for other apps' rollouts")
@@ -233,7 +233,10 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 write!(f, "generation {generation} ready, waiting until app `{to}` serves the host `{host}`")
             }
             WaitReason::Certificate { host, reason } => {
-                write!(f, "generation {generation} waits for a certificate for {host}: {reason}")
+                write!(
+                    f,
+                    "generation {generation} waits for a certificate for {host} (no deadline): {reason}"
+                )
             }
             WaitReason::Gate { sampled, required, left } => {
                 let left = ceil_seconds(*left);
