@@ -168,6 +168,33 @@ async fn each_action_needs_one_confirmation() {
     browser.wait_for_text("#events", "rolled back to version 1").await;
     assert!(!browser.text("#page").await.contains("generation"));
 
+    // A canary that waits for its promotion shows the targets of both versions on all nodes.
+    let next = origin::Http::start("next");
+    let canary = spec::app("web", "\"http:8080\"", &[next.address()], "")
+        + "strategy = \"canary\"\nsteps = [50, 100]\nauto_promote = false\n";
+    fleet.cli(["app", "apply", "--no-wait", "-f", &fleet.file("canary.toml", &canary)]).await.assert_exit(0);
+    go_to(&mut browser, "apps/web").await;
+    browser.wait_for_text("[data-rollout=web] .status", "awaiting promotion").await;
+    browser.wait_for_text("[data-rollout=web]", "50 % → manual promotion → 100 %").await;
+    browser.wait_for_text("[data-rollout=web] code", "flotilla rollout promote web").await;
+    for (target, version) in [(web.address(), 1), (next.address(), 3)] {
+        let row = format!("#pools [data-key$='{target} {version}']");
+        browser.wait_for_text(&row, &format!("version {version}")).await;
+        browser.wait_for_count(&format!("{row} .cell[data-tone=good]"), 3).await;
+    }
+    save_screenshot(&mut browser, "canary").await;
+    go_to(&mut browser, "apps/web/configuration?version=1").await;
+    browser.wait_for_text("#shown-version", "has not moved to version 3").await;
+    browser.wait_for_text("#pools", &web.address().to_string()).await;
+    fleet.cli(["rollout", "promote", "web", "--full"]).await.assert_exit(0);
+    go_to(&mut browser, "").await;
+    browser
+        .wait_until(
+            "the rollout has ended",
+            "document.querySelector('#nodes') && !document.querySelector('#rollouts')",
+        )
+        .await;
+
     browser.click("[aria-label='Drain n2']").await;
     browser.click("#confirm-yes").await;
     browser
@@ -246,6 +273,17 @@ async fn a_deep_link_survives_signing_in_and_cross_origin_requests_are_refused()
     go_to(&mut browser, "").await;
     browser.wait_for_text("[data-node=n1]", "healthy").await;
     browser.wait_for_count("[data-node=n1] button", 0).await;
+
+    // The page also works under a path prefix, behind an app that rejects all other paths.
+    let routes = r#"route = [
+  { match = { path_prefix = "/flotilla" }, rewrite = { strip_prefix = "/flotilla" } },
+  { respond = { status = 404 } },
+]"#;
+    fleet.apply(&spec::app("fleet", "\"http:8081\"", &[node], routes)).await.assert_exit(0);
+    browser.open("http://fleet.example:8081/flotilla/").await;
+    browser.wait_for_text("#sign-in-reason", "A token is required").await;
+    sign_in(&mut browser, &token).await;
+    browser.wait_for_text("[data-node=n1]", "healthy").await;
     fleet.cli(["cluster", "user", "remove", "ann"]).await.assert_exit(0);
     browser.wait_until("the form is shown again", "document.querySelector('#sign-in').offsetParent").await;
     assert_eq!(browser.text("#page").await, "");

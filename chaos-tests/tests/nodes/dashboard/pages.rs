@@ -50,6 +50,7 @@ route = [
         ("#routes", "path prefix /search"),
         ("#routes", "75 % to pool search"),
         ("#routes", "route-2"),
+        ("#routes [data-key='fallback default']", "any other request"),
         ("#pools", &search.address().to_string()),
         ("#policies [data-key=retry]", "attempts = 4"),
     ] {
@@ -87,6 +88,9 @@ route = [
         go_to(&mut browser, &format!("apps/shop/versions?{query}")).await;
         browser.wait_for_text("#changes", text).await;
     }
+
+    go_to(&mut browser, &format!("apps?q={}", search.address())).await;
+    browser.wait_for_count(".apps [data-key=shop]", 1).await;
 
     go_to(&mut browser, "apps/shop").await;
     browser.wait_for_count("#pools .cell[data-tone=good]", 2).await;

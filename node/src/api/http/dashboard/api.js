@@ -29,7 +29,8 @@ export class ApiError extends Error {
 async function send(method, path, options) {
   const headers = { ...options.headers };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
-  const response = await fetch(path, { method, cache: "no-store", ...options, headers });
+  // The URL is relative to the page, which a proxy may serve under a path prefix.
+  const response = await fetch(`.${path}`, { method, cache: "no-store", ...options, headers });
   if (!response.ok) throw new ApiError(response.status, await response.json().catch(() => ({})));
   return response;
 }

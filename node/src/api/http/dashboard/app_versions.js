@@ -26,11 +26,17 @@ function selected(entries, params, name, fallback) {
   return entries.find(({ version }) => String(version) === params.get(name)) ?? { error: `Version ${params.get(name)} is not in the history.` };
 }
 
+/** Returns the version of an app that the parameter `version` selects, by default the one whose spec is in effect, as an
+ *  `entry` with its `spec` or an `error`, and a `picker` that selects another version. */
+export function selectedVersion({ app, spec, history }, params) {
+  const entries = newestFirst(history);
+  const entry = selected(entries, params, "version", { spec, version: (app.failedApply && app.servingVersion) || app.version });
+  return { entry, picker: select("spec-version", "Version", versionOptions(entries), entry.version, (version) => setParams(params, { version })) };
+}
+
 export function specTab({ params }) {
-  return ({ app, spec, history }) => {
-    const entries = newestFirst(history);
-    const entry = selected(entries, params, "version", { spec, version: (app.failedApply && app.servingVersion) || app.version });
-    const picker = select("spec-version", "Version", versionOptions(entries), entry.version, (version) => setParams(params, { version }));
+  return (description) => {
+    const { entry, picker } = selectedVersion(description, params);
     return section("Spec", entry.error ? empty(entry.error) : h("pre.card.source", { tabindex: 0 }, specLines(entry.spec).join("\n")), picker);
   };
 }

@@ -21,8 +21,8 @@ export function sortedApps() {
 
 export function appsPage({ params }) {
   const list = new List(params);
-  const searchText = ({ name, hosts, listen, targets, labels, team }) => {
-    return [name, appHealth(name).state, team, hosts, listen, targets, Object.entries(labels).map((label) => label.join("="))].flat().join(" ");
+  const searchText = ({ name, hosts, listen, targets, poolTargets, labels, team }) => {
+    return [name, appHealth(name).state, team, hosts, listen, targets, poolTargets, Object.entries(labels).map((label) => label.join("="))].flat().join(" ");
   };
   return () => {
     const found = list.filter(sortedApps(), searchText);

@@ -8,7 +8,7 @@ const TONES = {
   good: ["healthy", "up", "in sync", "ready", "completed", "done", "valid"],
   warning: ["degraded", "warning", "partly up", "drifting", "paused", "maintenance", "rolled back", "expiring"],
   bad: ["critical", "down", "failing", "failed", "rolling back", "expired", "error"],
-  info: ["info", "pending", "deleting", "draining", "progressing", "in progress", "waiting"],
+  info: ["info", "pending", "deleting", "draining", "progressing", "awaiting promotion", "in progress", "waiting"],
 };
 
 export const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "neutral";
@@ -29,6 +29,8 @@ export function appLinks(names, max = 3) {
 
 export const empty = (...content) => h("p.card.empty", null, content);
 export const code = (text) => h("code", null, text);
+/** A message in which the parts between backticks are shown as code. */
+export const withCode = (message) => message.split(/`([^`]+)`/).map((part, index) => (index % 2 ? code(part) : part));
 export const detail = (...content) => h("span.detail", null, content);
 export const lines = (items) => items.map((item) => h("div", null, item));
 export const button = (label, onclick, description) => h("button.small", { type: "button", onclick, "aria-label": description }, label);

@@ -1,7 +1,7 @@
 // The list of rollouts, and the card that shows the progress of one.
 
 import { actionLabel, controlRollout, hasRole, rolloutActions } from "./actions.js";
-import { appLink, button, href, nodeLink, pageHeading, section, status, table } from "./components.js";
+import { appLink, button, href, nodeLink, pageHeading, section, status, table, withCode } from "./components.js";
 import { h } from "./dom.js";
 import { capitalize, formatDuration, formatTime, sortBy } from "./format.js";
 import { List } from "./list.js";
@@ -12,11 +12,13 @@ const PHASES = ["Prepare", "Shift traffic", "Monitor", "Done"];
 /** Whether a rollout can still be controlled. The API marks a paused rollout as finished, for clients that wait for it. */
 export const isActive = (rollout) => !rollout.finished || rollout.state === "paused";
 
+const stateText = (rollout) => (rollout.awaitsPromotion ? "awaiting promotion" : rollout.state);
+
 export function rolloutsPage({ params }) {
   const [activeList, finishedList] = [new List(), new List(params)];
   return () => {
     const newestFirst = [...state.rollouts.values()].sort((a, b) => b.startedMs - a.startedMs);
-    const all = finishedList.filter(newestFirst, (rollout) => `${rollout.app} ${rollout.state}`);
+    const all = finishedList.filter(newestFirst, (rollout) => `${rollout.app} ${stateText(rollout)}`);
     const finishedTable = (rollouts) => table(["App", "Version", "Result", "Started", "Duration"], rollouts.map(finishedRow));
     return [
       pageHeading("Rollouts", null, finishedList.searchBox("Search by app or result")),
@@ -53,9 +55,9 @@ export function rolloutCard(rollout) {
   };
   const labels = h("li.phases", { "aria-hidden": "true" }, h("span"), h("div.track", null, PHASES.map((phase) => h("span", null, phase))));
   return h("article.card.rollout", { "data-key": app, "data-rollout": app },
-    h("header", null, appLink(app), versionLink(rollout, "version "), status(state.isDisconnected ? "unknown" : rollout.state), h("div.actions", null, actions.map(actionButton))),
+    h("header", null, appLink(app), versionLink(rollout, "version "), status(state.isDisconnected ? "unknown" : stateText(rollout)), h("div.actions", null, actions.map(actionButton))),
     h("p.hint", null, `${capitalize(strategy.replaceAll("->", "→"))}. Started ${formatTime(rollout.startedMs)}.`),
-    general.map((text) => h("p", null, appMessage(app, text))),
+    general.map((text) => h("p", null, withCode(appMessage(app, text)))),
     steps.length > 0 && h("ol", null, labels, sortBy(steps, "node").map(stepRow)));
 }
 
@@ -79,5 +81,5 @@ function nodeProgress(rollout, step, note) {
   const share = ["shifting", "monitoring"].includes(step.step) ? `, ${step.percent} % of traffic` : "";
   const text = !isKnown ? "unknown" : isReverted ? "stopped" : `${step.step}${share}`;
   const bars = phaseProgress(step).map((value, index) => h("progress", { value, "aria-label": `${PHASES[index]} on ${step.node}` }));
-  return h("li", { "data-key": step.node }, nodeLink(step.node), h("div.track", { "data-tone": tone }, bars), h("span.step", null, h("b", null, text), isKnown && note && ` · ${note}`));
+  return h("li", { "data-key": step.node }, nodeLink(step.node), h("div.track", { "data-tone": tone }, bars), h("span.step", null, h("b", null, text), isKnown && note && [" · ", withCode(note)]));
 }
