@@ -1,8 +1,8 @@
-//! Deterministic simulation of five nodes, with a simulated network, clock and disk, in one thread.
+//! Deterministic simulation of a five-node cluster in one thread, with a simulated network, clock and disk.
 //!
-//! openraft, `Fleet::apply`, the coordinator, the membership worker and the agent's planner are the production code.
-//! Time is tokio's paused clock, which jumps to the next timer. A seed determines a run, and each run has its own
-//! process: see `tests/simulation.rs`.
+//! It runs the production code of openraft, the state machine (`Fleet::apply`), the rollout coordinator, Raft
+//! membership changes, and each node's planning of its proxy configuration. Time is tokio's paused clock, which jumps
+//! to the next timer. A seed determines a run, and each run has its own process: see `tests/simulation.rs`.
 //!
 //! The invariants that are checked after every log entry and every step are in `history` and in `Simulation::check`.
 

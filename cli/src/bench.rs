@@ -144,8 +144,8 @@ impl PingArgs {
 
 impl BalanceArgs {
     pub(crate) async fn run(self, globals: &GlobalArgs) -> Result<Exit, Failure> {
-        /// Number of concurrent clients: enough to finish quickly, but few enough that a least-connections policy sees
-        /// connections open and close.
+        /// Number of concurrent clients of `flotilla bench balance`. It is high enough to finish quickly, but low
+        /// enough that connections open and close during the run, which least-connections balancing depends on.
         const CONNECTIONS: u32 = 10;
         let protocol = self.at.protocol(None, true).without_body();
         let load = Load {

@@ -191,8 +191,8 @@ impl Client {
     }
 
     /// Sends a request that changes the cluster state, and retries it for up to `limit` while its outcome is unknown or
-    /// there is no leader. The callback `call` must send the same request id each time. Does not retry if no node was
-    /// ever reached, since there may be no cluster at all.
+    /// there is no leader. The callback `call` must send the same request id each time, so that the cluster applies the
+    /// request only once. Does not retry if no node was ever reached, since there may be no cluster at all.
     pub(crate) async fn write<T>(
         &self,
         limit: Duration,
@@ -230,8 +230,8 @@ impl Client {
         }
     }
 
-    /// Sends a request to the first node only, for operations that must not run on two nodes. Retries only while the
-    /// node is still starting and has not processed the request.
+    /// Sends a request only to the first node in the CLI's address list, without failover, for operations that must not
+    /// run on two nodes. Retries only while that node is still starting and has not processed the request.
     pub(crate) async fn call_first_node<T>(
         &self,
         limit: Duration,
@@ -324,9 +324,11 @@ impl Client {
         if self.nodes.len() > 1 { FAILOVER_AFTER } else { deadline.saturating_duration_since(Instant::now()) }
     }
 
-    /// Tries an API call on each node once, until one responds. If none does, waits until `deadline` for the nodes that
-    /// were only slow to connect. In the nested result, the inner error lists why each node was unavailable; the outer
-    /// error is a failure that must not be retried.
+    /// Sends an API call to each node in turn, once, until one responds. If none does, waits until `deadline` for the
+    /// nodes that are still connecting.
+    ///
+    /// Returns `Ok(Err(_))`, with the reason for each node, if all nodes were unavailable. Returns `Err` for a failure
+    /// that must not be retried.
     async fn try_each_node(
         &self,
         limit: Duration,

@@ -16,7 +16,7 @@ use tokio::{
 };
 use tonic::Code;
 
-pub(crate) use self::render::{for_display, render_progress, render_summary, versions};
+pub(crate) use self::render::{for_display, render_progress, render_summary, state_text, versions};
 use self::{
     render::{RolloutOutcome, is_ready, pending_nodes, render_result, rollout_outcome},
     screen::ProgressDisplay,
@@ -32,8 +32,8 @@ use crate::{
 const WATCHES_MAX: usize = 64;
 /// Delay before a broken watch stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
-/// How long the CLI retries "not found" errors when it follows a rollout, because the queried node may not have applied
-/// the change yet.
+/// How long the CLI retries after "not found" errors when it starts to follow a rollout. The queried node may not yet
+/// have applied the Raft log entry that created the rollout.
 const NOT_FOUND_GRACE: Duration = Duration::from_secs(5);
 
 /// Identifies a rollout by its app and the config version (generation) that it rolls out.

@@ -1,4 +1,4 @@
-//! The global flags, and the resolved form of them that every subcommand gets.
+//! The CLI's global flags, both as given on the command line and in the resolved form that every subcommand receives.
 
 use std::{path::PathBuf, pin::Pin, time::Duration};
 
@@ -145,9 +145,11 @@ fn normalize_addresses(addresses: &[String]) -> Vec<String> {
 }
 
 impl GlobalArgs {
-    /// Switches to the user's only CLI context (saved cluster addresses and credentials), if the user has chosen no
-    /// cluster and no cluster member runs on this machine. A local cluster takes precedence, so that a command meant
-    /// for `flotilla dev` does not change another cluster.
+    /// Selects the user's saved CLI context (cluster addresses and credentials) by default, if there is exactly one and
+    /// the user has not chosen a cluster.
+    ///
+    /// The context is not selected if a cluster member runs on this machine. Otherwise a command meant for a local
+    /// `flotilla dev` cluster could change another cluster.
     pub(crate) fn or_only_context(&self) -> Result<Self, Failure> {
         let contexts = if self.is_default_address { Contexts::load().all } else { Vec::new() };
         let [(_, only)] = &contexts[..] else { return Ok(self.clone()) };
@@ -180,13 +182,14 @@ impl GlobalArgs {
         self.context.as_deref()
     }
 
-    /// Returns the start of a suggested command line, with the `--context` of the current command. Without it, the
-    /// suggested command would change another cluster.
+    /// Returns the start of a command line to suggest to the user: `flotilla`, followed by the current command's
+    /// `--context` option if it has one. Without that option, the suggested command could act on a different cluster.
     pub(crate) fn invocation(&self) -> String {
         self.context().map_or_else(|| "flotilla".to_owned(), |name| format!("flotilla --context {name}"))
     }
 
-    /// Adds the `--context` of the current command to the command that a hint suggests, at its start or after a colon.
+    /// Inserts the current `--context` option into the `flotilla` command that a hint suggests. The command is
+    /// recognized only at the start of the hint or after a colon.
     pub(crate) fn hint_with_context(&self, hint: &str) -> String {
         match hint.split_once("flotilla ") {
             Some((before, command)) if before.is_empty() || before.ends_with(": ") => {

@@ -47,9 +47,9 @@ async fn query_older_node(channel: Channel) -> Result<HealthReply, Status> {
     Ok(from_older_leader(&status, &apps, &targets, &balancers))
 }
 
-/// Fills in the health of apps whose status lacks it because the leader is older than version 0.3. Returns the names of
-/// the nodes that are down, or an empty list if nothing was missing. If the health is not available, the apps are left
-/// unchanged.
+/// A leader older than version 0.3 omits the health from each app's status; this fetches it separately and fills it in.
+/// If that fails, the apps are left unchanged. Returns the names of the nodes that are down, or an empty list if no
+/// health was missing.
 pub(crate) async fn add_if_missing(client: &Client, apps: &mut [App]) -> Vec<String> {
     if apps.iter().all(|app| app.health.is_some() || app.unreported) {
         return Vec::new();
@@ -121,7 +121,8 @@ pub(crate) fn app_state(app: &App) -> String {
     }
 }
 
-/// Returns the number of nodes that are known to serve an app; `None` if no leader has reports from them.
+/// Returns the number of nodes that are known to serve an app; `None` if that is unknown because no leader has status
+/// reports from the app's nodes.
 pub(crate) fn nodes_serving(app: &App) -> Option<u32> {
     let is_unknown = app.unreported || app.health.as_ref().is_some_and(|health| health.state == "unknown");
     (!is_unknown).then(|| app.health.as_ref().map_or(app.nodes_serving, |health| health.nodes_serving))

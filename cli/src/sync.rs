@@ -160,8 +160,8 @@ impl Syncer<'_> {
         }
     }
 
-    /// Applies the app specs in the synced directories to the cluster once. `snapshot` is the state of their files at
-    /// the start; if they have changed since, apps that are missing from them are not deleted.
+    /// Applies the app specs in the synced directories to the cluster once. `snapshot` records the files as they were
+    /// before reading. If the files have changed since, this run deletes no apps whose specs are missing.
     async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
@@ -230,7 +230,8 @@ impl Syncer<'_> {
         apply::wait_and_report(self.globals, client, &changed, Wait::Committed).await
     }
 
-    /// Records a message as a cluster event. Errors are only logged, because sync failures are printed locally as well.
+    /// Adds a message from `flotilla sync` to the cluster's event log. A failure to add it is only logged, because the
+    /// command also prints sync failures locally.
     async fn record_event(&self, client: &Client, message: &str) {
         let Args { name, folders, .. } = &self.args;
         let folder = || Path::new(&folders[0]).file_name().unwrap_or_default().to_string_lossy().into_owned();

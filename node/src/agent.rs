@@ -70,12 +70,12 @@ const DRIFT_CHECK_PACE: Duration = Duration::from_millis(100);
 /// Number of apps whose configuration a node applies between two status reports to the leader, so that the leader sees
 /// progress when many apps change at once.
 const RECONCILE_BATCH_SIZE: usize = 64;
-/// How long a worker thread may stall while a new config generation is activating. After that the process aborts, and
-/// crash-loop protection (`crash_journal`) makes the next process start with the previous generation. A stall at any
-/// other time causes no abort, because a restart would not help.
+/// How long a worker thread may stall while a new config generation is being activated before the process aborts. After
+/// the restart, crash-loop protection (`crash_journal`) falls back to the previous generation. A stall at any other
+/// time causes no abort, because a restart would not help.
 const STALL_MAX: Duration = Duration::from_secs(5);
-/// Timeout for compiling one config generation of an app. Compiling normally takes milliseconds; without a timeout, one
-/// slow compilation would block all others.
+/// Timeout for compiling one version of an app's configuration, which normally takes milliseconds. Without a timeout,
+/// one slow compilation would keep all other apps from being compiled.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for compiling an app with WebAssembly filters, which takes a second per megabyte of module plus filter
 /// start-up.
@@ -83,8 +83,9 @@ const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node that has just joined a cluster keeps running the apps that it already had, although the cluster has
 /// not assigned them to it. The cluster assigns apps one at a time, and may still assign these.
 const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// Minimum interval between two scans for config generations that have served without a crash for the rollout's
-/// observation period (`rollout.min_healthy`); each scan reads the records of all generations and syncs to disk.
+/// Minimum interval between two scans for config generations that have become stable, by serving for
+/// `rollout.min_healthy` without a crash. Scans are rate-limited because each one reads the records of all generations
+/// and syncs to disk.
 const BAKE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// A worker thread that has made no progress for this long is suspected of having stalled.
 const STALL_SUSPECTED: Duration = Duration::from_secs(2);
@@ -92,10 +93,11 @@ const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 pub(crate) type GenerationKey = (AppName, GenerationId);
 
 /// The state of this node's apps as reported to the leader, with the Raft log index up to which the node has applied
-/// the desired state to its proxy.
+/// the cluster state to its proxy.
 ///
-/// The index must never be too high. The leader takes an app configuration version that is missing from the report as
-/// removed, so it would misread one that the node has not started yet.
+/// The index must never be ahead of the reported state. If a config generation was assigned before that index but is
+/// missing from the report, the leader concludes that the node has removed it, even if the node has merely not started
+/// it yet.
 #[derive(Clone, Default)]
 pub(crate) struct RunningState {
     /// Raft log index up to which this node has fully applied the cluster's desired state to its proxy; 0 until it has
@@ -139,20 +141,21 @@ pub(crate) struct Agent {
     /// Path prefixes of shared hosts, such as `shop.example/api`, that belong to one app. The proxy never routes them
     /// to the app that serves the rest of the host, even if their own app does not run on this node.
     reserved_prefixes: path_prefixes::Prefixes,
-    /// Apps that the current drift check, which compares the running state with the desired state, has not covered yet.
+    /// The apps that the current drift check has not examined yet. The check compares what the proxy is running with
+    /// what the cluster has assigned to this node.
     drift_check_queue: BTreeSet<AppName>,
     proxy: Proxy,
     node_settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
     records: GenerationRecords,
     crash_journal: CrashJournal,
-    /// When to next check for new config generations that have served for `rollout.min_healthy` without a crash; `None`
-    /// if no generation is in that period.
+    /// When this node next checks whether a newly activated app configuration has served traffic for
+    /// `rollout.min_healthy` without crashing the node; `None` if no configuration is still in that period.
     next_bake_end: Option<Instant>,
     started: Instant,
     probes: Probes,
-    /// Apps that were already running when this node joined the cluster under its current id, and that the cluster has
-    /// not assigned to it yet.
+    /// Apps that this node's proxy was already serving when the node joined or rejoined the cluster, and that the
+    /// cluster has not assigned to its new node id yet. They keep running unchanged for a grace period.
     inherited: BTreeSet<AppName>,
     inherited_at: Instant,
     /// The ACME challenge responses that this node serves, and the ports that it serves them on.
@@ -207,8 +210,8 @@ impl Agent {
         )
     }
 
-    /// Reconciles the proxy with the cluster state until the node starts closing its ports for shutdown. It must stop
-    /// then, because a port that is opened later would block the shutdown.
+    /// Reconciles the proxy with the cluster state until the node starts to close its ports for shutdown. Reconciling
+    /// must stop at that point, because it could open a new port, which would block the shutdown.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
         // Cancel-safe: the proxy completes commands that it has received, and their results are no longer needed.
         tokio::select! {
@@ -315,8 +318,8 @@ impl Agent {
         self.proxy.defer_listening(self.deferred_ports.waiting());
     }
 
-    /// Switches the node's agent, which applies the cluster state to the proxy, to a new node id. Apps that are already
-    /// running are left unchanged while they wait for the cluster to assign them to the new id.
+    /// Makes the node's agent, which applies the cluster state to the proxy, use the new node id `me`. Apps that are
+    /// already running stay unchanged until the cluster has assigned them to the new id.
     fn become_member(&mut self, me: NodeId) {
         self.me = me;
         self.inherited = self.proxy.apps().iter().filter_map(|app| AppName::parse(app).ok()).collect();
@@ -332,8 +335,9 @@ impl Agent {
         self.pending.extend(self.all_apps());
     }
 
-    /// Recomputes the spec and configuration digests of the config generations that the proxy is already running. They
-    /// were lost when the node agent, which applies configurations to the proxy, was restarted.
+    /// Recomputes, for each config generation that the proxy is already running, the digests of its app spec and of its
+    /// compiled configuration. This is needed after a restart of the node's agent, the task that applies configurations
+    /// to the proxy, which keeps the digests only in memory.
     async fn recover_digests(&mut self) {
         let fleet = self.desired_state.borrow().fleet.clone();
         for key in self.proxy.status().iter().filter_map(plan::key) {
@@ -515,8 +519,9 @@ impl Agent {
         }
     }
 
-    /// Keeps serving the apps that were already running before this node joined the cluster, if the cluster now wants
-    /// it to run them. Their running configuration is only verified against the cluster's desired one.
+    /// Adopts the apps that this node was already serving before it joined the cluster under its current node id, once
+    /// the cluster assigns them to it. Each running config generation is checked against the cluster's desired
+    /// configuration. It keeps serving if the check passes, and is recreated otherwise.
     async fn adopt_inherited(&mut self, fleet: &Fleet, desired: &Assignments, apps: &BTreeSet<AppName>) {
         if self.inherited_at.elapsed() > INHERITED_GRACE_PERIOD {
             self.inherited.clear();
@@ -637,8 +642,9 @@ impl Agent {
         }
     }
 
-    /// Rejects the config generations that have crashed this node. Such a generation is tried again only after its
-    /// rollout has completed on the other nodes and a backoff has elapsed.
+    /// Marks the config generations that have crashed this node as rejected, so that they are not loaded again. A
+    /// rejected generation is retried only after its rollout has completed on the other nodes and a backoff has
+    /// elapsed.
     fn reject_crashed_generations(&mut self, fleet: &Fleet) {
         let uptime = self.started.elapsed();
         let mut retryable = Vec::new();

@@ -1,10 +1,10 @@
-//! External load balancers. On the leader, one task per balancer syncs it to the desired state and reports its observed
-//! state.
+//! External load balancers. On the leader, one task per balancer syncs the balancer to the desired state and reports
+//! its observed state.
 //!
-//! The tasks are level-triggered: each sync compares everything, so a missed event, a balancer restart and an
-//! operator's change are all corrected in the same way. Before each sync the leader confirms its leadership with a
-//! quorum, so a partitioned leader changes nothing. One case remains: a sync that starts in time but finishes late. It
-//! writes full states rather than differences, so the next sync overwrites it.
+//! The tasks are level-triggered: each sync compares the whole state, so a missed event, a balancer restart and an
+//! operator's manual edit are all corrected in the same way. Before each sync the leader confirms its leadership with a
+//! quorum, so a partitioned leader changes nothing. A node can still lose leadership during a sync and then write
+//! outdated state. Each sync writes full states rather than differences, so the next sync corrects that.
 //!
 //! `desired` computes the desired state. `haproxy` and `nginx` push it, `envoy` serves it to xDS subscribers, and
 //! `checks` responds to balancers that poll. `sync` runs a sync, on the leader or on the node that can reach the
@@ -120,8 +120,8 @@ fn publish(state: &Balancers, fleet: &flotilla_raft_store::Fleet, is_leader: boo
 struct SyncController {
     term: u64,
     since: Instant,
-    /// The view of node liveness that was last used to compute the backends of external load balancers. It consists of
-    /// the ids of the live nodes, and a flag for whether nodes that had not yet reported to the leader counted as down.
+    /// The node liveness from which the backends of external load balancers were last computed: the ids of the live
+    /// nodes, and whether nodes that had not reported to the leader yet were treated as down.
     last_liveness: Option<(Vec<NodeId>, bool)>,
     /// The sync task of each external load balancer, with the settings that it was started with.
     syncs: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,
@@ -139,8 +139,9 @@ impl SyncController {
         }
     }
 
-    /// Records which nodes are live, and returns whether that has changed since the last call. This avoids recomputing
-    /// the desired state of the external load balancers on every tick, which matters with 10,000 apps.
+    /// Records which nodes are live, and returns whether that has changed since the last call. The caller uses the
+    /// result to avoid recomputing the desired state of the external load balancers on every tick, which is expensive
+    /// with 10,000 apps.
     fn refresh_liveness(&mut self, state: &Balancers, fleet: &flotilla_raft_store::Fleet) -> bool {
         let live =
             fleet.members.keys().copied().filter(|node| state.replica.liveness.is_live(*node)).collect();
@@ -150,8 +151,8 @@ impl SyncController {
         has_changed
     }
 
-    /// Recomputes the services that the external load balancers should have, and starts or stops sync tasks to match
-    /// the cluster's load balancer settings.
+    /// Recomputes the backends that the external load balancers should have for each app listener. Also starts or stops
+    /// the tasks that update the load balancers, to match the load balancers registered in the cluster state.
     fn update(&mut self, state: &Arc<Balancers>, fleet: &flotilla_raft_store::Fleet, is_dirty: bool) {
         let wanted = !fleet.balancers.is_empty() || state.services.receiver_count() > 0;
         if !wanted {
@@ -294,8 +295,9 @@ impl BalancerSync {
         }
     }
 
-    /// Tracks which nodes the external load balancer still routes to, when it polls them with HAProxy agent checks.
-    /// Each node reports to the leader which of its `drain` responses the load balancer has received.
+    /// Tracks which nodes still get traffic from an external load balancer that polls them with HAProxy agent checks.
+    /// The load balancer stops routing an app to a node after it receives a `drain` response from that node. Each node
+    /// reports to the leader which of these responses were delivered.
     async fn watch_agent_checks(mut self) {
         let mut reports = self.state.reports.changes();
         loop {
@@ -399,7 +401,8 @@ impl BalancerSync {
     }
 }
 
-/// Confirms with a quorum that this node is still the leader of `term`; a partitioned leader cannot detect this locally.
+/// Confirms with a quorum that this node is still the Raft leader of `term`. A local check is not enough, because a
+/// leader that is cut off by a partition may not know that it has been replaced.
 pub(crate) async fn fence(replica: &Replica, term: u64) -> Result<(), String> {
     let in_control = || {
         let controller = replica.fleet.borrow().cluster.controller;
@@ -416,8 +419,8 @@ pub(crate) async fn fence(replica: &Replica, term: u64) -> Result<(), String> {
     }
 }
 
-/// Returns the node that is configured to push updates to an external load balancer; `None` if the leader or every node
-/// handles that load balancer.
+/// Returns the node that is configured to push updates to an external load balancer. Returns `None` if no particular
+/// node is configured: either the leader pushes the updates, or every node serves the load balancer's queries.
 pub(crate) fn sync_node(kind: &BalancerKind) -> Option<NodeId> {
     match kind {
         BalancerKind::Haproxy(haproxy) => haproxy.node,

@@ -1,8 +1,8 @@
 //! Applies the cache purges in the Raft log to this node's HTTP cache.
 //!
 //! A node that is disconnected from the cluster can miss a purge. Each node therefore holds a lease, which the leader
-//! renews by confirming that the node has missed no purge. Once [`PURGE_LEASE`] has passed since the last confirmation,
-//! the node stops serving older cached responses without revalidation. A node on which no app has a cache sends no
+//! renews by confirming that the node has missed no purge. If the lease is not renewed within [`PURGE_LEASE`], the node
+//! must revalidate responses that it cached earlier before it serves them. A node on which no app has a cache sends no
 //! lease requests.
 
 use std::{sync::Arc, time::Duration};
@@ -19,9 +19,9 @@ use tracing::{debug, info, warn};
 
 use crate::raft::{peer::channel::PeerChannel, replica::Replica};
 
-/// Interval at which a node renews its HTTP cache lease with the leader, and the timeout for one attempt. The lease
-/// confirms that the node has missed no cache purge, and so allows it to serve cached responses. A lease lasts longer
-/// than a leader election takes.
+/// Interval at which a node renews its HTTP cache lease with the leader; also the timeout for one renewal. A node may
+/// serve cached responses only while it holds this lease, which confirms that it has missed no cache purge. A lease
+/// lasts longer than a leader election takes.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(750);
 /// Delay before another attempt to reach a node that has to confirm an HTTP cache purge.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -29,9 +29,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of purges that this node has applied to its HTTP cache; `None` before its Raft replica has started.
 pub(crate) type AppliedPurges = watch::Sender<Option<u64>>;
 
-/// Applies committed purges to this node's HTTP cache, and keeps renewing a lease from the leader that confirms that
-/// the node has missed no purge. Without the lease, the node serves cached responses only for a short time. Runs until
-/// the future is dropped.
+/// Applies the cache purges committed to the Raft log to this node's HTTP cache, until the future is dropped.
+///
+/// It also keeps renewing a lease, with which the leader confirms that the node has missed no purge. Without a valid
+/// lease, the node serves a cached response only for a short time.
 pub(crate) async fn run(replica: Arc<Replica>, proxy: Proxy, applied: AppliedPurges) -> anyhow::Result<()> {
     // A new replica may have another history than the last one.
     applied.send_replace(None);
@@ -122,9 +123,9 @@ pub(crate) async fn wait_until_applied(applied: &AppliedPurges, count: u64) {
     drop(applied.subscribe().wait_for(|applied| *applied >= Some(count)).await);
 }
 
-/// Waits, on the leader, until `node` has applied `count` HTTP cache purges or its cache lease expires. The lease is
-/// the time for which a node may serve cached responses without contacting the leader. Returns whether the node has
-/// applied the purges.
+/// Waits on the leader until `node` has applied `count` HTTP cache purges, and returns whether it has. The wait also
+/// ends when the node's cache lease expires, after which the node may not serve cached responses until it has contacted
+/// the leader.
 pub(crate) async fn confirm(replica: &Replica, applied: &AppliedPurges, node: NodeId, count: u64) -> bool {
     let now = Instant::now();
     if node == replica.me() {

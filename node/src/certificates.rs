@@ -34,8 +34,8 @@ use usage::Catalog;
 const HOSTS_LISTED_MAX: usize = 5;
 /// Maximum size of an imported certificate chain or private key, in bytes. A typical chain with its key is a few KiB.
 const PEM_BYTES_MAX: usize = 256 << 10;
-/// Maximum length of a certificate name, in bytes. Its file name adds one character and an extension, and file systems
-/// allow 255 bytes.
+/// Maximum length of a certificate name, in bytes. The certificate's file name consists of this name, one more
+/// character and an extension, and must fit the file system limit of 255 bytes.
 const NAME_BYTES_MAX: usize = 250;
 
 /// A callback that returns whether the named external load balancer is observed to route traffic to an app on a port.
@@ -59,9 +59,10 @@ fn timestamp(seconds: i64) -> Timestamp {
     Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
 
-/// Validates a certificate import and builds the change that stores it.
+/// Validates a request to import a TLS certificate, and builds the Raft command that stores the certificate.
 ///
-/// `authorize` is called with the certificate's name and hosts before any check whose error may reveal other apps.
+/// `authorize` is called with the certificate's name and hosts. It runs before any check whose error message could
+/// reveal other apps to an unauthorized caller.
 pub(crate) fn import<T>(
     credentials: &Credentials,
     fleet: &Fleet,
@@ -154,7 +155,7 @@ pub(crate) fn root_certificate(fleet: &Fleet) -> Result<String, Status> {
     })
 }
 
-/// Builds the change that forces the renewal of a certificate, even if it is not due.
+/// Builds the Raft command that forces the renewal of the named certificate, even if renewal is not due.
 pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
     let name = &canonical_name(name);
     let is_desired = desired::for_fleet(fleet).iter().any(|(host, _)| host == name);
@@ -196,8 +197,8 @@ pub(crate) fn set_issuer(
     Ok(Change::Certificate(CertificateChange::Order(change)))
 }
 
-/// Validates new `content` for the secret `name` if the ACME settings use it, as the CA bundle or the external account
-/// key. The error says which use failed.
+/// Checks that `content`, the new value of the secret `name`, is valid if the ACME settings use that secret as the CA
+/// bundle or as the external account key. The error says for which of these uses the value is invalid.
 pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Result<(), String> {
     let is_named = |file: &str| file.strip_prefix(security::PREFIX) == Some(name);
     if is_named(&settings.ca) {

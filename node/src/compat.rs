@@ -1,7 +1,8 @@
 //! Hidden, deprecated aliases that keep names from earlier releases of this crate available. Nothing in this workspace
 //! uses them.
 //!
-//! Each module here is re-exported by the public module of the same name, and `root` by the crate root.
+//! The crate root re-exports the contents of the module `root`. Each other module here is re-exported by the crate's
+//! public module of the same name.
 
 use flotilla_spec::Modules;
 

@@ -283,8 +283,9 @@ pub struct Config {
     /// Address at which load balancers reach the node's apps: an IP address, or the configured host name if resolving it
     /// failed at startup.
     pub traffic_advertise: String,
-    /// Whether the node's address for load balancers ([`Config::traffic_advertise`]) was derived from its address for
-    /// other nodes ([`Config::cluster_advertise`]), whose host may be a name that later resolves to another address.
+    /// Whether the address that the node advertises to load balancers ([`Config::traffic_advertise`]) was derived from
+    /// the address that it advertises to other nodes ([`Config::cluster_advertise`]). If the latter is a host name, the
+    /// derived address can change when the name is resolved again.
     pub is_traffic_advertise_derived: bool,
     pub nginx: Option<NginxConfig>,
     pub drain: Duration,
@@ -523,8 +524,8 @@ fn node_name(given: Option<String>, problems: &mut Problems) -> String {
     name
 }
 
-/// Validates a timeout in the `[limits]` section. It cannot be disabled, or waiting clients could exhaust the connection
-/// limit.
+/// Validates a timeout in the `[limits]` section of the node config. Such a timeout cannot be disabled, because stalled
+/// clients could then hold connections open until the node reaches its connection limit.
 fn short_timeout(name: &str, configured: Option<Duration>, default: Duration) -> anyhow::Result<Duration> {
     let timeout = configured.unwrap_or(default);
     ensure!(

@@ -1,5 +1,6 @@
-//! The rollout coordinator. On the leader, it derives the next commands from the desired state and the node reports.
-//! Each round takes a snapshot, plans, and proposes; all decisions are made in `plan`.
+//! The rollout coordinator, which runs on the leader. In each round it reads the desired cluster state and the nodes'
+//! status reports, computes the Raft commands that advance the rollouts, and proposes them. All decisions are made in
+//! the module `plan`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,11 +49,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of commands that the rollout coordinator proposes per planning round, because the Raft proposal queue
 /// is bounded. The rest follow in the next round.
 const COMMANDS_MAX: usize = 512;
-/// How long the rollout coordinator delays cleanup commands so that they can be batched. Otherwise their Raft log
-/// entries would hold up those that a user is waiting for.
+/// How long the rollout coordinator delays the Raft commands that clean up old config generations, so that they can be
+/// batched. Unbatched, they would delay the Raft commands that a user is waiting for.
 const CLEANUP_DELAY: Duration = Duration::from_millis(100);
-/// Number of rollout coordinator ticks over which the periodic replanning of all apps is spread: planning 10,000 apps
-/// at once would delay changed apps and traffic. This full resync is a fallback and should find nothing to do.
+/// Number of rollout coordinator ticks over which the periodic replanning of all apps is spread. Planning 10,000 apps
+/// in one tick would delay both traffic and the rollouts of apps that have changed. The periodic replanning is only a
+/// fallback for missed changes, and should find nothing to do.
 const RESYNC_TICKS: usize = 100;
 /// Interval between load samples of autoscaled apps.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -175,7 +177,8 @@ struct Coordinator {
 /// log index and node liveness.
 #[derive(PartialEq)]
 struct RebalanceInputs {
-    /// Raft log index of the cluster state on which the app rebalancing check was based.
+    /// Raft log index of the cluster state that the leader used when it checked whether to move apps between nodes to
+    /// balance the load.
     index: u64,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
@@ -260,9 +263,9 @@ impl Coordinator {
         self.propose(replica, changes).await
     }
 
-    /// Returns the Raft command that this leader must propose next, if any: either to record itself as the node that
-    /// controls rollouts, or, after the system clock was adjusted, to update the stored offset between the cluster's
-    /// monotonic clock and the wall clock.
+    /// Returns the `TakeControl` Raft command if this leader must propose it. The command records the leader as the
+    /// node that controls rollouts, and stores the offset between the cluster's monotonic clock and the wall clock. It
+    /// is needed once in each term, and again after the system clock has been adjusted.
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
         // Members older than 0.2 ignore the offset. While there are any, all nodes display the fleet's clock without an
         // offset.
@@ -301,9 +304,9 @@ impl Coordinator {
         plan
     }
 
-    /// Polls the background task that looks for apps to move between nodes to even out the load. Returns its moves if
-    /// it has finished, and starts it again when due. If the cluster state has changed in the meantime, the Raft state
-    /// machine rejects the moves.
+    /// Polls the background task that plans which apps to move between nodes to even out the load. Returns the planned
+    /// moves if the task has finished, and restarts the task when the next run is due. The Raft state machine rejects
+    /// the moves if the cluster state has changed since they were planned.
     async fn rebalance(&mut self, fleet: &Arc<Fleet>, observed: &ObservedState) -> Vec<Transition> {
         if let Some(finished) = self.rebalance_task.take_if(|task| task.is_finished()) {
             let Ok((inputs, moves)) = finished.await else { return Vec::new() };
@@ -333,9 +336,9 @@ impl Coordinator {
         Vec::new()
     }
 
-    /// Removes non-urgent cleanup commands from the Raft proposals that the rollout coordinator has planned, so that
-    /// cleanups are batched. Each planning round produces them again, and they are kept once `CLEANUP_DELAY` has
-    /// passed.
+    /// Delays the non-urgent cleanup commands among the rollout coordinator's planned Raft commands, so that cleanups
+    /// are batched. They are removed from `commands` until `CLEANUP_DELAY` has passed. None is lost, because every
+    /// planning round produces them again.
     fn defer_cleanup(&mut self, commands: &mut Vec<Transition>) {
         if commands.iter().all(is_urgent) {
             self.cleanup_deferred_since = None;

@@ -1,7 +1,7 @@
-//! Computes the health of the fleet from the replicated state and the reports of the nodes. Performs no I/O.
+//! Computes the health of the fleet from the replicated cluster state and the nodes' status reports. Performs no I/O.
 //!
-//! The CLI, the dashboard, the API and the metrics all show this one result. A report that is not current counts as
-//! unknown. Each cause is one problem, however many apps it affects.
+//! The CLI, the dashboard, the API and the metrics all show this one result. The state of a node without a recent
+//! status report counts as unknown. A fault is reported as one problem, however many apps it affects.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,6 +26,10 @@ pub(crate) use app::app_health;
 pub(crate) use certificates::{ExpiredCertificates, Expiry, certificate_problems, expiry};
 pub(crate) use instance::TargetState;
 pub(crate) use node::node_health;
+
+/// The reason why the state of nodes, apps and rollouts is unknown, both on a node without a leader and on a leader that
+/// has lost its quorum.
+pub(crate) const NO_LEADER: &str = "there is no leader with a quorum";
 
 /// The inputs from which the health of the fleet is computed.
 pub(crate) struct HealthInput<'a> {

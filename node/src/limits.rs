@@ -42,11 +42,12 @@ impl FleetLimits {
         Self { shared, current: Mutex::default() }
     }
 
-    /// Exchanges usage of cluster-wide rate and concurrency limits with the other nodes, until the future is dropped.
+    /// Exchanges this node's usage of cluster-wide rate and concurrency limits with the other nodes, until the future
+    /// is dropped.
     ///
-    /// The cluster state comes from the channel `served`, which holds the state that the node is serving, so no Raft
-    /// store is needed. If that channel closes, as it does in the old process during a binary upgrade, the last state
-    /// received stays in use.
+    /// Reads the last known good cluster state from the watch channel `served`, and therefore works without a Raft
+    /// store. If the channel closes, as it does in the old process of a binary upgrade, the last state received stays
+    /// in use.
     pub(crate) async fn run(
         self: Arc<Self>,
         connector: Connector,
@@ -79,8 +80,9 @@ impl FleetLimits {
         }
     }
 
-    /// Makes the other nodes select another aggregator of fleet-wide limits, because this process is about to stop serving
-    /// the cluster port. It still reports its own use of the limits.
+    /// Makes the other nodes select a different aggregator, the node that coordinates fleet-wide rate and concurrency
+    /// limits. Called when this process is about to stop serving the cluster port. This process continues to report its
+    /// own usage of the limits.
     pub(crate) fn resign(&self) {
         if let Some((_, participant)) = self.current() {
             participant.set_leaving(true);

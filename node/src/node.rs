@@ -326,8 +326,9 @@ impl Node {
         info!("stopped");
     }
 
-    /// While the node drains its connections before shutdown, switches each paused app (whose new requests are queued)
-    /// to its newly rolled out version, so that the queued requests are not sent to the old upstream targets.
+    /// While the node drains its connections before shutdown, keeps switching each paused app to its most recently
+    /// rolled out configuration. The requests that are queued during the pause then go to the new upstream targets when
+    /// the app resumes.
     async fn update_paused_apps(&self) -> Infallible {
         let Some(mut served) = self.serving.borrow().as_ref().map(|serving| serving.desired.subscribe())
         else {
@@ -383,8 +384,9 @@ impl Node {
         }
     }
 
-    /// Waits until the cluster has recorded this node's shutdown. Otherwise the node would be reported as down,
-    /// especially if it is the leader, because then no other node knows that the shutdown was planned.
+    /// Waits until the cluster state records that this node is shutting down on purpose. Without that record, the node
+    /// would be reported as having failed. This matters most on the leader, because no other node would know that its
+    /// shutdown was planned.
     async fn announce_shutdown(&self) {
         let Some(replica) = self.replica.borrow().clone() else { return };
         let me = replica.me();
@@ -395,8 +397,8 @@ impl Node {
         }
     }
 
-    /// Handles a request to create, join, recover or rejoin a cluster. A returned error stops the node; a rejection is
-    /// only sent to the client.
+    /// Handles a request to create, join, recover or rejoin a cluster. If the request is rejected, the rejection is
+    /// sent to the client and this function returns `Ok`. An `Err` is fatal and stops the node.
     async fn handle_request(&mut self, request: MembershipRequest) -> anyhow::Result<()> {
         // The client may have disconnected; the request takes effect anyway.
         match request {
@@ -408,8 +410,9 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the agent, which applies the cluster state to the local proxy, with the last known good state `served`,
-    /// unless it is already running. From then on the node serves traffic even if the Raft store fails.
+    /// Starts the agent, the task that applies the cluster state to the local proxy, unless it is already running. The
+    /// agent begins with `served`, the last known good cluster state. From then on the node serves traffic even if the
+    /// Raft store fails.
     fn start_agent(&mut self, served: LastKnownGood) -> ServingState {
         if let Some(serving) = self.serving.borrow().clone() {
             return serving;

@@ -30,11 +30,11 @@ use crate::{
     restrictions::{Restrictions, map::Key, millis},
 };
 
-/// Number of nodes from which a node obtains a lease before it refreshes an OpenID Connect session's tokens, so that no
-/// other node runs the same refresh. These nodes also store the outcome.
+/// Number of nodes from which a lease is requested before a node refreshes the tokens of an OpenID Connect session. The
+/// leases keep other nodes from running the same refresh. The granting nodes also store the outcome of the refresh.
 const LEASE_NODES: usize = 3;
-/// Timeout for a call to another node to acquire the lease of an OpenID Connect token refresh, or to publish its
-/// outcome. A node that does not respond in time is skipped.
+/// Timeout for a call to another node to coordinate an OpenID Connect token refresh: either to acquire the exclusive
+/// right (lease) to run the refresh, or to publish its result. A node that does not respond in time is skipped.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a node polls for the result of an OpenID Connect token refresh that another node is performing.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -45,8 +45,9 @@ const TASKS_MAX: usize = 4_096;
 /// Coordinates the OpenID Connect sessions of this node's proxy with the other nodes: replicates logouts, and uses
 /// leases to keep several nodes from refreshing a session's tokens at once.
 pub(crate) struct OidcSessions {
-    /// The leases that this node has granted for OIDC token refreshes, and the outcomes of those refreshes. It covers
-    /// the sessions that hash to this node. A lease ensures that only one node refreshes a session.
+    /// The leases that this node has granted for OIDC token refreshes, and the outcomes of those refreshes. A lease
+    /// ensures that only one node refreshes a session. Hashing assigns each session to the nodes that grant its lease,
+    /// and this table holds only the sessions assigned to this node.
     leases: Mutex<RefreshTable>,
     requests: tokio::sync::Mutex<mpsc::Receiver<ClusterRequest>>,
     restrictions: Arc<Restrictions>,
@@ -66,8 +67,9 @@ impl OidcSessions {
         Self { leases: Mutex::default(), requests: requests.into(), restrictions }
     }
 
-    /// Handles a node's request for the lease that lets it alone refresh an OpenID Connect session's tokens. The reply
-    /// grants the lease, refuses it because it is already held, or carries the outcome of the finished refresh.
+    /// Handles a node's request for an exclusive lease on refreshing the tokens of an OpenID Connect session. The reply
+    /// grants the lease, denies it because another caller holds it, or carries the outcome if the refresh has already
+    /// finished.
     pub(crate) fn handle_claim(&self, key: &[u8]) -> Result<v1::ClaimRefreshReply, Status> {
         Ok(match self.leases().claim(key_from_pb(key)?, Instant::now()) {
             Claim::Granted => v1::ClaimRefreshReply { granted: true, outcome: None },
@@ -137,8 +139,9 @@ impl OidcSessions {
 }
 
 impl LeaseNodes {
-    /// Acquires the lease for refreshing an OIDC session's tokens from each of these nodes in turn. Sends `None` on
-    /// `reply` once all have granted it, or the outcome of the refresh if another node has already performed it.
+    /// Acquires the lease that allows only one node to refresh an OIDC session's tokens, by requesting it from each
+    /// node in this list in turn. Sends `None` on `reply` once all nodes have granted the lease. If another node has
+    /// already performed the refresh, sends the outcome of that refresh instead.
     async fn claim(self, reply: oneshot::Sender<Option<RefreshOutcome>>) {
         for (index, node) in self.nodes.iter().enumerate() {
             if let Some(outcome) = self.claim_on(*node, &reply).await {
@@ -151,9 +154,9 @@ impl LeaseNodes {
         }
     }
 
-    /// Acquires from `node` the lease that lets only one process refresh an OpenID Connect session's tokens, and waits
-    /// while another process holds it. Returns `None` if the lease was granted or `node` is unreachable; otherwise
-    /// returns the outcome of the other process's refresh.
+    /// Requests from `node` the exclusive right (lease) to refresh an OpenID Connect session's tokens. If another
+    /// process holds the lease, waits for its refresh and returns the outcome. Returns `None` if the lease was granted
+    /// or `node` is unreachable.
     async fn claim_on(
         &self,
         node: NodeId,
@@ -183,8 +186,8 @@ impl LeaseNodes {
     }
 
     /// Returns a gRPC client for `node`, one of the nodes that grant the lease (lock) for refreshing an OpenID Connect
-    /// session's tokens. The call goes over the network even if `node` is this node, so that during a binary upgrade it
-    /// reaches the new process.
+    /// session's tokens. The client uses the network even if `node` is this node. During a binary upgrade, calls from
+    /// the old process thus reach the new process.
     fn client(&self, node: NodeId) -> Option<PeerOidcClient<Channel>> {
         self.peers.channel(node, PeerChannel::Forwarded).ok().map(PeerOidcClient::new)
     }
@@ -205,8 +208,8 @@ fn lease_nodes(fleet: &Fleet, key: Digest) -> Vec<NodeId> {
     nodes
 }
 
-/// Records an OpenID Connect logout and replicates it to the other nodes. The completion channel `done` is dropped
-/// without a value if this process has no connection to them.
+/// Records an OpenID Connect logout and replicates it to the other nodes. Completion is signalled on `done`. If this
+/// process has no connection to the other nodes, `done` is dropped without a value.
 async fn revoke(
     restrictions: Arc<Restrictions>,
     replica: Option<Arc<Replica>>,

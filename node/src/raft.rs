@@ -1,5 +1,5 @@
-//! The Raft member: its replica of the state, elections, membership changes, the transport to its peers, and checks of
-//! its store.
+//! This node's participation in Raft: its replica of the cluster state, elections, membership changes, the transport to
+//! its peers, and consistency checks of its Raft store.
 
 pub(crate) mod consistency;
 pub(crate) mod convert;

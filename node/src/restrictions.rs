@@ -1,8 +1,9 @@
-//! Bans, paused apps, apps in maintenance and OpenID Connect logouts: state that all nodes share, but that is not in the
-//! Raft log.
+//! Client bans, paused apps, apps in maintenance mode and OpenID Connect logouts: state that all nodes share, but that
+//! is not in the Raft log.
 //!
-//! Any node accepts a change, applies it to its proxy, saves it, and sends it to the other nodes. So changes need no
-//! leader, and no request waits for another node. [`map`] decides between conflicting changes.
+//! Any node can accept an update to this state, such as a new ban. It applies the update to its proxy, saves it to
+//! disk, and sends it to the other nodes. Updates therefore need no leader, and no proxied request waits for another
+//! node. [`map`] resolves conflicts between updates.
 
 use std::{
     collections::BTreeMap,
@@ -50,19 +51,19 @@ pub(crate) struct Restrictions {
     /// The replicated map of client bans, paused apps and apps in maintenance mode. It is locked only on tokio's
     /// blocking thread pool, because an operation on many bans takes too long for a control plane thread.
     map: Mutex<Map>,
-    /// A copy of the version vector of the replicated map of bans, pauses and maintenance, which can be read while that
-    /// map is locked.
+    /// The version vector of the replicated map of client bans, app pauses and maintenance periods. It is a copy, so
+    /// that it can be read without taking the map's lock.
     versions: watch::Sender<VersionVector>,
     /// The apps that are paused or in maintenance.
     pub(crate) suspended: watch::Sender<Arc<SuspendedApps>>,
-    /// The sequence number of this process's last write to the map, replicated across nodes, that holds client bans and
-    /// the apps that are paused or in maintenance mode.
+    /// The sequence number of this process's last update of a client ban, an app pause or an app's maintenance mode.
+    /// These updates are replicated to the other nodes.
     written: watch::Sender<u64>,
     /// The number of changes to the replicated map of client bans, app pauses and maintenance periods, including those
     /// from other nodes.
     changes: watch::Sender<u64>,
-    /// The value of the change counter (`changes`) at the last attempt to save the bans, pauses and maintenance entries
-    /// to disk.
+    /// The total number of updates to this node's client bans, app pauses and maintenance periods at the time of the
+    /// last attempt to save them to disk.
     saved: watch::Sender<u64>,
     peers: watch::Sender<BTreeMap<NodeId, replication::PeerProgress>>,
 }
@@ -178,9 +179,9 @@ impl Restrictions {
         self.suspension(app).is_some_and(|suspension| suspension.pause.is_some())
     }
 
-    /// Removes, on all nodes, the client bans, pauses and maintenance mode of deleted apps, so that new apps with the
-    /// same names do not inherit them. `created` has the name and the first config generation of each new app. Returns
-    /// whether there was anything to remove.
+    /// When apps are created, removes on all nodes the client bans, pauses and maintenance mode left over from deleted
+    /// apps of the same names, so that the new apps do not inherit them. `created` maps the name of each new app to its
+    /// first config generation. Returns whether there was anything to remove.
     pub(crate) async fn clear_predecessors(self: &Arc<Self>, created: BTreeMap<String, u64>) -> bool {
         if created.is_empty() || *self.changes.borrow() == 0 {
             return false;

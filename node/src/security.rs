@@ -1,9 +1,9 @@
 //! Cluster security: this node's identity, and the rules for authenticating and authorizing its callers.
 //!
-//! In a secured (mTLS) cluster every member has a key, which is registered in `Fleet::trust`, and a certificate for it,
-//! with which clients and joining nodes verify the member. `caller` authenticates the peer of a connection, and `roles`
-//! and `teams` define what each caller may do; `api::auth` enforces that. In an insecure cluster anyone who can reach the
-//! port has full access.
+//! In a cluster with mTLS, every member has a key pair whose public key is registered in `Fleet::trust`. It also has a
+//! certificate for that key, with which clients and joining nodes verify the member. The module `caller` authenticates
+//! the peer of a connection, `roles` and `teams` define what each caller may do, and `api::auth` enforces those
+//! permissions. In a cluster without mTLS, anyone who can reach the cluster port has full access.
 
 use std::{path::Path, time::Duration};
 

@@ -71,7 +71,7 @@ pub struct Member {
 /// Why a simulated node stops being a member of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The node moves its Raft store to a backup location and rejoins `cluster` under a new id.
+    /// The node must move its local Raft store aside as a backup, and rejoin `cluster` under a new node id.
     Rejoin {
         cluster: ClusterId,
         has_diverged: bool,
@@ -85,8 +85,8 @@ pub enum Verdict {
 #[derive(Clone)]
 pub struct Poller<R> {
     pub seeds: Vec<String>,
-    /// Sends a `Recall` request to the node at an address, to query what that peer has recorded about this simulated
-    /// member's Raft state.
+    /// Sends the `Recall` RPC to the peer at the given address. The peer responds with what it has recorded about this
+    /// simulated node's Raft state.
     pub recall: R,
 }
 
@@ -237,8 +237,8 @@ impl Member {
         });
     }
 
-    /// Why this simulated node has stopped being a cluster member, if its periodic comparison of its Raft state with
-    /// that of its peers has found a reason; otherwise `None`.
+    /// Why this simulated node must stop acting as a cluster member, according to the periodic comparison of its Raft
+    /// state with that of its peers; `None` if the comparison has found no reason.
     pub fn verdict(&self) -> Option<Verdict> {
         self.verdict.borrow().clone()
     }
@@ -251,7 +251,7 @@ impl Member {
         &self.replica.identity
     }
 
-    /// Builds the Raft change that admits a node to the cluster of this simulated member.
+    /// Builds the Raft command that adds `member` to the cluster that this simulated node belongs to.
     pub fn admit(&self, member: flotilla_raft_store::Member, rejoining: Option<Rejoining>) -> Change {
         admission::insecure_admission(&self.fleet(), member, rejoining)
     }
@@ -269,7 +269,8 @@ impl Member {
         self.replica.leader_term()
     }
 
-    /// Proposes a change to the cluster state through this simulated member. Returns `None` if the outcome is unknown.
+    /// Proposes a Raft command through this simulated cluster member. Returns `None` if it is unknown whether the
+    /// command was applied.
     pub async fn propose(&self, request: RequestId, change: Change) -> Option<ApplyResult> {
         self.replica.propose(Some(request), change).await.ok()
     }
@@ -311,9 +312,11 @@ impl Member {
         Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, NodeReport(report)))
     }
 
-    /// Handles a status report from another simulated member. Returns the highest Raft log index that each voter is
-    /// known to have stored; the sender saves these, so that a voter that later loses log entries can be detected.
-    /// Returns `None` unless this member is the leader and has a quorum.
+    /// Handles a status report from another simulated member. Returns `None` unless this member is the leader and has a
+    /// quorum.
+    ///
+    /// Otherwise returns the highest Raft log index that each voter is known to have stored. The sender of the report
+    /// saves these indexes, so that it can later detect a voter that has lost log entries.
     pub fn handle_report(&self, from: NodeId, report: NodeReport) -> Option<Vec<Reached>> {
         self.reports.insert(from, report.0, Instant::now());
         (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
@@ -364,8 +367,8 @@ impl Member {
         self.replica.raft.append_entries(request).await.ok()
     }
 
-    /// Whether this simulated leader accepts a follower's AppendEntries response and passes it to Raft. It rejects a
-    /// response that contradicts an earlier acknowledgement.
+    /// Whether this simulated leader passes a follower's AppendEntries response on to Raft. It does not if the response
+    /// contradicts what the follower has acknowledged before, which shows that the follower has lost log entries.
     pub fn accepts(
         &self,
         follower: NodeId,

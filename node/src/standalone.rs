@@ -100,12 +100,13 @@ impl Standalone {
         self.modules = modules.into_iter().map(read).collect();
     }
 
-    /// Makes the standalone proxy serve exactly `apps`. All are prepared before any traffic shifts, so nothing changes
-    /// if a port cannot be bound. Unchanged apps are left alone.
+    /// Makes the standalone proxy serve exactly `apps`. All apps are prepared before any traffic is switched, so
+    /// nothing changes if a port cannot be bound. Unchanged apps are left alone.
     ///
-    /// A host name may move from one app to another: the old owner is prepared before the new one and activated after
-    /// it, so that the host is always served. Swapping host names between two apps takes two calls. The apps on a
-    /// shared port may change that port's settings together.
+    /// A host name may move from one app to another without a gap in service. To achieve this, the app that gives up
+    /// the name is prepared first and activated last. Swapping host names between two apps takes two calls.
+    ///
+    /// The settings of a shared port may change if all apps on that port change them in the same call.
     pub async fn apply(&mut self, apps: Vec<AppSpec>) -> Result<Applied, ApplyError> {
         check_shared_ports(&apps)?;
         let changed: Vec<AppSpec> = apps

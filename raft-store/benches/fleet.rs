@@ -1,5 +1,5 @@
-//! Measures the cost of changing one app on a replica, by total number of apps. The entry is applied and published
-//! while readers still hold the previous fleet.
+//! Measures how the cost of changing one app in a node's Raft state machine grows with the total number of apps. The
+//! log entry is applied and the new cluster state is published while readers still hold the previous state.
 //!
 //! `cargo bench -p flotilla-raft-store --bench fleet`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]
@@ -51,7 +51,8 @@ impl Log {
         log
     }
 
-    /// Applies a change copy-on-write, like the state machine, so that readers keep the previous cluster state.
+    /// Applies a Raft command to the benchmark's cluster state. Like the real state machine, it uses copy-on-write, so
+    /// that existing readers keep the previous state.
     fn apply(&mut self, change: Change) {
         self.index += 1;
         let command = Command { request: None, time: Timestamp(self.index), change };

@@ -1,6 +1,7 @@
-//! Measures the cost of a durable write: the log alone, and concurrent writers through Raft with and without the proposer.
+//! Benchmarks the cost of a durable write in three setups: the Raft log alone, concurrent writers that call Raft
+//! directly, and concurrent writers whose commands are batched into shared log entries.
 //!
-//! `cargo bench -p flotilla-raft-store`. The results depend on the disk that holds the temporary directory.
+//! Run it with `cargo bench -p flotilla-raft-store`. The results depend on the disk that holds the temporary directory.
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 #![allow(clippy::disallowed_methods, reason = "it measures real time")]

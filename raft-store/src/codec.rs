@@ -1,12 +1,14 @@
 //! Encoding of the Raft log and of snapshots: a format version byte followed by protobuf.
 //!
-//! Field numbers are never reused. An app spec is encoded as its canonical JSON document instead of protobuf, so spec
-//! files, the API, the log and snapshots share one type, and a new spec field is defined once instead of four times.
-//! The cost is that a spec's defaults are part of the format, because the canonical form omits them.
+//! Field numbers are never reused. An app spec is embedded as its canonical JSON document instead of as protobuf. Spec
+//! files, the API, the log and snapshots thus share one type, and a new spec field is defined once instead of four
+//! times. The canonical JSON omits fields that have their default value, so changing a default would change the meaning
+//! of stored specs.
 //!
 //! Decoding is strict. An unknown command, enum value or spec field was written by a newer version, and skipping it
-//! would make this replica diverge from the others, so decoding fails with `DecodeError::Newer` and the node stops.
-//! protobuf itself skips unknown *fields*, so a field that changes the meaning of a message needs a new `FORMAT`.
+//! would make this replica diverge from the others. Decoding therefore fails with `DecodeError::Newer`, and the node
+//! stops. Unknown *protobuf* fields are still skipped, so adding one that changes the meaning of a message requires a
+//! new format version (`FORMAT`).
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ use crate::fleet::{
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch(pub Vec<Command>);
 
-/// One change to the replicated state, timestamped by the leader that proposed it.
+/// A Raft command: one operation on the replicated cluster state, with a timestamp from the leader that proposed it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Command {
     /// Idempotency key: a command that repeats this id changes nothing and gets the original result. With `None`, the
@@ -34,7 +34,8 @@ pub struct RequestId {
     pub sequence: u64,
 }
 
-/// The change that a Raft command makes to the replicated cluster state.
+/// The operation that a Raft command performs on the replicated cluster state, such as applying an app or adding a
+/// member.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// Bootstraps a cluster without mTLS. This is the first command in its log, and `member` gets node id 1.
@@ -71,8 +72,8 @@ pub enum Change {
     /// Changes the CAs, users, join tokens, secrets or mTLS mode of the cluster.
     Trust(TrustChange),
     Team(TeamChange),
-    /// Applies a change to apps, secrets, certificates or users on behalf of a team. The team owns whatever the change
-    /// creates.
+    /// Applies the nested Raft command, which modifies apps, secrets, certificates or users, on behalf of a team. The
+    /// team owns whatever that command creates.
     InTeam {
         team: String,
         /// Raft log index of the cluster state that was used to check the team's permission to make this change.
@@ -81,7 +82,7 @@ pub enum Change {
     },
     /// Changes the TLS certificates that all nodes serve.
     Certificate(CertificateChange),
-    /// Uploads or removes the WebAssembly module of a filter.
+    /// A Raft command that uploads or removes the module of a WebAssembly filter.
     Module {
         module: ModuleDigest,
         change: ModuleChange,
@@ -121,14 +122,14 @@ pub enum Change {
     ApplyApps {
         apps: Vec<ApplyApp>,
     },
-    /// Restores apps from a backup. Like applying their specs (`ApplyApps`), but an app that does not exist yet also
-    /// gets its version history back.
+    /// Restores apps from a backup. Applies their specs as the command `ApplyApps` does, and also restores the version
+    /// history of each app that does not exist yet.
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
-    /// Raft command that stores settings from a backup for later use while the cluster is restored: either the ports
-    /// reserved for apps, or an external load balancer. The load balancer is added once the node named in its settings
-    /// has joined.
+    /// A Raft command that stores settings from a backup which cannot take effect yet: either the ports reserved for
+    /// apps that are being restored, or an external load balancer. The load balancer is added once the node named in
+    /// its settings has joined the cluster.
     Restore(RestoreChange),
     DeleteApp {
         app: AppName,
@@ -183,7 +184,8 @@ pub enum Change {
     /// Adds a message to the cluster's event log on behalf of an external program that syncs app specs to the cluster.
     /// Changes no other state.
     Tell {
-        /// Human-readable name of the source from which an external program syncs app specs to the cluster.
+        /// Human-readable name of the place from which an external program, the sender of this message, reads the app
+        /// specs that it syncs to the cluster.
         source: String,
         message: String,
     },
@@ -213,13 +215,14 @@ impl Change {
         }
     }
 
-    /// Returns the change without its `By` and `InTeam` wrappers, which name the caller and the team.
+    /// Returns this Raft command without its `By` and `InTeam` wrappers, which record the user who issued the command
+    /// and that user's team.
     pub fn inner(&self) -> &Self {
         let (Self::By { change, .. } | Self::InTeam { change, .. }) = self else { return self };
         change.inner()
     }
 
-    /// The node that this change adds to the cluster, if it adds one.
+    /// The node that this Raft command adds to the cluster, if it adds one.
     pub fn joining_member(&self) -> Option<&Member> {
         if let Self::By { change, .. } = self {
             return change.joining_member();
@@ -256,12 +259,13 @@ pub struct RestoreApp {
 /// A decision of the coordinator, the task on the leader that drives rollouts, drains and scaling.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Transition {
-    /// Atomically moves the nodes in `steps` to their next step in the rollout of the app's configuration version
-    /// `generation`, and updates their desired state to match. `why` is the text for the event log that explains why
-    /// the rollout may continue after monitoring these nodes.
+    /// Atomically moves each node in `steps` to the given step in the rollout of the app's config generation
+    /// `generation`, and updates the nodes' desired state to match. `why` is a message for the event log: the reason
+    /// why monitoring these nodes has allowed the rollout to continue.
     Advance { app: AppName, generation: GenerationId, steps: Vec<(NodeId, Step)>, why: String },
-    /// Completes a rollout that has finished on every node, except those that are down. The new generation becomes the
-    /// serving one and all others drain; a node that was down serves it when it returns.
+    /// Completes a rollout that has finished on every node that is up. The new config generation becomes the app's
+    /// serving generation, and all its other generations drain. A node that was down switches to the new generation
+    /// when it returns.
     Complete { app: AppName, generation: GenerationId },
     /// Starts a rollback: nodes return to the config generation that served before the rollout (the rollout's `from`
     /// field). If there is none, the rollout fails.
@@ -280,8 +284,8 @@ pub enum Transition {
     /// Assigns an app's currently serving config generation to an additional node, or reassigns it to a node that is
     /// draining or removing it.
     Place { app: AppName, generation: GenerationId, node: NodeId },
-    /// Assigns an app to a node during an unfinished rollout, using the stable config generation from before the
-    /// rollout.
+    /// Assigns an app to an additional node while a rollout of that app is in progress. The node gets the stable config
+    /// generation, the one that was serving before the rollout.
     PlaceStable { app: AppName, generation: GenerationId, node: NodeId },
     /// Adds a node to the unfinished rollout of the config generation `generation`. The node prepares that generation,
     /// and shifts traffic to it when its turn in the rollout comes.
@@ -300,8 +304,8 @@ pub enum Transition {
 }
 
 impl Transition {
-    /// Returns the app that this rollout, drain or scaling decision of the leader applies to; `None` if it applies only
-    /// to a node.
+    /// Returns the app that this Raft command applies to; `None` if the command applies only to a node. The command is
+    /// one of the leader's rollout, drain or scaling decisions.
     pub fn app(&self) -> Option<&AppName> {
         match self {
             Self::Advance { app, .. }
@@ -410,10 +414,11 @@ pub enum Rejection {
     /// rollouts.
     #[error("term {proposed} has ended: the current term is {current}")]
     StaleTerm { proposed: u64, current: u64 },
-    /// The Raft command is rejected because the cluster state changed after it was planned, so its preconditions no
-    /// longer hold.
+    /// The Raft command is rejected because the cluster state changed after the command was built, so its preconditions
+    /// no longer hold.
     ///
-    /// The reason text is stored with the reply, so a replayed log must produce the same text in every version.
+    /// The reason text is stored with the reply in the replicated state. Every software version must therefore produce
+    /// the same text when it replays the log.
     #[error("stale: {why}")]
     Stale { why: String },
     /// The Raft command is rejected as stale, because its client has already sent a request with a higher sequence

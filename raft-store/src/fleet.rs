@@ -80,7 +80,8 @@ pub const HISTORY_MAX: usize = 10;
 pub const EVENTS_MAX: usize = 1_000;
 /// Maximum length of an event message, in bytes; longer messages are truncated.
 pub const EVENT_BYTES_MAX: usize = 1 << 10;
-/// Maximum number of clients whose last request is cached for deduplication; the least recent writer is evicted.
+/// Maximum number of API clients whose last request is remembered so that a retry is not applied twice. At the limit,
+/// the client whose last write is oldest is evicted.
 pub const CLIENTS_MAX: usize = 1_024;
 /// Maximum number of apps per region. This is a chosen product limit; the data structures could hold more.
 pub const APPS_MAX: usize = 10_000;
@@ -103,14 +104,15 @@ pub struct Fleet {
     /// Operators' preferences for whether particular members are Raft voters. For members without an entry, the cluster
     /// decides automatically.
     pub ballots: BTreeMap<NodeId, VoterPreference>,
-    /// The records of disaster recoveries, of members that rejoined under a new id, and of alarms about their old Raft
-    /// stores.
+    /// The cluster's records of its disaster recoveries, of members that rejoined under a new node id, and of alarms
+    /// about changes that exist only in those members' old Raft stores.
     pub recovery: Arc<Recovery>,
     pub apps: OrdMap<AppName, Arc<App>>,
     pub generations: OrdMap<(AppName, GenerationId), Arc<Generation>>,
-    /// The apps that own each port of a node. An app owns a port, and its host names on it, from the moment one of its
-    /// config generations is assigned to the node until the last generation that uses the port has left the node. A
-    /// port or host name that the app's latest generation no longer uses may meanwhile belong to another app as well.
+    /// The apps that own each port of each node. An app owns a port, and the host names that it serves there, for as
+    /// long as any of its config generations that use the port is assigned to the node.
+    ///
+    /// If only older generations of the app still use a port or host name, another app may own it at the same time.
     pub ports: OrdMap<(NodeId, PortId), Arc<PortOwners>>,
     pub assignments: OrdMap<NodeId, OrdMap<(AppName, GenerationId), Arc<Assignment>>>,
     /// Rollouts, keyed by the generation being rolled out. Each generation has one, and only the rollout of an app's
@@ -181,7 +183,8 @@ pub struct Event {
     pub message: String,
 }
 
-/// A client's last request and its result, which is returned again if the request is retried.
+/// The sequence number and result of an API client's last write request. If the client retries the request, this result
+/// is returned instead of applying the write twice.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CompletedRequest {
     pub sequence: u64,

@@ -72,8 +72,9 @@ impl LogStore {
         }
     }
 
-    /// Waits until a Raft log entry may be appended at index `first`. If the entries directly before it have been
-    /// purged, this waits until a snapshot on disk covers them. Fails if the entry would leave a gap in the log.
+    /// Waits until a Raft log entry may be appended at index `first`. If the entries directly before that index have
+    /// been purged, waits until a snapshot on disk covers the purged entries. Fails if appending would leave a gap in
+    /// the log.
     async fn wait_until_appendable(&self, first: u64) -> Result<(), StorageError> {
         let LogView { purged, last, .. } = self.view();
         if last.is_some_and(|last| last.index + 1 == first) || (last, purged) == (None, None) {

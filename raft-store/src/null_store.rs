@@ -1,8 +1,8 @@
-//! Raft storage that stores nothing, for a member whose store cannot be opened.
+//! Raft storage that stores nothing, for a cluster member whose real store cannot be opened.
 //!
-//! It keeps a node in contact with its cluster while its disk is unavailable: the node learns who the leader is, but
-//! does not take part in consensus. The caller must not let it vote or receive entries, because it would acknowledge
-//! state that it does not persist.
+//! It keeps the node in contact with its cluster while the disk is unavailable: the node learns who the leader is, but
+//! does not take part in consensus. The caller must not let the node vote or receive log entries, because the node
+//! would acknowledge state that is never persisted.
 
 use std::{fmt, io, ops::RangeBounds, sync::Arc};
 

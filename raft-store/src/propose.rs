@@ -29,8 +29,8 @@ const WAITING_MAX: usize = 1_024;
 /// Timeouts for proposing commands to the Raft log.
 #[derive(Clone, Copy, Debug)]
 pub struct ProposeOptions {
-    /// Maximum time from proposing an entry to receiving its results. openraft 0.9 may never complete the write of a
-    /// deposed leader.
+    /// Maximum time from proposing a Raft log entry to receiving its results. The timeout is needed because openraft
+    /// 0.9 may never complete a write that was proposed by a leader that has since lost leadership.
     pub write_timeout: Duration,
     /// How long a leader may go without an acknowledgement from a quorum before it stops proposing.
     pub quorum_timeout: Duration,
@@ -187,12 +187,12 @@ impl ProposerTask {
     }
 }
 
-/// Takes the commands for the next Raft log entry from the queue `waiting`, in order, as many as fit.
+/// Takes as many commands as fit into the next Raft log entry from the queue `waiting`, in order.
 ///
-/// The ids of new config generations and members are derived from the log index, so two changes that could create the
-/// same kind of id (for the same app, or for members) never share an entry. The later change is deferred, along with
-/// all changes to that app that are queued behind it. Decisions of the rollout coordinator create no ids, so all
-/// decisions of one planning round may share an entry.
+/// A new config generation of an app and a new cluster member get their ids from the entry's log index. To keep the ids
+/// unique, an entry holds at most one command that could create a generation of a given app, and at most one that could
+/// create a member. A conflicting command is deferred, along with all later commands for the same app. The rollout
+/// coordinator's commands create no ids, so all those of one planning round may share an entry.
 fn take_batch(waiting: &mut VecDeque<PendingCommand>) -> Vec<PendingCommand> {
     let mut batch: Vec<PendingCommand> = Vec::new();
     let mut bytes = 0;

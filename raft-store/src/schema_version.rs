@@ -48,9 +48,9 @@ impl SchemaVersion {
     }
 }
 
-/// App spec fields that were added after Flotilla 0.1, by their dotted path in the spec's canonical form, such as
-/// `route.rewrite.regex`. A path through a list matches any of its elements. An entry with a value means that only this
-/// value of the field is new.
+/// The app spec fields that were added after Flotilla 0.1, as (path, value, schema version that added it). The path is
+/// dotted, such as `route.rewrite.regex`, and a list in the path stands for any of its elements. If a value is given,
+/// only that value is new, and the field itself is older.
 pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
     ("timeouts.stream_idle", None, SchemaVersion::V0_2),
     ("log", None, SchemaVersion::V0_2),
@@ -125,15 +125,15 @@ pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
 /// spec's canonical form.
 const OLD_PANIC_THRESHOLD: u32 = 30;
 
-/// The newest feature that a change to the cluster state uses, and the version of the Raft log schema that introduced
-/// it.
+/// The minimum Raft log schema version that a command needs, and the name of the feature that requires this version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RequiredVersion {
     since: SchemaVersion,
     feature: String,
 }
 
-/// Why a change cannot be written to the Raft log until a node is upgraded to a newer software version.
+/// The reason why a command cannot be written to the Raft log yet: a node must first be upgraded to a software version
+/// that supports the command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooNew {
     /// Some cluster members run a version that is too old for the requested feature. `members` holds their names and
@@ -189,11 +189,13 @@ impl Fleet {
         if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: feature }) }
     }
 
-    /// Rewrites an app spec into an equivalent form that cluster members of all versions store identically.
+    /// While the cluster has members older than version 0.3, rewrites an app spec so that members of all versions store
+    /// it identically.
     ///
-    /// Before version 0.3, `max_parallel = 1` was the default and was omitted from the stored spec. Rollouts still
-    /// default to one node at a time while such members remain. `panic_threshold = 30` was omitted in the same way:
-    /// older members keep using 30, and newer ones use 0 until the spec is applied again after the upgrade.
+    /// Those members omit `max_parallel = 1` and `panic_threshold = 30` from a stored spec, because these are their
+    /// defaults. Both values are therefore replaced with "not set". For `max_parallel` this has no effect, because
+    /// rollouts default to one node at a time while older members remain. For `panic_threshold`, older members keep
+    /// using 30, and newer ones use 0 until the spec is applied again after the upgrade.
     pub fn normalize_for_members(&self, spec: &mut AppSpec) {
         if spec.rollout.parallelism() == MaxParallel::Nodes(1)
             && self.supported_schema_version() < SchemaVersion::V0_3
@@ -207,8 +209,8 @@ impl Fleet {
         }
     }
 
-    /// Raises the cluster state's schema version to the one that a change requires. From then on, only nodes whose
-    /// binary supports that version can load the state.
+    /// Raises the cluster state's schema version to the minimum that the Raft command `change` requires. From then on,
+    /// only nodes whose binary supports that version can load the state.
     pub(crate) fn raise_schema_version(&mut self, change: &Change) {
         if let Some(required) = required_by_change(change) {
             self.cluster.schema_version = self.cluster.schema_version.max(required.since.into());
@@ -346,9 +348,9 @@ fn required_by_spec(spec: &AppSpec) -> Option<RequiredVersion> {
     required_by_fields(spec).into_iter().chain(required_by_values(spec)).max_by_key(|required| required.since)
 }
 
-/// Returns the oldest version of the replicated state's format that can hold an app spec, judging only by field values
-/// that older releases do not support, such as a percentage in `rollout.max_parallel`. Newer versions are checked
-/// first.
+/// Returns the oldest schema version of the replicated state that supports all field values in an app spec. For
+/// example, older versions do not support a percentage in `rollout.max_parallel`. Only values are considered, not which
+/// fields are present. The values that need the newest version are checked first.
 fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     match spec.rollout.parallelism() {
         MaxParallel::Percent(_) => {
@@ -430,8 +432,8 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("`{source}:` targets") })
 }
 
-/// Returns a description of a value in the app spec that Flotilla versions before 0.3 do not support, if a route, pool,
-/// listener or the health check has one.
+/// Searches an app spec's routes, pools, listeners and health check for a value that needs Flotilla 0.3 or later.
+/// Returns a description of that value, if there is one.
 fn new_route_or_pool_value(spec: &AppSpec) -> Option<&'static str> {
     let any_route = |has: fn(&Route) -> bool| spec.route.iter().any(has);
     let uses_claim = |route: &Route| {

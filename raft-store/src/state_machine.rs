@@ -186,7 +186,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    /// Waits until the disk has space for the snapshot. openraft shuts down if a snapshot fails, but tolerates any delay.
+    /// Waits until the disk has space for a Raft snapshot. Waiting is better than trying anyway, because openraft shuts
+    /// down if building a snapshot fails, but tolerates any delay.
     async fn wait_for_free_space(&self) -> Result<(), StorageError> {
         let store = self.disk.writer.state();
         if store.status.has_space_for(AMPLE_FREE_SPACE_BYTES) {

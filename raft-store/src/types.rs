@@ -50,8 +50,9 @@ pub struct Timings {
 impl Timings {
     /// Raft timings for production disks and networks.
     ///
-    /// openraft 0.9 writes the log on the task that sends heartbeats, and a single fsync was measured at 250 ms on an
-    /// ordinary disk. Three heartbeats must fit into an election timeout even with such a delay.
+    /// openraft 0.9 writes the log on the task that sends heartbeats, so a slow write delays them. A single fsync was
+    /// measured at 250 ms on an ordinary disk. Three heartbeats must fit into an election timeout even with such a
+    /// delay.
     pub const PRODUCTION: Self = Self {
         heartbeat: Duration::from_millis(500),
         election_min: Duration::from_millis(1_500),
@@ -72,8 +73,8 @@ impl Timings {
     }
 }
 
-/// Number of entries between openraft's automatic snapshots. Large entries are handled by
-/// `StoreStatus::wants_snapshot`, which counts bytes.
+/// Number of Raft log entries between openraft's automatic snapshots. If the entries are large,
+/// `StoreStatus::wants_snapshot` triggers a snapshot earlier, based on their size in bytes.
 const SNAPSHOT_EVERY_ENTRIES: u64 = 4_096;
 /// Number of Raft log entries that a leader retains although its snapshot already covers them, so that followers that
 /// lag slightly need no snapshot.

@@ -162,8 +162,9 @@ fn fill(path: &Path, leave: u64) {
     file.set_len(len.saturating_sub(leave)).unwrap();
 }
 
-/// Checks that the only survivor of three voters recovers the cluster with its entire log. Its last entry is not known
-/// to be committed, but may have been acknowledged.
+/// Checks that when only one of three Raft voters survives, disaster recovery keeps that voter's entire log. This
+/// includes a last entry that the survivor does not know to be committed, because the old leader may already have
+/// reported it as successful.
 #[tokio::test]
 async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     let dir = tempfile::tempdir().unwrap();

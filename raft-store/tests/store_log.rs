@@ -330,8 +330,8 @@ enum Damage {
     WrongMeta,
 }
 
-/// Adds members to a test store starting at log entry 2, where a real cluster begins. Node IDs come from the log index,
-/// except that the first node has ID 1.
+/// Creates a cluster with the named members in a test Raft store. The commands start at log index 2, as in a real
+/// cluster. The first member gets node id 1, and each other member gets the index of the log entry that adds it.
 async fn apply_members(opened: &mut OpenedStore, names: &[&str]) {
     write(opened, 0..2).await;
     let init = Change::InitCluster {

@@ -32,9 +32,11 @@ use crate::{
 /// the apps.
 const PER_SECOND: f64 = 4_000.0;
 const CLIENTS: usize = 64;
-/// Number of background apps in the benchmark. Together with the app under load, they reach a region's maximum number
-/// of apps. Each app has one replica, so that a node opens only a third of the ports; every port costs two file
-/// descriptors per worker.
+/// Number of background apps in the benchmark. With the app under load, the total is the maximum number of apps in a
+/// cluster.
+///
+/// Each app runs on a single node, so that a node opens only a third of the ports. This limits file descriptor use,
+/// which is two per port and worker.
 const APPS: usize = 9_999;
 /// The benchmark fails unless all apps are serving within this time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(240);

@@ -1,8 +1,8 @@
-//! The benchmark harness: a single thread that runs both the clients and the targets of a proxy.
+//! The benchmark harness: a single thread that runs both the clients and the upstream servers of the proxy under test.
 //!
-//! With one thread on a dedicated core, a client that spins until its next request takes no time from a target. A
-//! request also costs the harness fewer wake-ups than it costs the proxy, so the proxy is the bottleneck. Failed
-//! operations are counted and never retried.
+//! The thread has a dedicated core. Because it runs both sides, a client that busy-waits for its next request takes no
+//! CPU time from a server. Each request also causes fewer thread wake-ups in the harness than in the proxy, so the
+//! proxy is the bottleneck. Failed operations are counted and never retried.
 
 use std::{
     collections::BTreeMap,
@@ -24,8 +24,8 @@ const FIRST_CLIENT_TOKEN: usize = 1 << 30;
 /// Number of bytes that a connection of the benchmark's backend server writes before it yields to the other
 /// connections.
 const WRITE_BUDGET_BYTES: usize = 1 << 20;
-/// How long the load generator sleeps between polls when it does not busy-poll. The interval is a hundredth of the
-/// latencies that it measures.
+/// How long the load generator sleeps between polls when it does not busy-poll. This is about 1 % of the latencies
+/// being measured, so it barely affects the results.
 const YIELD_INTERVAL: Duration = Duration::from_micros(30);
 pub(crate) const LARGE: usize = 64 * 1024;
 pub(crate) const HUGE: usize = 1024 * 1024;

@@ -5,12 +5,13 @@ use std::{fs, sync::Mutex, time::Instant};
 /// `USER_HZ`, the unit of CPU times in `/proc`. User space sees the same value on every Linux system (proc(5)).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// CPU seconds used by the worker processes of the benchmarked proxies. They are summed here because a proxy is killed
-/// before it reaps its workers, so the kernel does not add their time to any parent process.
+/// Total CPU seconds used by the worker processes of the benchmarked proxies. The benchmark must sum them itself: the
+/// kernel adds a child's CPU time to its parent only when the child is reaped, and each proxy is killed before it reaps
+/// its workers.
 static WORKER_SECONDS: Mutex<f64> = Mutex::new(0.0);
 
-/// Adds the CPU time of a proxy's worker processes to the benchmark's own total, so that it is not counted as noise
-/// from other processes.
+/// Records CPU time that the benchmarked proxy's worker processes have used. The benchmark measures the CPU use of
+/// unrelated processes as background noise, and must not count this time as such.
 pub(crate) fn record_workers(seconds: f64) {
     *WORKER_SECONDS.lock().unwrap() += seconds;
 }

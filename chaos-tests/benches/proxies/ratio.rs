@@ -7,8 +7,9 @@ use flotilla_chaos_tests::estimate::Estimate;
 
 use crate::row::{Measurement, Row};
 
-/// The tolerance of the benchmark regression check: the factor by which the ratio of Flotilla's result to another
-/// proxy's may exceed the saved baseline ratio, in addition to the confidence intervals.
+/// The tolerance of the benchmark regression check. The check divides Flotilla's result by another proxy's, and
+/// compares this ratio with a saved baseline. The ratio may exceed the baseline by this factor, in addition to the
+/// confidence intervals.
 const TOLERANCE: f64 = 1.05;
 
 /// The benchmark results: one sample per round for each benchmark case and proxy. The first proxy is Flotilla.

@@ -16,8 +16,7 @@ use crate::{
 const WARM_UP: Duration = Duration::from_millis(300);
 /// The load at which tail latencies are compared, as a fraction of the slowest proxy's capacity.
 const TAIL_LOAD: f64 = 0.6;
-/// Number of clients in the slow-client benchmark, each sending one request per second. One second is longer than
-/// Flotilla keeps an async task for an idle connection.
+/// Number of clients in the slow-client benchmark, each of which sends one request per second.
 const SLOW_CLIENTS: usize = 2_000;
 /// Number of idle client connections in the benchmark. At L4, each costs two file descriptors in the proxy and two in
 /// the benchmark process.
@@ -142,8 +141,9 @@ impl Row {
         matches!(self.workload, Workload::IdleMemory(_))
     }
 
-    /// Number of bursts into which a benchmark round is split. The speed of a virtual machine changes within seconds,
-    /// so the proxies alternate as often as the workload allows.
+    /// Number of short runs (bursts) into which a benchmark round is split. The compared proxies take turns, one burst
+    /// each. They alternate as often as the workload allows, because the speed of a virtual machine changes within
+    /// seconds and should affect them equally.
     pub(crate) fn bursts(&self) -> u8 {
         match self.workload {
             Workload::Operations(..) | Workload::Bytes(..) | Workload::H2c(_) => 4,

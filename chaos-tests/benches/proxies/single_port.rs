@@ -58,7 +58,8 @@ impl SinglePortSetup<'_> {
         self.nginx_with("", listen, location)
     }
 
-    /// Like [`SinglePortSetup::nginx`], with further `directives` in the `http` block.
+    /// Returns the command that runs nginx with one worker on the benchmark port, as [`SinglePortSetup::nginx`] does,
+    /// and adds `directives` to the `http` block of its configuration.
     pub(crate) fn nginx_with(&self, directives: &str, listen: &str, location: &str) -> Command {
         let server = format!("listen 127.0.0.1:{} {listen}; location / {{ {location} }}", self.port);
         nginx_with(self.directory, 1, self.targets, [directives, &server], "")

@@ -1,6 +1,7 @@
-//! The `thesis` experiment: throughput with three targets and 250 connections, Flotilla with p2c against nginx with
-//! `random two`. Prints the mean and standard deviation of the rate, p99 and CPU cost over repeated runs. The load
-//! comes from `hey` (100,000 requests; on two cores `hey` itself is the bottleneck) and from `wrk`.
+//! The benchmark experiment named `thesis`. It measures throughput with three targets and 250 connections, and compares
+//! Flotilla's power-of-two-choices balancing (p2c) with nginx's `random two`. Prints the mean and standard deviation of
+//! the request rate, p99 latency and CPU cost over repeated runs. The load comes from `wrk`, and from `hey` with
+//! 100,000 requests. On two cores, `hey` itself is the bottleneck.
 
 use std::{process::ExitCode, time::Duration};
 

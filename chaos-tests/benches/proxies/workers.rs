@@ -2,10 +2,12 @@
 //! workers.
 //!
 //! Nothing is pinned to a CPU: two workers and the load generator share two cores, so request rates reflect the machine
-//! and not the proxy. Contention between workers shows instead in the CPU cost per operation. Twice the ratio of the
-//! cost with one worker to the cost with two is the speed-up, provided that the load generator is not the bottleneck.
-//! In this setup it is the bottleneck, and two underloaded workers wake up more often. nginx, whose workers are
-//! shared-nothing processes, and HAProxy show how much of the difference is due to the machine.
+//! and not the proxy. The benchmark therefore compares the CPU cost per operation, which rises if the workers contend.
+//! The speed-up is `2 * cost with one worker / cost with two workers`.
+//!
+//! This holds only if the load generator is not the bottleneck. Here it is, so two workers are underloaded and wake up
+//! more often, which raises their cost. nginx, whose workers are shared-nothing processes, and HAProxy are measured
+//! too, to show how much of the difference is due to the machine.
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 

@@ -51,7 +51,8 @@ const TEST_VARIABLE: &str = "FLOTILLA_PANIC_TEST";
 
 static RUNNING: Mutex<RunningTests> = Mutex::new(RunningTests(Vec::new()));
 
-/// The file to which child processes append a line for each panic. The first use also installs the panic hook.
+/// The path of the file to which a test's child processes append a line for each panic. The first access to this static
+/// also installs the panic hook.
 static CHILD_PANICS: LazyLock<PathBuf> = LazyLock::new(|| {
     // Tests that run in PID namespaces all have the same process id.
     let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();

@@ -57,8 +57,8 @@ mod samples {
         assert!(command("child").output().unwrap().status.success());
     }
 
-    /// Serves as the `main` function of a child process that a test starts, so it runs without the guard that fails a
-    /// test when a background thread panics.
+    /// The entry point of a child process that another test starts. It is declared with the standard test attribute,
+    /// which omits this crate's guard that fails a test when a background thread panics.
     #[core::prelude::v1::test]
     #[ignore = "run by the test above"]
     fn child() {

@@ -1,6 +1,6 @@
-//! Scenarios that violate Raft's assumptions: several disks are rolled back at once, a node is force-recovered while it
-//! is only partitioned, or a replica is corrupt. Writes may then be lost, but never silently, and replicas must not
-//! diverge without an alarm.
+//! Simulation scenarios that violate Raft's assumptions: several disks revert to an earlier state at once, disaster
+//! recovery is forced on a node that is only partitioned from the cluster, or a replica is corrupt. In these scenarios
+//! writes may be lost, but never silently, and replicas must raise an alarm if their states diverge.
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
@@ -19,8 +19,8 @@ use super::{
 };
 
 const STEP: Duration = Duration::from_millis(100);
-/// How long running, connected Raft replicas in the simulation may have diverged state before one of them must raise an
-/// alarm.
+/// In the simulation, how long the states of two running, connected Raft replicas may differ before one of the replicas
+/// must raise a divergence alarm.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the cluster may take to converge once all machines are running and connected.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,8 +49,8 @@ struct Disaster {
     /// cluster state afterwards, the test fails, even if the cluster has raised an alarm about the lost data.
     protected: BTreeSet<AppName>,
     is_partitioned: bool,
-    /// When the current undetected divergence between two Raft replicas began. It is undetected until a consistency
-    /// alarm is raised.
+    /// When the histories of two simulated Raft replicas diverged, if they have and no node has raised an alarm about
+    /// it yet.
     undetected_since: Option<Instant>,
     sequence: u64,
 }
@@ -198,8 +198,9 @@ impl Disaster {
         assert_eq!((alarmed_nodes, &*fleet.cluster.name), (vec![&self.machines[corrupt].name], "sim"));
     }
 
-    /// Restores the simulated cluster to health: starts and reconnects all machines. If the cluster does not converge,
-    /// runs the recovery procedure that the nodes' Raft consistency alarm recommends.
+    /// Ends all faults in the simulated cluster: starts all machines and removes network partitions. If the nodes then
+    /// fail to converge because their Raft stores are inconsistent, runs the recovery procedure that their alarm
+    /// message recommends to operators.
     async fn heal(&mut self) {
         self.partition(BTreeSet::new());
         for index in 0..self.machines.len() {
@@ -235,9 +236,9 @@ impl Disaster {
         false
     }
 
-    /// Checks that no acknowledged write is silently lost. Each must be in the cluster state, or else in a Raft store
-    /// that a node archived because its log had diverged from the cluster's. That store must have been reported in an
-    /// alarm, so that `node diff` can show the write.
+    /// Checks that no acknowledged write is silently lost. Each write must be in the cluster state, or else in a Raft
+    /// store that a node archived because its log had diverged from the cluster's. In the second case an alarm must
+    /// name that store, so that an operator can see the write with `node diff`.
     fn check_writes(&self) {
         let fleet = self.members()[0].fleet();
         let lost_in = |node: &str, store: &str| {
@@ -360,8 +361,8 @@ impl Disaster {
         true
     }
 
-    /// Advances simulated time. Meanwhile, any node that finds its Raft store inconsistent with its peers' archives the
-    /// store and rejoins the cluster.
+    /// Advances simulated time by `duration`. During that time, a node that detects that its Raft store is inconsistent
+    /// with those of its peers archives its store and rejoins the cluster.
     async fn run_for(&mut self, duration: Duration) {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {

@@ -28,11 +28,12 @@ pub struct History(Arc<Mutex<HistoryState>>);
 struct HistoryState {
     started_at: Instant,
     verbose: bool,
-    /// Whether the simulation may restore nodes' disks to an earlier state and restart the nodes without comparing
-    /// their Raft stores with their peers'. The Raft logs can then diverge, and Raft's guarantees do not hold.
+    /// Whether the simulation may make Raft logs diverge, in which case Raft's guarantees do not hold. It does so by
+    /// restoring nodes' disks to an earlier state, and skipping the startup check that compares a node's Raft store
+    /// with those of its peers.
     may_fork: bool,
-    /// For each Raft log index, the log id and checksum of the entry that the first simulated node to reach that index
-    /// applied.
+    /// For each Raft log index, the log id and checksum of the entry at that index, as recorded by the first simulated
+    /// node that applied it.
     entries: BTreeMap<u64, (LogId, u32)>,
     /// The simulated node that acted as the Raft leader in each term.
     leaders: BTreeMap<u64, NodeId>,
@@ -67,8 +68,8 @@ impl History {
         })))
     }
 
-    /// Creates the event recorder and invariant checker for a simulation run in which the nodes' Raft logs may diverge.
-    /// It checks only the invariants that concern a single cluster state.
+    /// Creates the event recorder and invariant checker for a simulation run in which the nodes' Raft logs are allowed
+    /// to diverge. It checks each node's cluster state on its own, and skips the invariants that compare nodes.
     pub fn forking(verbose: bool) -> Self {
         let history = Self::new(verbose);
         history.lock().may_fork = true;

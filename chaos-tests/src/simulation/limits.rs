@@ -106,8 +106,8 @@ impl LimitFleet {
         self.network.state().listening.remove(&NodeId(id));
     }
 
-    /// Upgrades a simulated node in place. Returns the old process, which keeps reporting its use of cluster-wide
-    /// limits but accepts no incoming requests.
+    /// Simulates a binary upgrade of a node by starting a new process for it. Returns the old process, which keeps
+    /// reporting its usage of cluster-wide limits but receives no more requests from other nodes.
     pub fn upgrade(&mut self, id: u64) -> (Arc<LimitNode>, JoinSet<()>) {
         let old = self.nodes.remove(&id).unwrap();
         old.0.participant.set_leaving(true);

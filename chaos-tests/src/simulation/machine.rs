@@ -71,8 +71,8 @@ impl Environment {
         Timestamp(EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap())
     }
 
-    /// Runs one step of every simulated cluster member: it sends its status report to the leader it knows, and persists
-    /// the highest Raft log index that each peer is known to have stored.
+    /// Runs one step of every simulated cluster member. Each member sends its status report to the node that it
+    /// considers the leader, and persists the highest Raft log index that each peer is known to have stored.
     pub(super) fn exchange_reports(&self, machines: &[Machine]) {
         let Self { random, network, .. } = self;
         for machine in machines {

@@ -25,8 +25,8 @@ use super::{
     random::Random,
 };
 
-/// Timeout for a simulated RPC; longer than any cluster member's own timeout for a pre-vote or for a query about Raft
-/// log progress.
+/// Timeout for an RPC on the simulated network. It is longer than the timeouts that nodes themselves apply to pre-vote
+/// requests and to queries about Raft log progress, so those expire first.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a machine on the simulated network. The identifier stays the same when the machine's node rejoins under a
@@ -127,9 +127,8 @@ impl Transport {
         self.call(host, CALL_TIMEOUT, async |member| member.handle_pre_vote(me, last)).await.ok()
     }
 
-    /// Sends a simulated query, used to detect lost Raft log entries, to whichever node is at `address`, regardless of
-    /// its node id and cluster. The reply includes the highest log index that the receiver knows the sender to have
-    /// stored.
+    /// Queries the simulated node at `address`, regardless of its node id and cluster, for the highest Raft log index
+    /// that the sender is known to have stored. The sender uses the reply to detect that it has lost log entries.
     pub async fn query_high_water_mark(self, address: String, request: RecallRequest) -> Option<RecallReply> {
         let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
         self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?
@@ -228,9 +227,9 @@ impl PeerClient {
 
 type RpcError<E> = RPCError<NodeId, BasicNode, E>;
 
-/// Reports a lost simulated message to openraft as a network error rather than as `Unreachable`. After `Unreachable`,
-/// openraft waits for the first of two events and picks one independently of the seed if both are ready, which would
-/// make the simulation nondeterministic.
+/// Reports a lost simulated message to openraft as a network error. `Unreachable` would make the simulation
+/// nondeterministic: openraft then waits for the first of two events, and if both are ready, its choice does not depend
+/// on the simulation's seed.
 async fn network_error<E: std::error::Error>(lost: MessageLost) -> RpcError<E> {
     tokio::time::sleep(Duration::from_millis(20)).await;
     RPCError::Network(NetworkError::new(&lost))

@@ -24,8 +24,8 @@ const MACHINES: u64 = 5;
 const FAULT_STEPS: u32 = 60;
 /// How long the simulated users keep changing apps after all injected faults have been cleared.
 const FAULT_FREE_DURATION: Duration = Duration::from_secs(40);
-/// How long the simulation waits for a node to leave the cluster. Leaving can take longer if the cluster still needs
-/// that node while other nodes are down.
+/// How long the simulation waits for a node to leave the cluster. The wait can time out if other nodes are down and the
+/// cluster therefore still needs the leaving node.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the simulated fleet may take to converge: several times the sum of all of an app's deadlines.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -182,9 +182,9 @@ impl Simulation {
         }
     }
 
-    /// Restores a simulated node's disk from a backup while the node is down. As at every start, its Raft log is
-    /// compared with the highest position that its peers have recorded for it. If the log is stale, the node is removed
-    /// and rejoins as a new node.
+    /// Restores a simulated node's disk from a backup while the node is down. Then runs the check that a real node runs
+    /// at every start: its Raft log must reach the highest index that its peers have recorded for it. If the log is
+    /// shorter, the node is removed and rejoins as a new node.
     async fn restore(&mut self, index: usize) {
         let Some(backup) = self.machines[index].backup.take().filter(|backup| !backup.is_empty()) else {
             return;

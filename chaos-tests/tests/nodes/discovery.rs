@@ -1,4 +1,5 @@
-//! Service discovery against a real Kubernetes API server and a real Consul agent. `sources` covers containers.
+//! Tests service discovery against a real Kubernetes API server and a real Consul agent. Discovery of containers is
+//! tested in the `sources` module.
 
 pub(crate) mod api_server;
 mod consul;

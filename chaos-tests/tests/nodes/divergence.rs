@@ -1,5 +1,6 @@
-//! Data directories restored from old copies, and disaster recovery while a quorum is still alive. The simulation
-//! covers many more orderings of the same events.
+//! Tests two ways in which the Raft logs of nodes can diverge: data directories that are restored from old copies, and
+//! disaster recovery that is run while the cluster still has a quorum. The simulation tests cover many more orderings
+//! of the same events.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -59,8 +60,8 @@ async fn wait_for_status(
     .await
 }
 
-/// Waits until the test node `node` has saved to `progress.json`, its record of each member's Raft log position, that
-/// the member called `name` has reached the current commit index.
+/// Waits until the test node `node` has recorded on disk that the member called `name` has replicated the Raft log up
+/// to the current commit index. Nodes keep this record in `progress.json`.
 async fn wait_for_persisted_progress(fleet: &TestFleet, node: usize, name: &str) {
     let status = wait_for_status(fleet, 0, "three voters", |status| status["voters"] == 3).await;
     let (id, file) =

@@ -22,9 +22,11 @@ use flotilla_chaos_tests::{
 use crate::PROGRAM;
 
 const NODES: usize = 3;
-/// The number of ECMP hash buckets. It is large enough that under the test's load each bucket is sometimes idle for a
-/// second (a busy bucket is not moved), and small enough that a next hop with `MIN_WEIGHT` next to one with
-/// `FULL_WEIGHT` gets no bucket.
+/// The number of ECMP hash buckets in the test router.
+///
+/// The router reassigns a bucket only when it is idle, so there must be enough buckets for each to be idle for a second
+/// now and then under load. There must also be few enough that a next hop with `MIN_WEIGHT` gets no bucket while
+/// another has `FULL_WEIGHT`.
 const BUCKETS: u32 = 256;
 const FULL_WEIGHT: u32 = 250;
 const MIN_WEIGHT: u32 = 1;

@@ -147,7 +147,8 @@ async fn a_stopped_leader_transfers_leadership_and_a_killed_one_is_replaced() {
     }
 }
 
-/// A node that is low on disk space still replicates the log, but rejects new writes as a leader.
+/// Tests that a leader that is low on disk space transfers leadership to a healthy node. Such a node still replicates
+/// the log, but would reject new writes as the leader.
 #[tokio::test]
 async fn a_leader_low_on_disk_space_transfers_leadership_to_a_healthy_node() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;

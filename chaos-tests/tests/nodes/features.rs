@@ -1,5 +1,6 @@
 //! Tests the proxy's features together, configured through the cluster: TLS, HTTP/2 and gRPC on a port that two apps
-//! share, with a Unix socket target. Changes of each class must take effect without closing open connections.
+//! share, with a Unix socket target. Every kind of change to an app's spec must take effect without closing open
+//! connections.
 
 use std::{
     convert::Infallible,

@@ -109,8 +109,9 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
     fleet.wait_until_settled().await;
 }
 
-/// Tests that a Raft store is reopened after its disk fills up, and that no acknowledged write is lost. The free space
-/// limit is disabled, so the log grows until a write fails in the middle of an append.
+/// Tests that a Raft store is reopened after its disk fills up, and that no acknowledged write is lost. The test
+/// disables the node's check for minimum free disk space, so the log grows until a write fails in the middle of an
+/// append.
 #[tokio::test]
 async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
     if !network::enter_namespace(MOUNT) {

@@ -39,7 +39,7 @@ async fn http_get(fleet: &TestFleet, node: usize, path: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Returns the words of the table row that starts with `name`.
+/// Finds the table row that starts with `name` in a CLI command's output, and splits it at whitespace.
 fn row(output: &Output, name: &str) -> Vec<String> {
     let line = output.stdout.lines().find(|line| line.starts_with(&format!("{name} ")));
     line.unwrap_or_else(|| panic!("no row {name}: {output}")).split_whitespace().map(str::to_owned).collect()

@@ -1,6 +1,6 @@
 //! Tests that kill the leader in each phase of a rollout. Every rollout must finish, one batch of nodes at a time,
-//! without client errors on the other nodes. A leader that dies while activating the new generation and stays down
-//! counts as failed, so that rollout is rolled back.
+//! without client errors on the other nodes. If the leader's node dies while it activates the new config generation and
+//! stays down, the update of that node counts as failed, and the rollout must be rolled back.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -265,8 +265,8 @@ async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps(
     }
 }
 
-/// Triggers another round of rollout planning by applying an unrelated app, and checks that both the rollout's
-/// observation period (bake time) and the node drain under test are still in progress.
+/// Checks that the rollout under test is still in its observation period, and that the node `drained` is still
+/// draining. First applies an unrelated app, so that the leader runs another round of rollout planning.
 async fn assert_still_in_progress(fleet: &TestFleet, drained: &str) {
     let origin = Echo::start("other");
     let other = spec::app("other", "9001", &[origin.address()], "");

@@ -24,7 +24,7 @@ mod sessions;
 pub(crate) mod user_agent;
 
 const HOST: &str = "wiki.example";
-/// The origin of the test app `wiki`.
+/// The web origin (scheme, host and port) of the test app `wiki`.
 const WIKI: &str = "http://wiki.example:8080";
 /// The URL at which the target of the test app `wiki` responds with the headers of the request.
 const FIELDS: &str = "http://wiki.example:8080/fields";
@@ -33,7 +33,8 @@ const SHORT_LIFETIME: u32 = 2;
 /// The access token lifetime of test sessions that must not be refreshed, in seconds.
 const LONG_LIFETIME: u32 = 3_600;
 
-/// Three nodes, an OpenID provider with the client `wiki`, and a target for the apps.
+/// The fixture of the OpenID Connect tests: a three-node cluster, an OpenID provider with the registered client `wiki`,
+/// and an upstream server for the test apps.
 struct Site {
     fleet: TestFleet,
     provider: Provider,
@@ -110,7 +111,8 @@ impl Site {
         UserAgent { hosts, ..agent.clone() }
     }
 
-    /// Signs an account in to the app `wiki` on one node, and sends no request with the new session.
+    /// Completes an OpenID Connect login as `account` to the test app `wiki` on one node. Returns the simulated
+    /// browser, which has the session cookie but has not used it yet.
     async fn log_in(&self, node: usize, account: &str) -> UserAgent {
         let mut agent = self.visitor(node);
         let callback = agent.authorize(FIELDS, account).await;

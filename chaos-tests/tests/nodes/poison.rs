@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::PROGRAM;
 
-/// When the simulated supervisor restarts the crashed node.
+/// How soon the test's simulated process supervisor restarts a node that has crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Supervisor {
     Prompt,

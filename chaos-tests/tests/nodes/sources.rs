@@ -1,4 +1,5 @@
-//! Tests of external sources: app specs from a synced directory, and upstream targets from containers.
+//! Tests of configuration from outside the cluster: app specs that `flotilla sync` reads from a directory, and upstream
+//! targets that are discovered from containers.
 
 use std::{
     fs,

@@ -446,8 +446,9 @@ async fn a_shared_port_accepts_only_when_all_of_its_apps_serve() {
     assert_eq!(first, Ok(200), "after a restart");
 }
 
-/// Tests that an in-place upgrade starts the binary that the symlink currently points to. The node's log goes to a full
-/// disk, and the node is stopped while its previous process is still exiting.
+/// Tests that an in-place binary upgrade starts the binary that a symlink currently points to, whether the node was
+/// started through that symlink by an absolute path, a relative path or `PATH`. The node logs to a full disk, and is
+/// finally stopped while the process that the upgrade replaced is still exiting.
 #[tokio::test]
 async fn an_upgrade_starts_the_current_target_of_the_link_however_the_node_was_started() {
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -1,4 +1,5 @@
-//! Tests client traffic on an idle fleet and during continuous changes. No client operation may fail.
+//! Tests client traffic on an idle fleet, and while app specs are continuously being changed. No client operation may
+//! fail.
 
 use std::time::Duration;
 
@@ -176,9 +177,9 @@ async fn two_hundred_applies_lose_no_connection() {
     applies_under_load(200, 2_000).await;
 }
 
-/// Repeatedly changes two apps under load. Each change moves both apps to their other set of targets, and removes or
-/// re-adds a port, while clients open 2,200 connections per second and others use keep-alive. `per_second_min` is the
-/// connection rate that must actually be reached.
+/// Updates two apps `applies` times under load. Each update switches both apps between two sets of targets, and removes
+/// or re-adds a port. Meanwhile, some clients try to open 2,200 connections per second, and others use keep-alive
+/// connections. `per_second_min` is the connection rate that must actually be reached.
 async fn applies_under_load(applies: u32, per_second_min: u32) {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echoes = ["blue", "green"].map(origin::Echo::start);

@@ -79,8 +79,8 @@ async fn wait_for_dns_response(address: SocketAddr) {
     .await;
 }
 
-/// Starts sending queries until `stop_dnsperf` is called. The rate is low enough for every socket buffer to hold one
-/// second of queries, so that a busy machine loses none.
+/// Starts `dnsperf`, which sends DNS queries until `stop_dnsperf` is called. The rate is low enough for every socket
+/// buffer to hold one second of queries, so that none is lost on a busy machine.
 fn start_dnsperf(dnsperf: &Path, names: &str, address: SocketAddr) -> Child {
     Command::new(dnsperf)
         .args(["-s", &address.ip().to_string(), "-p", &address.port().to_string(), "-d", names])

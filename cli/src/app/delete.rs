@@ -147,8 +147,8 @@ async fn wait_for(
     }
 }
 
-/// Fetches the nodes that still hold sessions or ports of the app. Returns `None` if no node responds, or if the
-/// responding node has not applied the deletion yet.
+/// Fetches the nodes on which a deleted app still has open sessions or ports. Returns `None` if no node responds, or if
+/// the responding node has not applied the deletion yet.
 async fn poll_remaining_nodes(client: &Client, deleted: &AppChanged) -> Option<RemainingNodes> {
     let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await.ok()?;
     let listed = apps.apps.iter().find(|listed| listed.name == deleted.app);

@@ -85,8 +85,8 @@ fn run_editor(file: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Applies an app spec file that the user has edited. Fails unless it contains only the app of the unedited spec
-/// `original`, and that app is still at `version` in the cluster.
+/// Applies an app spec file that the user has edited. `original` is the spec before the edit. Fails unless the file
+/// contains only that same app, and the app is still at `version` in the cluster.
 async fn submit(
     client: &Client,
     globals: &GlobalArgs,

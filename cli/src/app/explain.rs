@@ -94,8 +94,8 @@ async fn load(args: &Args, globals: &GlobalArgs) -> Result<AppSpec, Failure> {
     Err(Failure::new(Exit::Usage, message).help(format!("name one of these before the request: {names}")))
 }
 
-/// Returns the spec of the version that last completed a rollout, or the latest spec if none has. Prints a note if there
-/// is a newer version.
+/// Returns the spec of the app version that last completed a rollout, or the app's latest spec if no rollout has
+/// completed. Prints a note if the app has a newer version than the one returned.
 fn serving_spec<'a>(globals: &GlobalArgs, description: &'a AppDescription) -> &'a [u8] {
     let outdated = description.app.as_ref().filter(|app| app.serving != 0 && app.serving != app.wanted);
     let Some(app) = outdated else { return super::get::current_spec(globals, description) };

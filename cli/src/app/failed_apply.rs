@@ -32,8 +32,8 @@ pub(super) fn failure_message(app: &App) -> Option<String> {
     Some(printable(&with_versions(&app.failed_apply.as_ref()?.message, version)))
 }
 
-/// Returns an app's serving version and an explanatory note if its newest version failed or was rolled back. Returns
-/// `None` if the newest version is serving or still rolling out.
+/// If the rollout of an app's newest version failed or was rolled back, returns the older version that is serving, with
+/// an explanatory note for the user. Returns `None` if the newest version is serving or still rolling out.
 ///
 /// The CLI needs this for nodes older than 0.3, which report an app's newest spec even if its rollout failed.
 pub(super) fn serving_fallback(description: &AppDescription) -> Option<(&HistoryEntry, String)> {

@@ -1,4 +1,4 @@
-//! `flotilla app history`
+//! `flotilla app history`: lists the versions of an app.
 
 use flotilla_api::v1::HistoryEntry;
 use jiff::tz::TimeZone;

@@ -11,9 +11,9 @@ use crate::{
     globals::GlobalArgs,
 };
 
-/// Maximum number of server responses that may report no progress during the upload of a WebAssembly filter module. A
-/// lack of progress can be harmless: another client may be uploading the same module, or a new leader may have received
-/// fewer bytes than the previous one.
+/// Maximum number of responses without progress that the CLI tolerates while it uploads a WebAssembly filter module. A
+/// few are normal: another client may be uploading the same module, or a new leader may have received fewer bytes than
+/// the previous one.
 const STALLS_MAX: usize = 16;
 
 /// Uploads the WebAssembly filter modules that the cluster lacks, and returns once it has all of them.

@@ -184,8 +184,8 @@ enum Targets {
     Recheck,
 }
 
-/// Polls the nodes for an app's in-flight requests and sessions until `is_done` returns true or `timeout` has passed,
-/// and returns their last response.
+/// Polls the nodes for an app's in-flight requests and sessions until `is_done` returns true or `timeout` has passed.
+/// Returns the result of the last poll.
 async fn poll(
     client: &Client,
     app: &str,
@@ -216,8 +216,8 @@ fn has_resumed(activity: &Activity) -> bool {
     responded.peek().is_some() && responded.all(|node| !node.paused)
 }
 
-/// Describes each node that keeps an app's pause from completing, because the app may still send traffic to its targets
-/// there. Nodes that are down are ignored.
+/// Returns a message for each node on which an app is not fully paused yet, so that the node may still send traffic to
+/// the app's upstream targets. Nodes that are down are ignored.
 fn blockers(activity: &Activity, sessions: Sessions) -> Vec<String> {
     let describe = |node: &NodeActivity| {
         let open = if sessions == Sessions::Keep { 0 } else { node.sessions };

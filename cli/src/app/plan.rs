@@ -169,8 +169,8 @@ fn render_nodes(plan: &AppPlan) -> Vec<String> {
     groups.into_iter().map(line).collect()
 }
 
-/// Translates the change codes that `flotilla app plan` gets for a node into words. For example, `C3+C4` means that
-/// applying the app spec binds one port, and drains and closes another.
+/// Describes in words how applying an app spec affects a node, given the codes that the API returns to `flotilla app
+/// plan`. For example, `C3+C4` means that one port is bound, and another is drained and closed.
 fn describe_class(class: &str) -> String {
     let describe_one = |class: &str| match class {
         "C0" => "update in place, no connections close",

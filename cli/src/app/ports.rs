@@ -1,4 +1,4 @@
-//! `flotilla app ports`
+//! `flotilla app ports`: lists the ports that apps use on each node.
 
 use flotilla_api::v1::{ListPortsRequest, PortAssignment};
 use serde_json::json;

@@ -93,7 +93,8 @@ pub(super) async fn plan(
     Ok(PrunePlan { to_delete, plan })
 }
 
-/// Prints the changes and the deletions that a dry run with `--prune` has found.
+/// Prints the result of a dry run of applying app specs with `--prune`: the changes to apps, and the apps that would be
+/// deleted.
 pub(crate) fn print_plan(
     globals: &GlobalArgs,
     reply: &PlanAppsReply,

@@ -65,7 +65,8 @@ async fn check_regions(args: &Args, globals: &GlobalArgs) -> Result<(), Failure>
     Ok(())
 }
 
-/// Checks that an app has the expected version, and a version to roll back to. The leader checks this again.
+/// Checks the preconditions of a rollback: the app is at the version given with `--if-version`, if any, and has an
+/// earlier version to roll back to. The leader repeats these checks.
 fn check(args: &Args, description: &AppDescription) -> Result<(), Failure> {
     let (app, history) = (&args.app, &description.history);
     let current = description.app.as_ref().map_or(0, |app| app.version);

@@ -1,4 +1,4 @@
-//! `flotilla balancer describe`
+//! `flotilla balancer describe`: shows the details of one external load balancer.
 
 use std::fmt::Write as _;
 

@@ -105,9 +105,9 @@ impl Connection {
         }
     }
 
-    /// Requests the name of the benchmark's echo server (with a `whoami` line) before the first payload, so that this
-    /// round trip does not count towards the measured latency. Does nothing if the benchmark has no payload, because
-    /// the `whoami` exchange is then what it measures.
+    /// Sends a `whoami` line to get the name of the benchmark's echo server. This is done before the first payload, so
+    /// that the round trip is not part of the measured latency. Does nothing in a benchmark without a payload, where
+    /// `whoami` itself is the measured exchange.
     pub(super) async fn identify_target(&mut self) -> Result<(), ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 1.., is_identifying: true, target } => {

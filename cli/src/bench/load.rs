@@ -44,9 +44,9 @@ pub enum Mode {
     /// Load test mode for measuring performance: all destination addresses belong to one server, and the first that
     /// accepts the connection is used. Requests that are in flight when the test ends are dropped.
     Measure,
-    /// Load test mode for verification. It uses the destination addresses in turn, and several source addresses if the
-    /// destinations are on loopback. Requests that are in flight when the test ends are completed, so that every
-    /// request that a server received has a result.
+    /// Runs the load test so that its results can be verified. Requests in flight at the end are completed, so every
+    /// request that a server received has a result. The destination addresses are used in turn, and loopback
+    /// destinations are contacted from several source addresses.
     Verify,
 }
 

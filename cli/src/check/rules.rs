@@ -10,7 +10,8 @@ use flotilla_api::{
 use super::{Check, FleetSnapshot, MACHINE_SECTION, Section};
 use crate::humanize::{age, plural, printable};
 
-/// Maximum clock skew between two nodes, in milliseconds. Beyond it, their logs and events appear out of order.
+/// Maximum clock skew between two nodes that `flotilla check` tolerates, in milliseconds. With more skew, the nodes'
+/// logs and events appear out of order.
 const CLOCK_SKEW_MAX_MS: u64 = 1_000;
 /// Number of days that a target may stay drained before `flotilla check` warns about it.
 const DRAINED_WARNING_DAYS: u64 = 1;

@@ -32,7 +32,8 @@ use tracing::debug;
 
 use crate::context::store::{Context, Contexts};
 
-/// Timeout for DNS resolution and the TCP handshake. The node's kernel completes the handshake even if the node is busy.
+/// Timeout for DNS resolution and the TCP handshake when connecting to a node. It can be short, because the node's
+/// kernel completes the handshake even if the node is busy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Error message for a node that accepts the TCP connection but does not complete the TLS handshake in time.
 pub(super) const SLOW_HANDSHAKE: &str = "the TLS handshake timed out";
@@ -47,8 +48,8 @@ pub(super) struct Dialer {
     tls: Option<TlsConnector>,
     /// Whether the CLI's connections to nodes must use TLS and never fall back to plaintext.
     require_tls: bool,
-    /// Whether the CLI may connect in plaintext even to an address that it has saved for an mTLS cluster, because the
-    /// node there may not have joined yet.
+    /// Whether the CLI may connect in plaintext to an address that is saved as part of an mTLS cluster. This is needed
+    /// when the node at that address may not have joined the cluster yet, and so has no certificate.
     allow_plaintext: bool,
 }
 
@@ -70,8 +71,8 @@ impl Dialer {
         Ok(Self { contexts: Arc::default(), tls, require_tls: true, allow_plaintext: false })
     }
 
-    /// Creates a connector to cluster nodes that requires TLS and uses only the credentials in `context`, which were
-    /// obtained with a token.
+    /// Creates a connector to cluster nodes for a CLI that authenticates with an access token. It requires TLS, and
+    /// uses only the credentials in `context`, which were issued in exchange for the token.
     pub(super) fn with_only(context: Context) -> Self {
         Self { require_tls: true, ..Self::new(Contexts { all: vec![("token".to_owned(), context)] }) }
     }

@@ -46,7 +46,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 }
 
 /// Uses the CLI user's credentials to authorize a node to join, because a cluster with mTLS admits only invited nodes.
-/// A failure is only logged: the subsequent join request then fails with the reason.
+/// A failure here is only logged, because the join request that follows then fails and reports the reason.
 async fn invite(globals: &GlobalArgs, members: &[String]) {
     let client = Client::with_context(members, globals.context());
     let host = |address: &String| {

@@ -1,4 +1,5 @@
-//! `flotilla cluster recovery-key …`, and the key files that `restore` and `verify` read.
+//! The `flotilla cluster recovery-key …` commands, which manage the key that lets a backup restore encrypted data. Also
+//! reads the recovery key files for the `restore` and `verify` commands.
 
 use std::{
     fs::{self, File},
@@ -86,7 +87,8 @@ pub(crate) async fn run(command: RecoveryKeyCommand, globals: &GlobalArgs) -> Re
     Ok(Exit::Done)
 }
 
-/// Fetches the cluster's current recovery recipient (age public key), if any. Fails if the cluster is insecure.
+/// Fetches the public half of the cluster's recovery key for backups, as an age recipient; `None` if there is no such
+/// key. Fails if the cluster does not use mTLS.
 pub(super) async fn current(client: &Client) -> Result<Option<String>, Failure> {
     let call = async |channel| cluster(channel).show_recovery_key(ShowRecoveryKeyRequest {}).await;
     Ok(Some(client.read(call).await?.recipient).filter(|recipient| !recipient.is_empty()))

@@ -73,8 +73,8 @@ async fn create(args: &CreateArgs, globals: &GlobalArgs) -> Result<Exit, Failure
     )
 }
 
-/// Formats how long a token is valid. `reported_ms` is the TTL that the leader granted; it is 0 from a version 0.2
-/// leader, which silently caps the TTL at 30 days.
+/// Formats how long a token that the cluster has just issued is valid. `reported_ms` is the TTL that the leader
+/// granted. A version 0.2 leader reports 0, and grants the `requested` TTL up to a maximum of 30 days.
 pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> String {
     const DAY: u64 = 24 * 3600;
     let ttl = match reported_ms {
@@ -84,7 +84,8 @@ pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> Strin
     humanize::duration(ttl)
 }
 
-/// Prints the usage hint to stderr and only the token to stdout, so that the token can be redirected to a file.
+/// Prints a newly created cluster token to stdout, and a hint on how to use it to stderr, so that the token alone can
+/// be redirected to a file.
 pub(super) fn print(globals: &GlobalArgs, token: &str, usage_hint: &str) -> Result<Exit, Failure> {
     globals.output.note(usage_hint);
     if !token.is_empty() {

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Failure};
 
-/// The credentials and addresses needed to connect to a secured (mTLS) cluster. Copying its file to another machine is
-/// enough to connect from there.
+/// A CLI context: the credentials and addresses needed to connect to a secured (mTLS) cluster. Each context is saved in
+/// one file, and copying that file to another machine is enough to connect from there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Context {
@@ -112,8 +112,9 @@ impl Contexts {
         Self { all }
     }
 
-    /// Loads all context files, with the context `name` first, or else the default context. If several contexts are for
-    /// one cluster, the first one supplies the client certificate.
+    /// Loads all CLI contexts (saved cluster connections). The context `name` is put first, or the default context if
+    /// `name` is `None`. If several contexts are for the same cluster, the first of them supplies the client
+    /// certificate.
     pub(crate) fn load_preferring(name: Option<&str>) -> Self {
         let (mut contexts, name) = (Self::load(), name.map(str::to_owned).or_else(current));
         contexts.all.sort_by_key(|(other, _)| Some(other) != name.as_ref());
@@ -155,8 +156,9 @@ impl Contexts {
     /// Saves a CLI context (the addresses and credentials of a cluster) under `preferred_name`, with a numeric suffix
     /// if another cluster uses that name. Returns the name.
     ///
-    /// An address belongs to one cluster, so the context's addresses are removed from other contexts. A context that
-    /// has no address left is deleted, because its cluster has been recreated.
+    /// An address belongs to only one cluster, so the new context's addresses are removed from all other contexts. A
+    /// context that is left without addresses is deleted, on the assumption that the new cluster has replaced its
+    /// cluster.
     pub(crate) fn save(mut self, preferred_name: &str, context: &Context) -> Result<String, Failure> {
         let directory = directory().ok_or_else(no_home_error)?;
         for (name, existing) in &mut self.all {

@@ -39,9 +39,9 @@ pub(crate) fn from_environment() -> Result<Option<Token>, Failure> {
     TOKEN.get_or_init(load).clone()
 }
 
-/// Records the fingerprint of the access token that was exchanged for the client certificate of a CLI context (a saved
-/// connection profile), so that later commands can reuse the certificate. If the record cannot be written, a later
-/// command repeats the exchange.
+/// Records that the client certificate of a CLI context (a saved connection profile) was obtained with this access
+/// token, by saving the token's fingerprint. Later commands with the same token then reuse the certificate. If the
+/// record cannot be written, they request a new certificate.
 pub(super) fn record_use(token: &Token, context: &str, user: &str) {
     if let Some(path) = record_path(context) {
         let _ignored = fs::write(path, format!("{} {user}", token.fingerprint()));
@@ -115,8 +115,8 @@ async fn authenticate(token: &Token, globals: GlobalArgs) -> Result<GlobalArgs, 
 }
 
 /// Returns the client credentials that an earlier CLI command obtained in exchange for the access token `token`,
-/// together with the cluster's name; `None` if none are saved or no node accepts them. They are reused because a
-/// single-use token cannot be exchanged again.
+/// together with the cluster's name. Returns `None` if no credentials are saved, or if no node accepts them. Saved
+/// credentials must be reused, because a single-use token cannot be exchanged twice.
 pub(super) async fn saved_credentials(token: &Token, globals: &GlobalArgs) -> Option<(Context, String)> {
     let context =
         store::load_for_token(token).or_else(|| recorded_context(token).map(|(_, context)| context))?;

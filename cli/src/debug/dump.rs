@@ -24,8 +24,8 @@ use crate::{
 
 /// Maximum number of apps that a debug dump describes in detail. The dump's app list always includes all apps.
 const DESCRIBED_APPS_MAX: usize = 200;
-/// Minimum length, in bytes, that a value redacted from an app spec must have to be removed from the rest of a debug
-/// dump too. Shorter values are often common words.
+/// Minimum length of a value that was redacted from an app spec, in bytes, for its other occurrences in a debug dump to
+/// be redacted too. Shorter values are often common words.
 const REDACTED_BYTES_MIN: usize = 6;
 /// Maximum age of the access log records included in a debug dump, in milliseconds.
 const LOGS_SINCE_MS: u64 = 15 * 60 * 1000;
@@ -111,8 +111,8 @@ impl DumpArchive {
         }
     }
 
-    /// Returns the text of a debug dump file, without the values redacted from app specs and without anything that
-    /// looks like a credential.
+    /// Renders a file of the debug dump as text, with secrets removed: every occurrence of a value that was redacted
+    /// from the app specs, and anything that looks like a credential.
     fn render(&self, content: &FileContent) -> String {
         match content {
             FileContent::Text(text) => scrub(&self.redact_text(text)).into_owned(),

@@ -136,8 +136,8 @@ fn handle_request(request: &Request<Incoming>, name: &str) -> Response<Full<Byte
     response.body(Full::from(body)).expect("target names are valid header values")
 }
 
-/// Returns the first version of the demo app's spec. There is no previous version to compare it with, so its rollout
-/// completes without waiting.
+/// Returns the first version of the demo app's spec. Its rollout needs no observation period, because there is no
+/// previous version to compare it with.
 fn spec(port: u16, targets: &[SocketAddr]) -> String {
     spec_toml("Three targets that respond with their names.", port, targets)
 }

@@ -149,7 +149,8 @@ async fn set(globals: &GlobalArgs, request: SetTargetRequest, message: &str) -> 
     Ok(Exit::Done)
 }
 
-/// Prompts the user to confirm a change that will cause errors for clients. Returns `failure` if stdin is not a terminal.
+/// Prompts the user to confirm draining or reweighting an upstream target when that will cause errors for clients.
+/// Returns `failure` as the error if stdin is not a terminal.
 fn confirm(globals: &GlobalArgs, failure: Failure) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(failure);

@@ -17,7 +17,8 @@ pub enum Severity {
     Critical,
     /// Severity of a health problem that reduces redundancy, or of a change that did not take effect.
     Warning,
-    /// Severity of a planned condition, which is listed but does not affect the fleet's overall health.
+    /// Severity of an intentional condition, which the health report lists but which does not affect the fleet's
+    /// overall health.
     Info,
 }
 

@@ -21,8 +21,8 @@ impl Method {
     }
 }
 
-/// Whether a gRPC error means that the node does not implement the called method. Version 0.2 reports this to users as
-/// a permission error saying that only nodes may call the method.
+/// Whether a gRPC error means that the node does not implement the called method. A node of version 0.2 signals this
+/// with a permission error, which says that only nodes may call the method.
 pub fn is_unknown_method(status: &tonic::Status) -> bool {
     match status.code() {
         tonic::Code::Unimplemented => status.message().is_empty(),
@@ -44,7 +44,10 @@ pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> Str
     for part in parts {
         let rest = part.trim_start_matches(|character: char| character.is_ascii_digit());
         let generation = part[..part.len() - rest.len()].parse().ok();
+        // A stored event compares error rates as `; with generation 5 0.9 % of 1000`, where two numbers would touch.
+        let is_comparison = text.ends_with("; with ") && rest.contains(" % of ");
         text += &match generation.and_then(&version).filter(|version| *version > 0) {
+            Some(version) if is_comparison => format!("version {version}:{rest}"),
             Some(version) => format!("version {version}{rest}"),
             None => format!("generation {part}"),
         };

@@ -1,6 +1,8 @@
-//! Names that released versions exported, kept as hidden, deprecated aliases. Nothing in this workspace uses them.
+//! Hidden, deprecated aliases for public names that have been renamed since a release. Nothing in this workspace uses
+//! them.
 //!
-//! Each module here is re-exported by the public module of the same name, and `root` by the crate root.
+//! The crate root re-exports the contents of the module `root`. Each other module here is re-exported by the crate's
+//! public module of the same name.
 
 use crate::{CallResponse, Crash, Direction, HttpContext, Instance};
 

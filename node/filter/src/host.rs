@@ -25,8 +25,8 @@ mod call;
 /// Maximum size to which a WebAssembly filter may grow an HTTP body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// The Proxy-Wasm log level for warnings. A filter's log message of this level or higher is kept, to be reported as the
-/// reason if the filter fails to start.
+/// The Proxy-Wasm log level for warnings. If a filter fails to start, a message that it logged at this level or higher
+/// is reported as the reason.
 const WARN: i32 = 3;
 
 type Host<'a, S> = Caller<'a, HostState<S>>;

@@ -18,8 +18,9 @@ use crate::{
     },
 };
 
-/// Maximum number of Proxy-Wasm contexts of finished requests that may wait for the filter to call `proxy_done`. Beyond
-/// that, the oldest is deleted: Envoy never waits, so some filters never make the call.
+/// Maximum number of Proxy-Wasm contexts of finished requests that are kept until the filter calls `proxy_done`. Beyond
+/// this limit, the oldest context is deleted. The limit is needed because Envoy does not wait for that call, so some
+/// filters never make it.
 const AWAITING_DONE_MAX: usize = 1024;
 
 /// The callback return value with which a filter built on the Proxy-Wasm C++ SDK discards a body chunk
@@ -304,8 +305,8 @@ impl<S: HttpContext> Instance<S> {
         }
     }
 
-    /// Polls for an action that a WebAssembly filter takes on a request from outside that request's callbacks, such as
-    /// from a timer: sending a local response, or aborting the request. `id` is the request's Proxy-Wasm context id.
+    /// Polls for a local response or an abort that a WebAssembly filter has requested for a request from another
+    /// context, such as a timer callback. `id` is the request's Proxy-Wasm context id.
     pub fn poll_interrupt(&mut self, id: i32, cx: &Context<'_>) -> Poll<Verdict> {
         let Some(context) = self.store.data_mut().contexts.get_mut(&id) else { return Poll::Pending };
         if let Some(reply) = context.reply.take() {

@@ -30,8 +30,9 @@ pub trait HttpContext: Send + Sync + 'static {
     fn fields(&self, map: Map) -> Option<Pairs>;
     /// Returns the first value of a header.
     fn field(&self, map: Map, name: &[u8]) -> Option<Vec<u8>>;
-    /// Applies a filter's change to a header map. Returns false only if the map does not exist or can no longer be
-    /// changed: Proxy-Wasm SDKs treat that as fatal.
+    /// Applies a WebAssembly filter's edit to a header map. Returns false only if the map does not exist or is no
+    /// longer writable. Other failures do not return false, because Proxy-Wasm SDKs treat an error from this call as
+    /// fatal.
     fn change(&self, map: Map, change: Change<'_>) -> bool;
     /// Returns the value of a Proxy-Wasm property, given the segments of its path, such as `source`, `address`.
     fn property(&self, path: &[&[u8]]) -> Option<Vec<u8>>;

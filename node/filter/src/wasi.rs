@@ -66,8 +66,8 @@ pub(crate) fn link<S: HttpContext>(
     Ok(())
 }
 
-/// Defines every WASI function that a WebAssembly module imports as a stub that returns an error. Standard libraries
-/// probe for files, such as time zones, and continue without them.
+/// Defines every WASI function that a WebAssembly module imports as a stub that returns an error code. A trap would be
+/// too strict: standard libraries try to open optional files, such as time zone data, and continue if that fails.
 fn link_failing<S: HttpContext>(linker: &mut Linker<HostState<S>>, module: &Module) -> wasmtime::Result<()> {
     for import in module.imports().filter(|import| MODULES.contains(&import.module())) {
         let ExternType::Func(signature) = import.ty() else { continue };

@@ -111,9 +111,9 @@ impl KnownHeader {
         }
     }
 
-    /// Whether routes, middleware layers and WebAssembly filters may add and remove the header `name`, given that
-    /// `self` is its classification. Hop-by-hop headers and those that determine framing or the host are not editable
-    /// (RFC 9110 §7.6.1, RFC 9112 §6).
+    /// Whether routes, middleware layers and WebAssembly filters may add and remove the header `name`. `self` must be
+    /// the `KnownHeader` value for that name. Hop-by-hop headers and those that determine framing or the host are not
+    /// editable (RFC 9110 §7.6.1, RFC 9112 §6).
     pub fn is_editable(self, name: &[u8]) -> bool {
         match self {
             KnownHeader::Other => !name.eq_ignore_ascii_case(b"trailer"),

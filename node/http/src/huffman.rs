@@ -20,7 +20,7 @@ const CODE_BITS_MAX: usize = 30;
 struct DecodeTable {
     /// All 256 octet values, sorted by their HPACK Huffman codes, for decoding.
     octets: [u8; 256],
-    /// The first HPACK Huffman code of each code length, for decoding.
+    /// For each code length in bits, the numerically smallest HPACK Huffman code of that length. Used for decoding.
     first: [u32; CODE_BITS_MAX + 2],
     /// For each Huffman code length, the index of the first octet with a code of that length in the list of octets
     /// sorted by code.

@@ -16,8 +16,9 @@ const RECYCLED_BYTES_MAX: usize = 16 * 1024;
 pub trait Recycle: Default {
     /// Resets a pooled object to its default value for reuse, but keeps the capacity of its emptied vectors.
     ///
-    /// Never reset fields one by one. Assign `Self { vector: take_cleared(&mut self.vector), ..Self::default() }`, or
-    /// destructure without `..` and recycle each part. A new field is then either reset or a compile error.
+    /// Implementations must not reset fields one by one, because a field that is added later could be missed. Instead,
+    /// assign `Self { vector: take_cleared(&mut self.vector), ..Self::default() }`, which resets new fields, or
+    /// destructure without `..` and recycle each part, which makes a new field a compile error.
     fn recycle(&mut self);
 }
 
@@ -112,9 +113,9 @@ impl<T> FreeList<T> {
         }
     }
 
-    /// Shrinks the object pool by dropping three quarters of the objects that stayed unused since the last call.
-    /// Objects allocated for a traffic burst are freed within three seconds, but a burst that follows immediately can
-    /// still reuse some.
+    /// Drops three quarters of the pooled objects that stayed unused since the last call. With periodic calls, the
+    /// objects allocated for a traffic burst are freed within three seconds. Shrinking gradually lets a burst that
+    /// follows soon reuse some of them.
     #[inline]
     pub fn shrink(&self) {
         let mut free = self.free.borrow_mut();

@@ -10,8 +10,8 @@ const NAME_PREFIX: &str = "flotilla-oidc-";
 /// Maximum length in bytes of the value of each cookie that an OpenID Connect session is split across. It leaves room
 /// for the cookie's name and attributes within the browser's size limit.
 pub(crate) const CHUNK_BYTES: usize = 3_800;
-/// Maximum number of cookies that one OpenID Connect session may be split across. Together they stay below half of the
-/// proxy's default header size limit.
+/// Maximum number of cookies that one OpenID Connect session may be split across. Together, these cookies take less
+/// than half of the proxy's default header size limit.
 pub(crate) const CHUNKS_MAX: usize = 8;
 /// How long the browser keeps the login cookie, in seconds. A login that takes longer is restarted.
 pub(crate) const LOGIN_SECONDS: u64 = 15 * 60;
@@ -19,19 +19,21 @@ pub(crate) const LOGIN_SECONDS: u64 = 15 * 60;
 /// Access to the cookies in an HTTP request that belong to one OpenID Connect client (relying party).
 pub(crate) struct Cookies<'a> {
     request: &'a Request<'a>,
-    /// The name of the OpenID Connect session cookie. Other cookie names are derived from it by adding a suffix: those
-    /// of the extra cookies that a large session is split into, and that of the cookie that tracks a login in progress.
+    /// The name of the OpenID Connect session cookie. Related cookies use this name with a suffix: the additional
+    /// cookies across which a large session is split, and the cookie that tracks a login in progress.
     name: String,
 }
 
-/// The content of the cookie that binds the `state` parameter of an OpenID Connect login to the browser that started
-/// it, against CSRF (RFC 6749 §10.12). All logins from one browser share this cookie, so such cookies never accumulate.
+/// The content of the CSRF protection cookie for OpenID Connect logins. It binds a login's `state` parameter to the
+/// browser that started the login (RFC 6749 §10.12). All logins from one browser share one such cookie, so that
+/// unfinished logins do not accumulate cookies.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LoginCookie {
     /// A random value in the OIDC login cookie that identifies the browser, so that only the browser that started a
     /// login can complete it.
     pub(crate) binding: String,
-    /// When this browser last completed a login, in Unix seconds; 0 if it has started another since.
+    /// When this browser last completed an OpenID Connect login, in Unix seconds; 0 if it has started another login
+    /// since.
     pub(crate) completed_at: u64,
 }
 

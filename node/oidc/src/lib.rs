@@ -35,7 +35,8 @@ pub use store::{ClusterRequest, Digest, Revocation, SessionStore};
 /// The settings of one OpenID Connect client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The name of what the login protects, such as an app. A session is valid only in the realm that created it.
+    /// The realm: the name of the app or other site that an OpenID Connect login protects. A session is valid only in
+    /// the realm that created it.
     pub realm: String,
     /// The provider's issuer URL, exactly as it appears in the provider's discovery document.
     pub issuer: String,
@@ -63,8 +64,8 @@ pub struct Settings {
 /// The two secrets from which the encryption keys of OpenID Connect session cookies are derived: a cluster-wide key and
 /// the OAuth client secret. Changing either one ends all sessions.
 pub struct Secrets {
-    /// A random secret from which, together with the OAuth client secret, the keys of OpenID Connect session cookies
-    /// are derived. All processes that serve the same sessions must have the same value.
+    /// A random secret that is combined with the OAuth client secret to derive the keys of OpenID Connect session
+    /// cookies. All processes that serve the same sessions must have the same value.
     pub cluster_key: [u8; 32],
     pub client_secret: String,
 }
@@ -78,8 +79,8 @@ pub type HttpClient = Box<
 
 /// The services that the embedding program provides to a [`RelyingParty`].
 pub struct Environment {
-    /// Returns the current OAuth client secret and the cluster-wide key, from which the keys of OpenID Connect session
-    /// cookies are derived. It is called for each request.
+    /// A callback that returns the current OAuth client secret and the secret key that all nodes share. The encryption
+    /// keys of OpenID Connect session cookies are derived from both. It is called for each request.
     pub secrets: Box<dyn Fn() -> Secrets + Send + Sync>,
     pub http: HttpClient,
     pub store: Arc<SessionStore>,

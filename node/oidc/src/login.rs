@@ -1,5 +1,5 @@
-//! The authorization code flow (OpenID Connect Core §3.1). Its state travels encrypted in the `state` parameter, so one
-//! node can finish a login that another has started.
+//! The authorization code flow (OpenID Connect Core §3.1). All data about a login in progress is encrypted into the
+//! OAuth `state` parameter, so one node can finish a login that another has started.
 
 use openidconnect::{RedirectUrl, url::form_urlencoded};
 use tracing::{debug, info, warn};
@@ -12,8 +12,9 @@ use crate::{
     session::{Session, Validity},
 };
 
-/// Time window for detecting OpenID Connect login loops, in seconds. If a request has no session cookie this soon after
-/// a completed login, the browser did not store the cookie, and another redirect to the provider would loop.
+/// Time window for detecting OpenID Connect login loops, in seconds. A request without a session cookie this soon after
+/// a completed login shows that the browser did not store the cookie. Redirecting it to the provider again would cause
+/// an endless loop.
 const LOOP_SECONDS: u64 = 10;
 const PROVIDER_FAILED: &str =
     "The identity provider is unavailable, or its response is invalid. The proxy's log has the details.";
@@ -43,7 +44,8 @@ struct LoginState {
     /// again.
     #[prost(bool, tag = "6")]
     is_retry: bool,
-    /// The id of the session that the browser had when the login started; empty if it had none.
+    /// The id of the existing OpenID Connect session that this login replaces; empty if the browser had no session when
+    /// the login started.
     #[prost(string, tag = "7")]
     replaces: String,
 }

@@ -1,6 +1,8 @@
-//! Ends sessions: at the user's request (RP-Initiated Logout 1.0), or at the provider's (Back-Channel Logout 1.0).
+//! Ends OpenID Connect sessions: at the user's request (RP-Initiated Logout 1.0), or at the provider's (Back-Channel
+//! Logout 1.0).
 //!
-//! Deleting a cookie does not invalidate its copies, so each logout is also recorded until its sessions have expired.
+//! Deleting the session cookie from a browser does not invalidate copies of that cookie. Each logout is therefore also
+//! recorded, until the sessions that it ends would have expired.
 
 use std::time::Duration;
 
@@ -94,8 +96,8 @@ impl RelyingParty {
         }
     }
 
-    /// Records the logout of all OpenID Connect sessions that match `kind_and_id` (a type of identifier and its value)
-    /// and began at or before `issued_until`.
+    /// Records the logout of all OpenID Connect sessions that match an identifier and began at or before
+    /// `issued_until`. `kind_and_id` is the identifier's type (`session`, `sid` or `sub`) and its value.
     pub(crate) async fn revoke(&self, kind_and_id: [&str; 2], issued_until: u64) -> Result<(), String> {
         let (key, lifetime) =
             (Digest::of(&self.settings, &kind_and_id), self.settings.session_lifetime + CLOCK_MARGIN);

@@ -65,9 +65,11 @@ type TokenResult = Result<CoreTokenResponse, CoreRequestTokenError<CallError>>;
 pub(crate) struct Provider {
     settings: Arc<Settings>,
     pub(crate) transport: Transport,
-    /// Whether to send the OAuth client secret in the body of token requests, because the OpenID provider accepted it
-    /// there after rejecting it in the `Authorization` header. This is found by trial: the discovery document lists the
-    /// authentication methods that the provider supports, but not the one that is registered for this client.
+    /// Whether to send the OAuth client secret in the body of token requests instead of the `Authorization` header. It
+    /// is set once the OpenID provider has rejected the header and accepted the body.
+    ///
+    /// Trial and error is necessary because the discovery document lists only the methods that the provider supports,
+    /// not the one registered for this client.
     needs_secret_in_body: AtomicBool,
     /// The OpenID provider's discovery document and signing keys from the last successful fetch, and the time of that
     /// fetch.
@@ -79,7 +81,8 @@ pub(crate) struct Provider {
     last_logged: Mutex<Option<Instant>>,
 }
 
-/// The values that tie an authorization request to the token request that completes it.
+/// The redirect URI, nonce and PKCE verifier of one OpenID Connect login. They bind its authorization request to the
+/// token request that completes the login.
 pub(crate) struct Authorization<'a> {
     pub(crate) redirect_uri: RedirectUrl,
     pub(crate) nonce: &'a str,
@@ -365,9 +368,10 @@ impl Provider {
 }
 
 impl Grant<'_> {
-    /// Whether an OAuth error code means that the provider will never accept this grant. For a revoked refresh token, not
-    /// all providers send `invalid_grant`: Dex sends `invalid_request`. Any other code may come from an outage or a
-    /// misconfigured provider, and must not end a session.
+    /// Whether the OAuth error `code` means that the provider will never accept this authorization code or refresh
+    /// token. `invalid_grant` does. For a refresh token, a few other codes count too, because providers report
+    /// revocation differently: Dex, for example, sends `invalid_request`. The remaining codes may come from an outage
+    /// or a misconfigured provider, and must not end the user's session.
     fn is_rejected_by(&self, code: &str) -> bool {
         match self {
             Grant::Code(..) => code == "invalid_grant",

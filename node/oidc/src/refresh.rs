@@ -69,9 +69,10 @@ impl RelyingParty {
         }
     }
 
-    /// Refreshes the tokens of an OpenID Connect session, unless another node is already doing so. If the provider
-    /// rejects the refresh, the session is revoked as in a logout, so that its cookie is not accepted again during a
-    /// later outage of the provider.
+    /// Refreshes the tokens of an OpenID Connect session, unless another node is already doing so.
+    ///
+    /// If the provider rejects the refresh, the session is revoked as in a logout. Sessions stay valid while the
+    /// provider is unreachable, so the session's cookie could otherwise be used again during a later outage.
     async fn run_refresh(self: Arc<Self>, key: Digest, session: Session, now: u64) {
         let id = session.id.clone();
         let refresh = Box::pin(self.refresh(session, now));

@@ -72,8 +72,9 @@ struct Entry {
 }
 
 impl RefreshTable {
-    /// Tries to take the lease (lock) on the OpenID Connect token refresh `key`. The lease is not granted if another
-    /// caller holds it, or if the refresh has already finished, in which case its outcome is returned.
+    /// Tries to take the lease (lock) that allows one caller to perform the OpenID Connect token refresh identified by
+    /// `key`. The lease is not granted if another caller holds it. If the refresh has already finished, its outcome is
+    /// returned instead.
     pub fn claim(&mut self, key: Digest, now: Instant) -> Claim {
         match self.entries.get(&key).filter(|entry| !entry.is_expired(now)) {
             Some(Entry { outcome: Some(outcome), .. }) => Claim::Finished(outcome.clone()),

@@ -31,11 +31,14 @@ pub struct RelyingParty {
 pub enum Endpoint {
     /// `PATH/login?rd=TARGET` starts a login, after which the browser returns to the local path `TARGET`.
     Login,
-    /// `PATH/callback` is the redirect URI, to which the provider sends the browser with an authorization code.
+    /// The OpenID Connect redirect URI, `callback` under the configured path prefix. After a login, the provider
+    /// redirects the browser there with an authorization code.
     Callback,
-    /// `PATH/logout` ends the browser's session, and then its session at the provider.
+    /// The endpoint `PATH/logout`, where `PATH` is the prefix of the proxy's OpenID Connect endpoints. It ends the
+    /// user's session at the proxy, and then the user's session at the OpenID provider.
     Logout,
-    /// `PATH/backchannel-logout` receives logout tokens from the provider. It is the only endpoint that reads a body.
+    /// The endpoint `PATH/backchannel-logout`, which receives logout tokens from the OpenID provider. `PATH` is the
+    /// prefix of the proxy's OpenID Connect endpoints, of which only this one reads a request body.
     BackChannelLogout,
 }
 
@@ -82,8 +85,8 @@ impl User {
         self.session.expires_at(settings)
     }
 
-    /// Returns the time from which a request refreshes the user's tokens and claims, in seconds since the Unix epoch;
-    /// `None` if the session has no refresh token.
+    /// Returns when the signed-in user's OpenID Connect tokens and claims are due for a refresh, in seconds since the
+    /// Unix epoch. The first request after that time triggers it. Returns `None` if the session has no refresh token.
     pub fn refresh_at(&self) -> Option<u64> {
         self.session.next_refresh()
     }

@@ -20,7 +20,9 @@ const SALT_BYTES: usize = 16;
 /// Messages up to this length fit into one cookie after encoding, and are not compressed.
 const PLAIN_BYTES_MAX: usize = CHUNK_BYTES / 4 * 3 - 1 - SALT_BYTES - aead::MAX_TAG_LEN;
 
-/// Seals and opens the messages of one client for one purpose. Other clients and purposes cannot open them.
+/// Encrypts and authenticates (seals) data that is stored in browsers, such as session cookies, and decrypts it again.
+/// Its key is specific to one OpenID Connect client and one purpose, so data sealed for another client or purpose fails
+/// to decrypt.
 pub(crate) struct Sealer(hmac::Context);
 
 impl Sealer {

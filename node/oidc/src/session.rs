@@ -1,6 +1,7 @@
-//! The content of the session cookie. Performs no I/O.
+//! The content of the OpenID Connect session cookie. Performs no I/O.
 //!
-//! Sessions outlive upgrades, so field numbers are never reused.
+//! Browsers keep these cookies across upgrades of the proxy, so the protobuf field numbers of the encoding are never
+//! reused.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ pub(crate) type Claims = Map<String, Value>;
 /// taken from the ID token, and a UserInfo response cannot override them.
 const PROTOCOL_CLAIMS: [&str; 11] =
     ["iss", "sub", "aud", "exp", "iat", "nonce", "sid", "azp", "acr", "amr", "auth_time"];
-/// The longest time before their expiry at which tokens are refreshed, so that they do not expire during a request.
+/// Maximum time by which an OpenID Connect session's tokens are refreshed ahead of their expiry, in seconds. The margin
+/// keeps them from expiring during a request.
 const REFRESH_MARGIN_MAX_SECONDS: u64 = 30;
 /// Maximum interval between two token refreshes of an OpenID Connect session, so that changes to the user's claims take
 /// effect even with long-lived tokens.
@@ -32,8 +34,8 @@ pub(crate) struct Session {
     #[prost(uint64, tag = "2")]
     pub(crate) created_at: u64,
     /// The maximum lifetime of this OpenID Connect session as configured at login time, in seconds. Raising the setting
-    /// later does not extend the session: a logout is recorded only for this long, so a logged-out session could
-    /// otherwise become valid again.
+    /// later does not extend the session. The record of a logout is kept only for the original lifetime, so an extended
+    /// session would become valid again once that record expired.
     #[prost(uint64, tag = "3")]
     lifetime: u64,
     /// The issue time (`iat` claim) of the OIDC session's first ID token. It can be compared with the `iat` of logout

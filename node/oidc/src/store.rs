@@ -21,24 +21,25 @@ use crate::{
     refresh_table::{Claim, RefreshOutcome, RefreshTable},
 };
 
-/// Soft limit on the OIDC logouts that a process stores. Once it is reached, further logouts are rejected for each
-/// realm (such as an app) that already has `REVOCATIONS_RESERVE` of them.
+/// Soft limit on the number of OIDC logouts that a process stores. Once it is reached, an app or other protected site
+/// can record another logout only if it has fewer than `REVOCATIONS_RESERVE` stored.
 const REVOCATIONS_SOFT_MAX: usize = 100_000;
 /// Number of OpenID Connect logouts that each realm (what a login protects, such as an app) can always record, even if
 /// other realms have used up the limit that all of them share.
 const REVOCATIONS_RESERVE: usize = 2_000;
-/// Hard limit on the number of OpenID Connect logouts that a process records. Once it is reached, every further logout
-/// is rejected, even for a realm (the app or other site that a login protects) that has not used up its reserved share.
+/// Hard limit on the total number of OpenID Connect logouts that a process stores. Each realm (an app or other site
+/// that requires a login) normally has a guaranteed quota of logouts. Once this limit is reached, further logouts are
+/// rejected even within that quota.
 const REVOCATIONS_MAX: usize = 200_000;
 /// Timeout for two OIDC session operations in the cluster: acquiring the lease that lets only one node refresh a
 /// session's tokens, and replicating a logout.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of queued requests from this process's OpenID Connect clients to the cluster, each to take the lease
-/// on a token refresh or to replicate a logout. While the queue is full, refreshes are postponed and logouts fail.
+/// Maximum number of queued OpenID Connect operations that need other nodes: acquiring the exclusive right to refresh a
+/// session's tokens, and replicating a logout. While the queue is full, refreshes are postponed and logouts fail.
 const QUEUE_MAX: usize = 1_024;
 
-/// A truncated SHA-256 digest that identifies either the OpenID Connect sessions that a logout ends, or a token
-/// refresh. It does not reveal the user's name.
+/// A truncated SHA-256 digest used as a lookup key, either for the OpenID Connect sessions that a logout ends or for
+/// one token refresh. It does not reveal the user's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub u128);
 
@@ -48,8 +49,8 @@ pub struct Revocation {
     /// Identifies the OpenID Connect sessions that this logout ends: a single session, all that belong to one session
     /// at the provider (`sid`), or all of one user.
     pub key: Digest,
-    /// The cutoff of this logout: it ends only the OpenID Connect sessions whose first ID token was issued at or before
-    /// this time, in Unix seconds on the provider's clock.
+    /// The cutoff time of this OpenID Connect logout, in Unix seconds on the provider's clock. The logout ends only the
+    /// sessions whose first ID token was issued at or before this time.
     pub issued_until: u64,
     /// How long this record of an OpenID Connect logout must be kept: until all sessions that the logout ends would
     /// have expired anyway.
@@ -83,8 +84,8 @@ pub struct SessionStore {
 
 #[derive(Default)]
 struct Revocations {
-    /// The recorded OpenID Connect logouts, keyed by the digest that identifies the affected sessions. Each value holds
-    /// the time up to which issued sessions are revoked, and the time at which the record may be deleted.
+    /// The recorded OpenID Connect logouts, keyed by a digest that identifies the affected sessions. Each value holds
+    /// two times: sessions issued up to the first are revoked, and the record may be deleted at the second.
     by_key: HashMap<Digest, (u64, Instant)>,
     by_expiry: BTreeSet<(Instant, Digest)>,
     count_by_realm: HashMap<u128, usize>,
@@ -115,8 +116,8 @@ impl Digest {
         Digest((hash(&[]) << 96) | (of_client >> 32))
     }
 
-    /// Returns the top 32 bits of this digest. They are a hash of the realm (the name of what an OpenID Connect login
-    /// protects, such as an app), so all digests of one realm share them.
+    /// Returns the top 32 bits of this digest, which identify its realm: the app or other site that an OpenID Connect
+    /// login protects. These bits are a hash of the realm's name.
     fn realm(self) -> u128 {
         self.0 >> 96
     }
@@ -192,9 +193,11 @@ impl SessionStore {
         self.refreshes().claim(key, Instant::now())
     }
 
-    /// Runs `refresh`, which refreshes an OpenID Connect session's tokens, unless another node is already doing so, and
-    /// publishes the outcome. Returns the outcome only if this process ran the refresh. The caller must hold this
-    /// process's lease on `key`, which excludes concurrent local refreshes of the session.
+    /// Runs the future `refresh`, which refreshes an OpenID Connect session's tokens, unless another node is already
+    /// doing so. Publishes the outcome in either case, but returns it only if this process ran the refresh.
+    ///
+    /// `key` identifies the refresh. The caller must hold the process-local lock (lease) on it, so that no other task
+    /// in this process refreshes the same session.
     pub(crate) async fn refresh_once(
         &self,
         key: Digest,

@@ -25,7 +25,8 @@ use tokio::time::Instant;
 const APPS: usize = 10_000;
 const ROUTES_PER_APP: usize = 10;
 const CHANGES: u32 = 100;
-/// Number of requests that the benchmark sends on one connection. A connection is limited to 10,000.
+/// Number of requests that the benchmark sends on one connection. It is below 10,000, the number of requests after
+/// which the proxy closes a connection.
 const REQUESTS: u32 = 8_000;
 
 /// The benchmark uses the same allocator as the production binary, because the measured memory per app depends on it.

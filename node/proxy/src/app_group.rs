@@ -29,8 +29,8 @@ const LOCAL: [IpNet; 5] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupConfig {
     pub apps: BTreeSet<Arc<str>>,
-    /// The networks that the upstream targets, authorization services and JWKS servers of the group's apps must be in.
-    /// Addresses are checked after DNS resolution.
+    /// The IP networks that the apps in this group may connect to. This applies to their upstream targets,
+    /// authorization services and JWKS servers. Addresses are checked after DNS resolution.
     pub networks: Networks,
     /// Maximum number of open client connections in total for a group of apps that share limits; 0 = no limit.
     pub max_connections: usize,

@@ -28,9 +28,9 @@ use crate::{
     },
 };
 
-/// Capacity of each of the two queues of new automatic client bans: one feeds the next rebuild of the ban lookup index,
-/// and the other feeds the subscriber to new bans. When a queue is full, further bans are dropped, and the client is
-/// banned the next time it exceeds its limit.
+/// Capacity of each of the two queues of new automatic client bans. One holds the bans that are not in the lookup index
+/// yet, and the other holds those that the proxy's subscriber to ban notifications has not read yet. A ban that finds a
+/// queue full is dropped; the client is banned when it next exceeds its limit.
 const QUEUE_MAX: usize = 1_024;
 /// New automatic client bans are dropped once the ban list has this many entries.
 const AUTOMATIC_MAX: usize = 100_000;
@@ -70,8 +70,9 @@ pub struct Bans {
     list: Mutex<List>,
     /// Client IP addresses that are exempt from automatic bans, in addition to those of load balancers.
     protected: ArcSwap<Vec<IpAddr>>,
-    /// Client bans that were lifted early, each with the time until which it is not added again automatically.
-    /// Otherwise the client's next request would renew the ban, because its rate limit is still exceeded.
+    /// The clients whose ban was lifted early, each with the time until which the client is exempt from automatic bans.
+    /// Without the exemption, the client's next request would trigger a new ban, because the client is still over its
+    /// rate limit.
     exemptions: ArcSwap<BTreeMap<BanKey, Instant>>,
     admission: Arc<Admission>,
     /// Wakes the background task, [`Bans::run`], that records automatic client bans and removes expired bans.
@@ -131,10 +132,11 @@ impl Bans {
         }
     }
 
-    /// Adds, changes and removes bans: each expires at the given time, and `None` removes it. New connections and
-    /// requests are rejected when this returns, and open ones are closed within half a second.
+    /// Adds, changes and removes client bans. Each item of `changes` is a ban and its expiry time, or `None` to remove
+    /// that ban. Once this returns, new connections and requests from banned clients are rejected. Their open ones are
+    /// closed within half a second.
     ///
-    /// The time that this takes grows with the whole list, so pass many changes in one call.
+    /// The cost of a call grows with the size of the whole ban list, so pass many changes in one call.
     pub fn update(&self, changes: impl IntoIterator<Item = (BanKey, Option<Instant>)>) {
         let mut list = self.list();
         let (mut is_added, mut removed) = (false, Vec::new());
@@ -191,8 +193,9 @@ impl Bans {
         receiver
     }
 
-    /// Restores the exemptions from automatic bans that recently unbanned clients have, for example after a restart.
-    /// Each entry has the time since the ban was removed, and the time at which the ban would have expired.
+    /// Restores the temporary exemptions from automatic bans, for example after a restart. A client gets such an
+    /// exemption when its ban is removed early. Each item of `removed` is the ban's key, the time since its removal,
+    /// and the time at which it would have expired.
     pub fn restore_exemptions(&self, removed: impl IntoIterator<Item = (BanKey, Duration, Instant)>) {
         let (_list, now) = (self.list(), Instant::now());
         let until = |age, expires: Instant| expires.min(now + EXEMPTION_DURATION_MAX.saturating_sub(age));
@@ -323,9 +326,9 @@ impl LocalBans {
         !index.is_empty() && index.contains(client) && !self.admission.is_balancer(client.ip)
     }
 
-    /// Records which client a connection's timer belongs to, so that banning the client aborts the timer and thereby
-    /// closes the connection. If the client is already banned, that happens immediately. With `None`, no ban applies to
-    /// the connection.
+    /// Associates a connection's timer with its client, so that a ban of that client aborts the timer, which closes the
+    /// connection. If the client is already banned, the timer is aborted immediately. If `client` is `None`, no ban
+    /// applies to the connection.
     pub(crate) fn track(&self, timer: &Timer, client: Option<Client>) {
         timer.set_client(client);
         if client.is_some_and(|client| self.contains(client)) {

@@ -34,9 +34,11 @@ pub(crate) mod vary;
 use partition::Partition;
 pub use purge::{Purge, UrlPattern};
 
-/// How long a cached response may be served without revalidation after the proxy last confirmed that it had applied all
-/// of the cluster's cache purges, or after the response was fetched, if that is later. This limits how long a proxy
-/// that is disconnected from the cluster can serve a purged response; see [`Caches::set_synced`].
+/// Maximum time for which a cached response is served without revalidation while the proxy may be missing cache purges,
+/// for example because it is disconnected from the cluster.
+///
+/// The time counts from the proxy's last confirmation that it had applied all purges ([`Caches::set_synced`]), or from
+/// when the response was fetched, whichever is later.
 pub const PURGE_LEASE: Duration = Duration::from_secs(5);
 /// The default total memory of all HTTP caches, in bytes. If an eighth of the proxy's memory budget is less, that is
 /// the default instead.
@@ -104,8 +106,9 @@ pub struct Caches {
 struct Shared {
     /// The instant from which all times in the cache are measured, in milliseconds.
     epoch: Instant,
-    /// The time, in milliseconds since `epoch`, until which this proxy counts as having applied all of the cluster's
-    /// cache purges. Until then it may serve any cached response; afterwards it may have missed a purge.
+    /// The time until which this proxy assumes that it has applied all of the cluster's cache purges, in milliseconds
+    /// since the cache's zero point (`epoch`). Until then it may serve any cached response. Afterwards it must allow
+    /// for having missed a purge.
     synced_until: AtomicU64,
     /// Signals that a [`CachePolicy`] was dropped, so that the responses cached under that policy can be removed.
     has_retired: Notify,
@@ -157,12 +160,12 @@ impl Caches {
         Self { shared: Arc::new(shared), capacity: capacity.unwrap_or(default), state: Mutex::default() }
     }
 
-    /// Records that this proxy has applied every cache purge that was issued before `at`; `None` = it may have missed
-    /// any purge.
+    /// Records that this proxy has applied every cache purge that was issued before `at`; `None` means that it may have
+    /// missed any purge.
     ///
-    /// After the first call, each cached response must be revalidated once [`PURGE_LEASE`] has passed since the later
-    /// of two times: `at`, and the time at which the response was requested from upstream. This limits how long a proxy
-    /// that is disconnected from the cluster can serve a purged response.
+    /// Once this method has been called, a cached response may be served without revalidation only for [`PURGE_LEASE`].
+    /// That period starts at `at`, or when the response was requested from upstream if that is later. It limits how
+    /// long a proxy that is disconnected from the cluster can serve a purged response.
     pub fn set_synced(&self, at: Option<Instant>) {
         let until = at.map_or(0, |at| self.shared.millis_at(at) + millis(PURGE_LEASE));
         self.shared.synced_until.store(until, SeqCst);
@@ -298,9 +301,10 @@ impl AppCache {
         self.shared.millis_at(instant)
     }
 
-    /// Whether a cached response that was requested from the upstream at `requested_at` may still be served at `now`.
-    /// While the proxy cannot confirm that it has received every cache purge, it serves a response only for
-    /// `PURGE_LEASE` after requesting it.
+    /// Whether a cached response may be served at `now` without the risk that this proxy has missed a purge of it.
+    ///
+    /// This holds while the proxy has confirmation that it has received every cache purge. Without that confirmation, a
+    /// response is served only until `PURGE_LEASE` after `requested_at`, when it was requested from the upstream.
     pub(crate) fn is_within_lease(&self, requested_at: u64, now: u64) -> bool {
         now < self.shared.synced_until.load(SeqCst).max(requested_at + millis(PURGE_LEASE))
     }

@@ -1,6 +1,8 @@
-//! Names that released versions exported, kept as hidden, deprecated aliases. Nothing in this workspace uses them.
+//! Hidden, deprecated aliases for items that released versions of this crate exported. Nothing in this workspace uses
+//! them.
 //!
-//! Each module here is re-exported by the public module of the same name, and `root` by the crate root.
+//! Each submodule holds the aliases for the public module of the same name, which re-exports them. The submodule `root`
+//! holds those of the crate root.
 
 use std::{
     io,

@@ -1,9 +1,11 @@
-//! The proxy's control state: which generations and ports exist, and when each may close.
+//! The proxy's control state: which versions (generations) of app configurations and which ports exist, and when each
+//! may close.
 //!
-//! This is the state behind [`crate::proxy::Proxy`]. It changes only under the proxy's lock, and never across a wait. After
-//! each change, [`ControlState::reconcile`] compares the actual with the desired state and takes the next steps, so no
-//! order of calls can leave an unneeded port open or close a needed one. It visits only the apps that have changed, so
-//! updating one app costs the same with 10,000 apps as with ten.
+//! This is the state behind [`crate::proxy::Proxy`]. It changes only under the proxy's lock, which is never held across
+//! an `await`. After each change, [`ControlState::reconcile`] compares the actual state with the desired state and
+//! opens or closes ports accordingly. So no order of calls can leave an unneeded port open or close a needed one.
+//! Reconciliation visits only the apps that have changed, so updating one app costs the same with 10,000 apps as with
+//! ten.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -79,8 +81,8 @@ pub(crate) enum Effect {
 #[derive(Default)]
 pub(crate) struct ControlState {
     apps: BTreeMap<Arc<str>, AppState>,
-    /// The state of each bound port. The entries are boxed, because a `BTreeMap` filled in ascending order leaves its
-    /// nodes half empty.
+    /// The state of each bound port. The entries are boxed to save memory: a `BTreeMap` filled in ascending order
+    /// leaves half of the slots in its tree nodes unused.
     ports: BTreeMap<PortKey, Box<Port>>,
     force_closes: Vec<ScheduledClose>,
     /// The apps whose ports and config generations the proxy must re-examine in its next reconciliation pass.
@@ -106,8 +108,8 @@ pub(crate) struct ControlState {
     /// Overrides of the configured load balancing weights of upstream targets, by app name.
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
-    /// For each app, the ports whose listeners were closed during shutdown. Each is stored with the app's binding to
-    /// that port, through which connections that are still open find the config generation to use.
+    /// For each app, the ports whose listeners were closed during shutdown, each with the app's routing state for that
+    /// port (`PortBinding`). Connections that are still open need that state to find their config generation.
     closed_ports: BTreeMap<Arc<str>, Vec<(PortKey, Arc<PortBinding>)>>,
     last_id: u64,
     /// Whether apps that share a port may have different port settings; see
@@ -278,9 +280,9 @@ impl AppState {
         }
     }
 
-    /// Returns the config generation whose request policies apply to the remaining traffic on a port that the app has
-    /// removed from its configuration. This is the oldest generation that the app still serves. Returns `None` if a
-    /// serving generation still listens on the port.
+    /// Returns the config generation whose request policies apply to a port that the app has removed from its
+    /// configuration, until that port closes. This is the oldest generation that the app still serves. Returns `None`
+    /// if the port has not been removed, because a serving generation still listens on it.
     fn successor(&self, key: PortKey) -> Option<&Arc<Generation>> {
         let serving = self.generations.values().filter(|entry| entry.phase == Phase::Serving);
         let mut serving = serving.map(|entry| &entry.generation);
@@ -705,8 +707,8 @@ impl ControlState {
         Some(port.listener.id)
     }
 
-    /// Returns the commands that abort the remaining sessions on UDP ports that are closing but are needed by a new
-    /// configuration, so that it does not have to wait for those sessions to time out.
+    /// Returns the commands that abort the remaining sessions on closing UDP ports that `config` needs. The new
+    /// configuration can then use those ports without waiting for the sessions to time out.
     pub(crate) fn abort_blocking_udp_sessions(&mut self, config: &AppSettings) -> Vec<Effect> {
         let last: BTreeSet<PortKey> = self.udp_session_deadlines().map(|(key, _)| key).collect();
         let wanted = port_keys(config).filter(|key| last.contains(key));
@@ -813,8 +815,9 @@ impl ControlState {
         }
     }
 
-    /// Returns the listening sockets of a port that is being closed. Returns `None` if they were handed to a new
-    /// process in a hot restart: making the shared sockets reject clients would then affect that process too.
+    /// Returns the listening sockets of a port that is being closed, so that the caller can make them reject new
+    /// clients. Returns `None` if the sockets were handed to a new process in a hot restart, because that process
+    /// shares them and must keep accepting clients.
     pub(crate) fn own_sockets(&self, key: PortKey) -> Option<Arc<PortSockets>> {
         let port = self.ports.get(&key).filter(|_| !self.handed_over.contains(&key))?;
         Some(Arc::clone(&port.sockets))

@@ -27,8 +27,9 @@ use crate::{
     worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared},
 };
 
-/// Capacity of a worker's command queue: several commands for each of the 65,536 possible ports. A full queue means
-/// that the thread has been stalled for a long time, which the watchdog has reported by then.
+/// Capacity of a worker thread's command queue, enough for several commands for each of the 65,536 possible ports. The
+/// queue fills up only if the thread has been stalled for a long time, and by then the watchdog has already reported
+/// the stall.
 const COMMANDS_MAX: usize = 1 << 18;
 
 /// A command from the control plane to a worker.
@@ -44,8 +45,7 @@ pub(crate) enum WorkerCommand {
     AbortUdpSessions { listener_id: u64 },
     /// Command for a worker to abort all connections and requests that still use the given config generation.
     AbortGeneration { generation: u64 },
-    /// Command for a worker to drain its client connections gracefully, spread over this period; `None` = stop
-    /// draining.
+    /// Makes a worker thread close its client connections gracefully, staggered over `period`; `None` = stop draining.
     Drain { period: Option<Duration> },
     /// The node is shutting down: wake every waiting task, so that it rechecks its state.
     Stop,

@@ -50,7 +50,8 @@ struct File {
     version: u64,
     content: Secret<Vec<u8>>,
     /// The content of an in-memory file, such as a decrypted secret, as an HTTP header value. It is initialized when a
-    /// route first uses the file in a header, and is carried over when the file is replaced.
+    /// route first uses the file in a header. If the file is replaced, the new file takes over this handle, so that the
+    /// route gets the new content.
     header_value: OnceLock<SecretValue>,
 }
 

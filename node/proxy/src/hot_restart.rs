@@ -1,16 +1,19 @@
-//! Hot restart: hands the listening sockets to a new process. They are never closed, so connecting clients are not
-//! affected.
+//! Hot restart: hands the listening sockets to a new process. The sockets are never closed, so connecting clients are
+//! not affected.
 //!
-//! The new process prepares its generations without sockets ([`Proxy::await_sockets`]). When all of them are ready, it
-//! receives the sockets of the old process ([`Proxy::hand_off_sockets`], [`Proxy::inherit`]) and serves; for a moment
-//! both accept. The old process then shuts down as usual ([`Proxy::shutdown`]), but does not drop new handshakes,
-//! because the accept queues are shared with the new process.
+//! The new process first prepares its config generations without sockets ([`Proxy::await_sockets`]). When all are
+//! ready, it receives the old process's sockets ([`Proxy::hand_off_sockets`], [`Proxy::inherit`]) and starts serving.
+//! For a moment, both processes accept connections. The old process then shuts down ([`Proxy::shutdown`]). Unlike in a
+//! normal shutdown, it does not make the sockets drop new TCP handshakes, because the new process shares their accept
+//! queues.
 //!
-//! All datagrams of a UDP port arrive at its listening socket, so the new process receives them from then on, including
-//! those of existing sessions. The old process still forwards the remaining responses of its targets.
+//! All datagrams of a UDP port arrive at its listening socket. After the handoff the new process therefore receives all
+//! of them, including those of existing sessions. The old process still forwards the remaining responses from its
+//! upstream targets.
 //!
-//! The old process receives no more configuration. So that a certificate revocation still closes its connections, it
-//! enforces the client policies of the new process ([`Proxy::client_policies`], [`Proxy::enforce_client_policy`]).
+//! The old process receives no more configuration, but revoking a client certificate must still close its connections.
+//! It therefore enforces the new process's client certificate policies ([`Proxy::client_policies`],
+//! [`Proxy::enforce_client_policy`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,8 +94,8 @@ impl Proxy {
         self.state().cancel_handoff();
     }
 
-    /// Assigns the sockets inherited in a hot restart to the ports that wait for them. Waiting ports that are not in
-    /// the list are bound now.
+    /// Takes over the listening sockets in `ports`, which the old process passed in a hot restart, and assigns them to
+    /// the configured ports that are still unbound. Any such port without an inherited socket is bound now.
     pub fn inherit(&self, ports: Vec<InheritedPort>) -> Result<(), PrepareError> {
         let workers = self.workers();
         self.state().inherit(ports, workers)
@@ -126,8 +129,8 @@ impl Proxy {
     }
 }
 
-/// For one HTTP/3 port during a hot restart: the router that assigns its QUIC datagrams to workers, and the socket over
-/// which the new process forwards datagrams to the old process.
+/// What the old process of a hot restart needs to keep serving its QUIC connections on one HTTP/3 port: the router that
+/// assigns datagrams to its worker threads, and the socket on which the new process forwards these datagrams to it.
 type QuicChannel = (Arc<DatagramRouter>, Socket);
 
 impl ControlState {

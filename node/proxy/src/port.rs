@@ -69,15 +69,15 @@ pub(crate) struct ListenerState {
     pub(crate) bindings: Arc<BindingsCell>,
     /// Routes QUIC datagrams between the workers, on a port with HTTP/3.
     pub(crate) datagram_router: OnceLock<Arc<DatagramRouter>>,
-    /// On an HTTP/3 (UDP) port, the apps that listen on the TCP port with the same number, including apps that do not
-    /// enable HTTP/3.
+    /// If this is an HTTP/3 (UDP) port: the apps that listen on the TCP port with the same number, including apps that
+    /// do not enable HTTP/3.
     pub(crate) tcp_bindings: ArcSwapOption<BindingsCell>,
 }
 
 impl ListenerState {
-    /// For an HTTP/3 request, looks up the app that would serve the same host and path over TCP on this port number,
-    /// and returns its name if it has HTTP/3 disabled. This keeps the request from being routed to a different app that
-    /// has HTTP/3 enabled and a broader match, such as the whole host.
+    /// Returns the name of the app that serves an HTTP/3 request's host and path over TCP on the same port number, if
+    /// that app has HTTP/3 disabled. Without this check, the request could be routed to the wrong app: one that has
+    /// HTTP/3 enabled and matches more broadly, such as the whole host.
     pub(crate) fn app_without_http3(&self, request: &Head) -> Result<Option<Arc<str>>, PathError> {
         let Some(bindings) = self.tcp_bindings.load().as_ref().map(|cell| cell.load()) else {
             return Ok(None);
@@ -127,9 +127,9 @@ pub(crate) struct PortBinding {
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Counts and limits the app's open connections on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
-    /// Detects client addresses and connections with a very large share of the traffic, such as load balancers. A
-    /// canary traffic split normally sends all traffic of a client to the same config generation, which for these would
-    /// distort the percentages. Unset until the app's traffic is first split.
+    /// Detects client addresses and connections that carry a very large share of the app's traffic, such as load
+    /// balancers. A canary traffic split normally sends all traffic of one client to the same config generation, so
+    /// such a client would distort the split's percentages. Initialized when the app's traffic is first split.
     heavy_hitters: OnceLock<Box<HeavyHitters>>,
     /// Whether the app was removed from the port, so that no new client is routed to it.
     pub(crate) is_removed: AtomicBool,
@@ -219,8 +219,8 @@ impl PortBindings {
 pub(crate) struct LocalPort {
     pub(crate) listener: Arc<ListenerState>,
     bindings: RefCell<Cache<Arc<BindingsCell>, Option<Arc<PortBindings>>>>,
-    /// This worker's cached state for the app on a port that has only one app, together with the snapshot of the port's
-    /// app table from which it was derived. Unused if several apps share the port.
+    /// If only one app uses the port: this worker thread's cached state for that app, and the version of the port's app
+    /// table from which the state was derived. Unused if several apps share the port.
     exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
     /// This worker thread's state for each app that it has served on the port, keyed by the id of the app's binding to
     /// that port.
@@ -388,8 +388,9 @@ impl LocalPort {
         }
     }
 
-    /// Drops this worker's references to an app's old config generations on this port. If the app was removed from the
-    /// port and is no longer in use, also drops the worker's state for the app and returns false.
+    /// Drops this worker's references to old versions of an app's configuration on this port. If the app was removed
+    /// from the port and nothing uses it any more, also drops the worker's state for the app. Returns whether the
+    /// worker still has that state.
     pub(crate) fn release_stale_binding(&self, worker: &Rc<Worker>, binding: u64) -> bool {
         let mut known = self.known.borrow_mut();
         let Some(local) = known.get(&binding) else { return false };
@@ -435,9 +436,9 @@ impl LocalBinding {
         }
     }
 
-    /// Chooses the config generation for a client, which costs one atomic load and a comparison while the configuration
-    /// is unchanged. While traffic is split between two generations, `split_key`, which identifies the client, selects
-    /// one of them.
+    /// Chooses the config generation that serves a client. While a rollout splits traffic between two generations, the
+    /// choice depends on `split_key`, which identifies the client. As long as the configuration is unchanged, a call
+    /// costs one atomic load and a comparison.
     pub(crate) fn choose(&self, worker: &Worker, split_key: SplitKey) -> Rc<WorkerConfig> {
         self.apply_split(worker, self.current_config(worker), split_key)
     }

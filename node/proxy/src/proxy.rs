@@ -159,8 +159,8 @@ struct Inner {
     /// Wakes the proxy's control loop, so that it rechecks which ports and sessions are due to be closed.
     control_wakeup: Notify,
     changed: watch::Sender<u64>,
-    /// For each live [`Changes`] subscription, the set of apps whose status has changed. [`Inner::notify_changed`] adds
-    /// to these sets.
+    /// For each live [`Changes`] subscription, the apps whose status has changed since the subscriber last read them.
+    /// [`Inner::notify_changed`] adds apps to these sets.
     subscribers: Mutex<Vec<Weak<ChangedApps>>>,
     /// Duration of the longest ongoing worker stall at the last watchdog check, in milliseconds.
     stalled_millis: AtomicU64,
@@ -319,19 +319,22 @@ impl Proxy {
         self.0.shared.acme_challenges.set(challenges)
     }
 
-    /// Sets the secret from which QUIC stateless reset tokens are derived. With a stateless reset, a new proxy process
-    /// notifies HTTP/3 clients immediately that their connection to an earlier process is lost, which works only if
-    /// both processes have the same secret.
+    /// Sets the secret from which QUIC stateless reset tokens are derived. Only the first call takes effect, and only
+    /// for ports opened after it.
     ///
-    /// If unset, the port's TLS private key is used instead; if that key has changed, clients wait for their own
-    /// timeout. Only the first call takes effect, and only for ports opened after it.
+    /// A stateless reset lets a restarted proxy notify HTTP/3 clients at once that their connection to the previous
+    /// process is lost. This works only if both processes have the same secret; otherwise clients wait for their own
+    /// timeout. Without a call, the port's TLS private key serves as the secret, so resets do not work after that key
+    /// has changed.
     pub fn set_reset_secret(&self, secret: [u8; 32]) {
         let _is_set = self.0.shared.reset_secret.set(Secret::new(secret));
     }
 
-    /// Replaces the keys for TLS session tickets on all ports. Proxies with the same keys resume each other's sessions,
-    /// if the app's name and its client CAs, CRLs and client authentication mode are the same. The caller must rotate
-    /// the keys. Until the first call, each port uses random keys of its own, which rotate every six hours.
+    /// Replaces the keys for TLS session tickets on all ports; the caller is then responsible for rotating them. Until
+    /// the first call, each port uses its own random keys, which rotate every six hours.
+    ///
+    /// Proxies with the same keys can resume each other's sessions, provided that the app's name, client CAs, CRLs and
+    /// client authentication mode are the same on both.
     pub fn set_ticket_keys(&self, keys: TicketKeys) {
         self.0.ticket_keys.store(Some(Arc::new(keys)));
     }
@@ -378,8 +381,8 @@ impl Proxy {
         }
     }
 
-    /// Finds the process that holds a port. The search runs on a thread of its own: with many connections and processes
-    /// on the machine it takes seconds, and it is only needed for the error message.
+    /// Finds the process that is bound to a port, for the error message of a failed bind. The search runs on a separate
+    /// thread, because it can take seconds on a machine with many connections and processes.
     async fn owner_of(&self, address: std::net::SocketAddr, transport: TransportProtocol) -> Option<String> {
         let search = async move {
             let search = tokio::task::spawn_blocking(move || owner::of_address(address, transport));
@@ -410,9 +413,9 @@ impl Proxy {
         Ok(())
     }
 
-    /// Prevents the ports with these numbers from starting to listen, until a later call omits them. This lets all apps
-    /// of a shared port be ready before its first client is accepted. Ports that are already listening are not
-    /// affected.
+    /// Keeps the given ports from starting to listen, until this method is called again without them. The caller can
+    /// thus prepare all apps that share a port before the port accepts its first client. Ports that are already
+    /// listening are not affected.
     pub fn defer_listening(&self, ports: BTreeSet<u16>) {
         let mut state = self.0.state();
         let effects = state.defer_listening(ports);
@@ -430,11 +433,11 @@ impl Proxy {
     }
 
     /// Allows apps that share a listening port to have different socket options, PROXY protocol modes and trusted
-    /// proxies, so that these settings can be changed one app at a time. While they differ, a new connection may get
-    /// the settings of any of the apps, so the caller must make sure that they end up equal.
+    /// proxies, so that these settings can be changed one app at a time. While the settings differ, a new connection
+    /// may get those of any of the apps, so the caller must make sure that they end up equal.
     ///
-    /// This is also allowed, without this call, if the proxy assigns host names to apps by the policy
-    /// [`NamesPolicy::NewestGeneration`].
+    /// This call is not needed if the proxy assigns host names to apps by the policy [`NamesPolicy::NewestGeneration`],
+    /// which always allows such differences.
     pub fn allow_mixed_port_settings(&self) {
         self.0.state().allows_mixed_port_settings = true;
     }
@@ -478,11 +481,12 @@ impl Proxy {
         Ok(())
     }
 
-    /// Marks `app` as evicted, so that its ports close within a second after its configuration versions are drained or
-    /// removed, instead of after the usual grace period, [`ProxyConfig::close_horizon`].
+    /// Marks `app` as evicted, which shortens the grace period before its ports close from
+    /// [`ProxyConfig::close_horizon`] to at most a second. The period starts when all versions of the app's
+    /// configuration are drained or removed.
     ///
-    /// Use this when an app must stop being served even if connections that are still being established fail. Preparing
-    /// a configuration version of the app cancels the eviction.
+    /// Use this when an app must stop being served promptly, even though connections that are still being established
+    /// may then fail. Preparing a new version of the app's configuration cancels the eviction.
     pub fn evict(&self, app: &str) {
         self.0.state().evict(app);
     }
@@ -593,8 +597,9 @@ impl Proxy {
         self.0.state().stats(app, generation)
     }
 
-    /// Like [`Proxy::generation_stats`], but without the requests that were served from the cache. A new generation's cache
-    /// is empty, so only these stats can be compared between generations.
+    /// Returns the traffic stats of one version (generation) of an app's configuration, like
+    /// [`Proxy::generation_stats`], but without the requests that were served from the cache. Use these to compare
+    /// generations: a new one starts with an empty cache, so cache hits would skew the comparison.
     pub fn forwarded_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
         self.0.state().forwarded_stats(app, generation)
     }
@@ -655,9 +660,9 @@ impl Proxy {
         self.0.tasks.spawn_on(task, &self.0.control);
     }
 
-    /// Drains HTTP connections: signals clients to close after their next response, and closes connections that stay
-    /// idle. The signals are spread over `period`; `None` stops draining. Ports stay open and all incoming traffic is
-    /// served.
+    /// Drains HTTP connections: signals each client, with its next response, to close the connection, and closes
+    /// connections that stay idle. Different connections get the signal at different times within `period`. A `period`
+    /// of `None` stops the draining. Ports stay open, and all incoming traffic is served.
     pub fn drain_connections(&self, period: Option<Duration>) {
         self.0.command_all(|| WorkerCommand::Drain { period });
     }

@@ -1,8 +1,8 @@
-//! Suspended apps: those that are paused or in maintenance.
+//! Suspended apps: those that are paused or in maintenance mode.
 //!
-//! A paused app queues new requests and sessions before they are bound to a config generation, so they use the targets
-//! that the app has when it resumes. An app in maintenance rejects them. Neither queued nor rejected requests count in
-//! the statistics of a generation.
+//! A paused app queues new requests and sessions. They are assigned to a config generation only when the app resumes,
+//! so they use the upstream targets that it has at that time. An app in maintenance mode rejects new requests and
+//! sessions. Neither queued nor rejected requests count in the statistics of a generation.
 
 use std::{cell::RefCell, collections::BTreeMap, net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -19,8 +19,8 @@ use crate::{
     net::ip_rules::Networks,
 };
 
-/// The pause and maintenance mode state of an app. If both are active, requests from clients that are exempt from
-/// maintenance are queued until the app resumes.
+/// Whether an app is paused, in maintenance mode, or both. If both apply, clients that are exempt from maintenance mode
+/// are still subject to the pause: their requests are queued until the app resumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Suspension {
     pub pause: Option<Pause>,

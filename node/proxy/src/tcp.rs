@@ -68,15 +68,15 @@ pub(crate) mod socket;
 use hold::Selection;
 use linger::SendQueues;
 
-/// A TCP session switches from splice(2) back to buffered copying when a splice moves fewer bytes than this. Splicing
-/// starts after a read fills the whole buffer; this threshold is half that size, so that a stream between the two sizes
-/// does not switch at every read.
+/// A TCP session switches from splice(2) back to buffered copying when a splice moves fewer bytes than this. The
+/// session switches to splicing when a read fills the whole copy buffer. This threshold is half the buffer size, so
+/// that a session whose reads are between the two sizes does not switch back and forth.
 const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
-/// How long a TCP session must have lasted before TCP keepalive is enabled on it, so that short sessions avoid the four
-/// system calls that this takes. It is far below the idle time after which the first keepalive probe is due.
+/// How long a TCP session must have lasted before TCP keepalive is enabled on it. Short sessions thus avoid the four
+/// system calls that enable keepalive. The delay is far shorter than the idle time before the first keepalive probe.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
-/// Number of bytes that one direction of a TCP session copies before it yields to other tasks: about a third of a
-/// millisecond.
+/// Number of bytes that one direction of a TCP session copies before it yields to other tasks. Copying this much takes
+/// about a third of a millisecond.
 const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
 /// The data that was read from a client connection before its TCP proxy session began, such as the server name (SNI).
@@ -565,14 +565,14 @@ struct Direction<'a> {
     /// there may be more to read.
     buffer: Option<Buffer>,
     filled: Range<usize>,
-    /// The `splice(2)` pipe of one direction of a TCP session, held only while in use. The socket is not read while the
-    /// pipe, the user-space buffer or the initial bytes to send (`prefix`) hold data, so at most one of them is
-    /// non-empty.
+    /// The `splice(2)` pipe of one direction of a TCP session, held only while in use. Pending data is in at most one
+    /// of three places: this pipe, the user-space buffer, or the initial bytes to send (`prefix`). The source socket is
+    /// not read until that data has been written.
     pipe: Option<Pipe>,
     is_bulk: bool,
     /// Whether Nagle's algorithm (RFC 1122 §4.2.3.4) is still enabled on the destination socket, so that small writes
-    /// are held back while data is unacknowledged. It can stay on at first: it does not delay the first write, and many
-    /// TCP sessions write only once.
+    /// are held back while data is unacknowledged. The proxy does not disable it before the first write, because the
+    /// algorithm does not delay that write and many TCP sessions write only once.
     is_nagle_enabled: bool,
     /// Whether the last write in this direction of a TCP session found the socket's send buffer full. Write readiness
     /// is polled only in that case.

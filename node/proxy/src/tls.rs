@@ -48,9 +48,9 @@ pub(crate) struct Tls {
     current: ArcSwap<Settings>,
     /// The id of the port's current mTLS client certificate policy. Every request checks it to detect a policy change.
     policy_id: AtomicU64,
-    /// The state of the port's TLS files at the last load, used to detect changes. `None` if this process has stopped
-    /// reloading them: while it drains after a binary upgrade, it receives the client CAs and CRLs from the new process
-    /// instead.
+    /// The metadata of the port's TLS files at the last load, used to detect changes. `None` once this process has
+    /// stopped reloading the files. That happens while it drains after a binary upgrade, when the new process sends it
+    /// the client CAs and CRLs instead.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
 }
 
@@ -62,8 +62,8 @@ pub(crate) struct Settings {
 }
 
 impl Tls {
-    /// Loads the TLS files named in `config`. `previous` is the TLS state of the same port in an earlier config
-    /// generation, whose session tickets stay valid.
+    /// Loads the TLS files named in `config`. `previous` is the port's TLS state under an earlier version of the app's
+    /// configuration. Session tickets that were issued with that state stay valid.
     pub(crate) fn load(
         config: &TlsConfig,
         tickets: &TicketScope,

@@ -12,7 +12,7 @@ use crate::{
     upstream::{Resolution, TargetStatus},
 };
 
-/// The reason why [`Proxy::shift`] failed.
+/// The reason why [`Proxy::shift`] failed to switch an app's traffic to a new config generation.
 #[derive(Debug, thiserror::Error)]
 pub enum ShiftError {
     #[error(transparent)]
@@ -24,13 +24,13 @@ pub enum ShiftError {
 }
 
 impl Proxy {
-    /// Switches an app to a new version (generation) of its configuration: prepares it, waits until it can serve,
-    /// routes the traffic of its ports to it, and removes the app's other generations. No connection is interrupted:
-    /// running sessions continue on their generation.
+    /// Switches an app to a new version (generation) of its configuration. This prepares the generation, waits until it
+    /// is ready, routes the app's ports to it, and removes the app's other generations. No connection is interrupted:
+    /// running sessions continue on their old generation.
     ///
-    /// A generation can serve when each pool has an available endpoint, or when all of the pool's DNS lookups and
-    /// health checks have finished without finding one, since waiting longer would not help. The wait is therefore
-    /// bounded by the timeouts of health checks and lookups.
+    /// A generation is ready when each of its pools has an available endpoint. A pool also counts as ready once all its
+    /// DNS lookups and health checks have finished without finding one, because waiting longer would not help. The wait
+    /// is therefore bounded by the timeouts of those lookups and checks.
     pub async fn shift(&self, config: AppConfig) -> Result<(), ShiftError> {
         let (app, generation) = (config.app.clone(), config.generation);
         let mut changed = self.changed();

@@ -128,15 +128,16 @@ struct Relay {
     /// Number of UDP sessions that forward all of a client's datagrams to one target, as opposed to sessions that last
     /// for a single request.
     per_client_count: usize,
-    /// Ended UDP sessions whose sockets are kept for reuse, oldest first. Each has the sequence number assigned when it
-    /// ended, to detect stale entries.
+    /// The ended UDP sessions whose upstream sockets are kept for reuse, oldest first. Each queue entry includes the
+    /// sequence number that its session got when it ended, so that an entry that has since become outdated can be
+    /// recognised.
     idle_sockets: VecDeque<(usize, u64)>,
     close_seq: u64,
     /// The poller for the upstream sockets of all UDP sessions; created with the first session.
     poller: Option<TargetPoller>,
     registry: Option<mio::Registry>,
-    /// One timer for each config generation that UDP sessions use or have used. Aborting a timer closes the sessions of
-    /// its generation.
+    /// One timer for each config generation that UDP sessions use or have used. The timer serves as an abort signal:
+    /// when it is aborted, all UDP sessions of its generation are closed.
     generations: Vec<(u64, Timer)>,
     sweep_timer: Timer,
     sweep_cursor: usize,

@@ -1,8 +1,8 @@
-//! A pool of an app: resolves its targets to endpoints, health-checks them, and publishes the set of available
-//! endpoints to the workers.
+//! An upstream pool of an app: resolves its targets to endpoints, health-checks them, and publishes the set of
+//! available endpoints to the worker threads.
 //!
-//! Everything here runs on the control runtime and hands immutable sets to the workers. The per-worker state (pending
-//! counts, idle connections) is in `pool`.
+//! This work runs on the proxy's control runtime, not on the workers, which only receive immutable endpoint sets. The
+//! per-worker state (pending counts, idle connections) is in the `pool` module.
 
 use std::{
     any::Any,
@@ -166,8 +166,9 @@ impl EndpointSet {
         self
     }
 
-    /// Reuses the load balancing strategy's precomputed lookup data, such as a hash ring, from another endpoint set.
-    /// That data depends only on the endpoints and on which of them are available.
+    /// Reuses the load balancing strategy's precomputed lookup data, such as a hash ring, from the endpoint set
+    /// `other`. This is valid if both sets have the same endpoints with the same availability, because the data depends
+    /// on nothing else.
     fn with_layout_of(mut self, other: &Self) -> Self {
         self.layout.clone_from(&other.layout);
         self
@@ -184,8 +185,8 @@ impl EndpointSet {
         self.version
     }
 
-    /// Returns the available endpoints with their configured weights. Consistent hashing tables are built from these
-    /// weights, so that slow start does not remap hash keys.
+    /// Returns the available endpoints with their configured weights, without the reduction during slow start.
+    /// Consistent hashing tables are built from these weights, so that slow start does not remap hash keys.
     pub fn eligible(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.available.iter().map(|&endpoint| (endpoint, self.endpoints[endpoint as usize].weight))
     }
@@ -230,8 +231,8 @@ pub enum Resolution {
     /// The target's host name has not been looked up in DNS yet.
     Pending,
     Resolved,
-    /// The error of the last DNS lookup. The status still lists the endpoints of the last successful lookup, unless
-    /// that is too old.
+    /// The last DNS lookup failed with this error. The target's status still lists the endpoints from the last
+    /// successful lookup, unless that result is too old.
     Failed(String),
 }
 
@@ -253,7 +254,7 @@ pub struct EndpointStatus {
 
 /// The error text in the status of an upstream endpoint that fails every request but still receives traffic.
 const REQUESTS_FAIL: &str = "its recent requests and connections have all failed";
-/// The error in the status of an endpoint that passes its health checks, but whose circuit breaker is open.
+/// The error message shown for an endpoint that passes its health checks but has an open circuit breaker.
 const CIRCUIT_OPEN: &str = "its circuit breaker is open";
 
 impl EndpointStatus {
@@ -475,9 +476,11 @@ impl Upstream {
     }
 }
 
-/// Whether an IP address belongs to this machine, which is the case if the kernel's route to it uses that same address
-/// as the source. The route is looked up by connecting a UDP socket, which sends nothing. Trying to bind the address
-/// would not work where `ip_nonlocal_bind` is set, as on many load balancers.
+/// Whether an IP address belongs to this machine. It does if the kernel's route to the address uses the same address as
+/// its source. The route is looked up by connecting a UDP socket, which sends nothing.
+///
+/// Trying to bind to the address would not be a valid test: with `ip_nonlocal_bind`, which many load balancers set,
+/// binding to any address succeeds.
 fn is_local_address(ip: IpAddr) -> bool {
     let any =
         if ip.is_ipv6() { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };

@@ -55,8 +55,8 @@ pub(crate) mod watchdog;
 const LOOP_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between maintenance passes, which flush metrics, close idle connections and free unused state.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Idle timeout of a connection that is being drained. The delay lets a client in the middle of a page load send its
-/// next request and learn from the response that the connection is closing.
+/// Idle timeout of a client connection that is being drained. The connection is not closed at once, so that a client in
+/// the middle of a page load can send its next request and get a response that announces the close.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State that all worker threads of the proxy share with its control thread.
@@ -224,8 +224,8 @@ impl Worker {
         }
     }
 
-    /// Creates a worker thread's local state for a port, and registers it for periodic cleanup, so that an unused port
-    /// does not keep an old config generation alive.
+    /// Creates a worker thread's local state for a port, and registers it for periodic cleanup. The cleanup is needed
+    /// because a port without traffic would otherwise keep its reference to an old config generation.
     pub(crate) fn port(&self, listener: Arc<ListenerState>) -> Rc<LocalPort> {
         let port = Rc::new(LocalPort::new(listener, Rc::clone(&self.sweep_lists.bindings)));
         self.sweep_lists.ports.push(Rc::downgrade(&port));

@@ -11,8 +11,8 @@ pub enum TextPart<'a> {
 }
 
 /// Splits a template string into literal text and references to capture groups of the regex `pattern`: `$1` to `$9`,
-/// `${NUMBER}` and `${NAME}`. Anything else is literal. In a string with spaces only the forms with braces count,
-/// because there `$5` may be a price.
+/// `${NUMBER}` and `${NAME}`. Anything else is literal. If the template contains a space, it may be prose in which `$5`
+/// is a price, so only the forms with braces are recognized.
 pub fn split_at_groups<'a>(text: &'a str, pattern: &Regex) -> Vec<TextPart<'a>> {
     let group = |name: &str| match name.parse::<usize>() {
         Ok(number) => (1..pattern.captures_len()).contains(&number).then_some(number),

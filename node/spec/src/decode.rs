@@ -1,11 +1,11 @@
 //! Deserializes serde types from a document and collects all errors, not only the first.
 //!
-//! serde stops at its first error. The offending value is therefore marked as skipped and the document is deserialized
-//! again, until the rest succeeds or a table requires a skipped value. After the first error the result is no longer
-//! needed, so values that already succeeded are not deserialized again: the time grows with the length of the document,
-//! not with the number of errors.
+//! serde stops at its first error. The invalid value is therefore marked as skipped and the document is deserialized
+//! again, until the rest succeeds or a skipped value is a required field. These later passes only look for errors, so
+//! they omit values that have already succeeded. The total time thus grows with the length of the document, not with
+//! the number of errors.
 //!
-//! A key without a value (`issuer:` in YAML, `null` in JSON) is treated as absent, provided that its table has such a
+//! A key without a value (`issuer:` in YAML, `null` in JSON) is treated as absent, provided that it names a known
 //! field.
 
 use std::{fmt, ops::Range};
@@ -32,8 +32,9 @@ const MAX_ERRORS: usize = 100_000;
 /// with user-defined keys.
 const MAX_STRUCT_FIELDS: usize = 64;
 
-/// App spec fields that must not be null. Either their presence alone enables a feature, or their absence lifts an
-/// access restriction, so a null value is ambiguous. The same applies to every field of a route's `match` table.
+/// App spec fields for which null is rejected instead of being treated as omitted. Some of them enable a feature merely
+/// by being present, and others lift an access restriction by being absent, so the intent of a null would be ambiguous.
+/// Null is also rejected for every field of a route's `match` table.
 const NON_NULLABLE_FIELDS: [&str; 22] = [
     "allow",
     "autoscale",
@@ -129,7 +130,8 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T,
 struct NodeDeserializer<'de> {
     node: &'de Node,
     table: &'de str,
-    /// Whether a number in the document must be passed to the serde visitor as a string, exactly as it was written.
+    /// Whether a value that looks like a number in the spec file must be passed to the serde visitor as a string,
+    /// exactly as it was written.
     expects_string: bool,
     /// Whether deserializing the document has already failed once, so that this pass only collects further errors.
     has_errors: bool,
@@ -387,8 +389,8 @@ impl<'de> TableAccess<'de> {
         })
     }
 
-    /// Saves the current position in a spec file's table, so that later deserialization passes, which collect further
-    /// errors, can skip the entries before it.
+    /// Records how many entries of a table in a spec file have been deserialized. After an error, the file is
+    /// deserialized again to collect further errors, and that pass can skip these entries.
     fn save_progress(&self) {
         if self.parent.has_errors && self.entries.len() > MAX_STRUCT_FIELDS {
             self.parent.node.decoded_prefix.set(self.index);

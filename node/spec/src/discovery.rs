@@ -99,8 +99,9 @@ impl ConsulService {
     }
 }
 
-/// Returns the source, `k8s` or `consul`, and the query of a target in a service registry. `consul:8500` and `consul:*`
-/// are not such targets: they are a host named `consul` with a port.
+/// Splits an upstream target address of the form `k8s:QUERY` or `consul:QUERY` into the service registry's name and the
+/// query. Returns `None` for other addresses, including `consul:8500` and `consul:*`, which mean a host named `consul`
+/// with a port.
 pub(crate) fn split_registry_target(address: &str) -> Option<(&str, &str)> {
     let is_port = |text: &str| text == "*" || text.parse::<u16>().is_ok();
     address.split_once(':').filter(|(source, query)| matches!(*source, "k8s" | "consul") && !is_port(query))

@@ -18,8 +18,8 @@ impl AppSpec {
             .any(|claim| !crate::split_claim(claim).1.is_empty())
     }
 
-    /// Returns each listener that names an upstream pool, paired with each target of that pool. This includes targets
-    /// written as `HOST:*`, where `*` stands for the listener's own port.
+    /// Returns a (listener, target) pair for every target of every listener that names its own upstream pool. This
+    /// includes targets written as `HOST:*`, where `*` stands for the listener's port.
     pub fn listener_targets(&self) -> impl Iterator<Item = (&Listen, &Target)> {
         let pools =
             self.listen.iter().filter_map(|listen| Some((listen, self.pool.get(listen.pool.as_ref()?)?)));

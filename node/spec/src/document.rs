@@ -65,8 +65,8 @@ pub(crate) struct Node {
     /// Whether this value of a spec file is skipped during deserialization, usually because it has already caused an
     /// error.
     pub(crate) is_skipped: Cell<bool>,
-    /// Number of leading items of a list or table in a spec file that have already been deserialized. Deserialization
-    /// is repeated after an error to find further errors, and can then skip these items.
+    /// Number of leading items of a list or table in a spec file that have already been deserialized. After an error,
+    /// the file is deserialized again to find further errors, and that pass skips these items.
     pub(crate) decoded_prefix: Cell<usize>,
     /// Index for looking up entries by key in a large table of a parsed spec file. It is boxed to keep syntax tree
     /// nodes small, because few of them have one.
@@ -232,8 +232,8 @@ pub fn parse_untyped_yaml(text: &str) -> Result<serde_json::Value, usize> {
     yaml::parse_with_aliases(text).map(convert).map_err(line)
 }
 
-/// Maps an alternative key in an app spec file to the name of its field, such as `Ports` (from the JSON config of
-/// fproxy, another proxy) to `listen`.
+/// Maps an alias of a field in an app spec file to the field's name. For example, `Ports`, a key in the JSON config of
+/// the proxy fproxy, maps to `listen`.
 fn resolve_alias(key: &str) -> &str {
     match key {
         "Apps" => "app",

@@ -114,8 +114,9 @@ fn normalize_cors(cors: &mut Cors) {
     }
 }
 
-/// Moves the app-level `hosts`, `tls` and `redirect_https` into the listeners that do not set their own. If no listener
-/// uses TLS, the app-level `tls` is kept so that `validate` reports it.
+/// Copies an app's top-level `hosts`, `tls` and `redirect_https` settings to the listeners that do not set their own,
+/// and clears them at the top level. If no listener uses TLS, the top-level `tls` is kept so that validation reports it
+/// as an error.
 pub(crate) fn apply_listener_defaults(spec: &mut AppSpec) {
     let hosts = mem::take(&mut spec.hosts);
     let tls = spec.tls.take();

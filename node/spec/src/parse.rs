@@ -64,8 +64,8 @@ pub struct Specs {
     pub acme: Option<Acme>,
     /// The WebAssembly filter modules that were read from files.
     pub modules: Modules,
-    /// Warnings about how the apps are written in the spec file, which [`crate::warnings()`] cannot derive from the
-    /// parsed apps.
+    /// Warnings about the notation used in the spec file, each with the name of its app. The notation is lost in
+    /// parsing, so [`crate::warnings()`], which examines the parsed apps, cannot produce these warnings.
     pub warnings: Vec<(crate::AppName, String)>,
 }
 

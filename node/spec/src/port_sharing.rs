@@ -14,10 +14,11 @@ const PREFIX_BYTES_MAX: usize = 255;
 /// route.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
-/// Returns the host names that an app serves on a port, in lower case and without a trailing dot. These are the
-/// listener's hosts. If it has none, they are the hosts of the app's routes, provided that every route has some and
-/// there is no default upstream pool. Otherwise the result is the wildcard [`ANY_HOST`]. A listener's host keeps its
-/// path prefix, as in `shop.example/api`; see [`split_claim`].
+/// Returns the host names that an app serves on a listener's port, in lower case and without a trailing dot.
+///
+/// If the listener lists hosts, those are returned, each with its path prefix, as in `shop.example/api` (see
+/// [`split_claim`]). Otherwise the hosts of the app's routes are returned, provided that every route lists hosts and
+/// the app has no default upstream pool. In all other cases the result is the wildcard [`ANY_HOST`].
 pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
     if !listen.hosts.is_empty() {
         return listen.hosts.iter().map(|host| normalize_host(host)).collect();
@@ -73,8 +74,8 @@ pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
     (one.tls.is_some() != other.tls.is_some()).then_some("one terminates TLS and the other does not")
 }
 
-/// Returns the reason why two listeners cannot share a port on nodes older than version 0.3, which have one TLS
-/// configuration per port.
+/// Checks whether two listeners can share a port on nodes older than version 0.3, which support only one TLS
+/// configuration per port. Returns the reason if they cannot.
 pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     let settings = |tls: &Tls| Tls {
         certificate: Vec::new(),

@@ -44,8 +44,8 @@ static CREDENTIAL_REGEX: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!("{PRIVATE_KEY}|{HASH}|{CREDENTIAL}")).expect("the patterns are valid")
 });
 
-/// Replaces all possible credentials in a text by asterisks, for text that is shared with third parties. It errs on the
-/// side of removing too much, such as the file name in a field named `secret`.
+/// Replaces everything that might be a credential with asterisks, in text that is shared with third parties. It may
+/// also replace harmless text, such as a file name in a field named `secret`.
 pub fn scrub(text: &str) -> Cow<'_, str> {
     CREDENTIAL_REGEX.replace_all(text, "***")
 }
@@ -118,9 +118,9 @@ fn inline_pem_violation(path: String) -> Violation {
     Violation { path, code: WRONG_VALUE, message, help: Some(help) }
 }
 
-/// Removes secrets from the diagnostics of a spec file before they are shown. If the file's `text` contains a private
-/// key, that key is the only problem reported. Source lines with a secret, or with a plaintext password in place of a
-/// hash, are not shown.
+/// Removes secrets from the error messages for an app spec file before they are shown. If the file's `text` contains a
+/// private key, the only error returned is one about that key. Source lines that contain a secret, or a plaintext
+/// password in place of a hash, are not quoted.
 pub(crate) fn redact_diagnostics(text: &str, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
     if diagnostics.is_empty() {
         return diagnostics;

@@ -36,7 +36,8 @@ const FOREIGN_FIELDS: [(&str, &[&str], &str); 6] = [
 ];
 
 /// Error hints for users who write another proxy's config keyword, such as `ip_hash`, in an app spec. Each entry holds
-/// such keywords, the Flotilla equivalent (the hint applies only to fields that accept it), and the hint text.
+/// a list of such keywords, the equivalent Flotilla keyword, and the hint text. A hint is shown only for fields that
+/// accept the equivalent keyword.
 const FOREIGN_KEYWORDS: [(&[&str], &str, &str); 14] = [
     (
         &["source", "ip_hash", "ip-hash", "source_ip", "src", "client_ip"],
@@ -212,9 +213,9 @@ pub(crate) fn for_syntax_error(text: &str, at: usize, message: &str, format: For
     Some(hint.to_owned())
 }
 
-/// Removes aliases from the names that are suggested for a misspelled word in an app spec. An alias is an alternative
-/// accepted spelling, and is recognized by its initial capital letter. Aliases exist for the config keys of another
-/// proxy (fproxy) and for the registered names of JWT algorithms.
+/// Removes aliases from the candidates for a "did you mean" suggestion about a misspelled word in an app spec. An alias
+/// is an alternative accepted spelling, and always starts with a capital letter. Aliases exist for the config keys of
+/// another proxy (fproxy), and for the registered names of JWT algorithms.
 fn without_aliases<'a>(words: &[&'a str]) -> Vec<&'a str> {
     words.iter().copied().filter(|word| !word.starts_with(char::is_uppercase)).collect()
 }

@@ -121,8 +121,8 @@ fn path_prefix_warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
     .map(|(_, warning)| warning.to_owned())
 }
 
-/// Warns about traffic splits whose weights are bypassed by clients that have started a sticky session on another
-/// route.
+/// Returns a warning for each route that splits traffic between pools by weight, if another route sends clients to one
+/// of these pools directly. A client that gets a sticky session cookie on that other route bypasses the weights.
 fn bypassed_splits(spec: &AppSpec) -> impl Iterator<Item = String> {
     let mut pools = spec.pools_outside_splits();
     pools.retain(|name| spec.pools().any(|pool| pool.name == *name && pool.balance.sticky_cookie.is_some()));

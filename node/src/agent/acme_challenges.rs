@@ -17,12 +17,12 @@ use tracing::{info, warn};
 use super::translate::{self, NodeSettings};
 use crate::{certificates::challenge, security::DecryptedSecrets};
 
-/// Reserved app names under which the ACME challenge ports are registered with the proxy. There is one per challenge
-/// type, so that a failure to bind one port does not keep the other closed.
+/// The reserved name of the internal app that owns the ports for ACME `http-01` challenges in the proxy. Each challenge
+/// type has its own internal app, so that a failure to bind the port of one does not keep the port of the other closed.
 const HTTP_APP: &str = "@acme";
 const TLS_APP: &str = "@acme-tls";
-/// Placeholder host name for the ACME challenge listeners. No client requests it, so apps can share the port with any
-/// other host names.
+/// The placeholder host name that the ACME challenge listeners claim on their port. No client or app uses this name, so
+/// the listeners never conflict with apps on the same port.
 const HOST: &str = "acme.invalid";
 
 type CertificateAndKey = (CertificateDer<'static>, PrivateKeyDer<'static>);
@@ -41,17 +41,18 @@ pub(super) struct ChallengeResponder {
 /// The ports that are open only to serve ACME challenges of one type.
 #[derive(Default)]
 struct ChallengePorts {
-    /// The listeners that are open only to serve ACME challenges; `None` before the first update. The list cannot be
-    /// assumed empty at first, because the proxy keeps its ports open when the node's control plane restarts.
+    /// The listeners that are open only to serve ACME challenges; `None` (unknown) until this list is first updated. It
+    /// cannot start out empty, because such listeners may still be open from before a restart of the node's control
+    /// plane, during which the proxy keeps running.
     open: Option<Vec<Listen>>,
     /// The last logged error from opening the ACME challenge ports.
     error: String,
 }
 
 impl ChallengeResponder {
-    /// Installs the challenge responses for the cluster's ACME orders on this node, and opens their ports. This runs
-    /// before any other change is applied, because the CA may be told to validate as soon as the node reports to the
-    /// leader that it has applied the order's Raft log entry.
+    /// Configures this node's proxy to respond to the challenges of the cluster's ACME orders, and opens the ports for
+    /// them. Call it before applying any other part of a new cluster state. Once the node reports that it has applied
+    /// an order's Raft log entry, the leader may request validation from the CA.
     pub(super) async fn update(
         &mut self,
         fleet: &Fleet,
@@ -117,8 +118,9 @@ impl ChallengeResponder {
     }
 }
 
-/// Opens the given ports for ACME challenges and closes any other challenge ports. They belong to an internal app with
-/// the reserved name `name`. A port that a user's app takes over stays open without interruption.
+/// Opens the given ports for ACME challenges and closes any other challenge ports. The ports are opened as listeners of
+/// an internal app with the reserved name `name`. If a user's app later listens on one of them, that port stays open
+/// without interruption.
 async fn open_ports(
     name: &str,
     kind: ChallengeKind,

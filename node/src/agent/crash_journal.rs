@@ -37,7 +37,8 @@ use super::GenerationKey;
 const FILE_NAME: &str = "trials";
 /// File with the boot id, which is random and new whenever the kernel starts (random(4)).
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-/// Prefix of the crash journal line that holds the kernel's boot id. Older versions skip this line.
+/// Prefix of the line that holds the kernel's boot id in the crash journal, the file that records which config
+/// generations the node has activated. Older Flotilla versions skip this line.
 const BOOT_PREFIX: &str = "boot ";
 /// Backoff before a node retries a config generation whose activation has crashed the node twice; doubles with each
 /// further crash.
@@ -64,12 +65,13 @@ enum ActivationState {
 
 #[derive(Debug, Default)]
 pub(crate) struct CrashJournal {
-    /// The open file of the crash journal, which records the config generations that this node has activated; `None` if
-    /// nothing is persisted, for example in tests or if the file cannot be written.
+    /// The open file of the crash journal, which records the app configurations that this node activates so that a
+    /// crash can be attributed to one of them. `None` if nothing is persisted, for example in tests or if the file
+    /// cannot be written.
     writer: Option<JournalWriter>,
     activations: BTreeMap<GenerationKey, Activation>,
-    /// The config generations to which the node's on-disk crash journal attributed a crash when it was read at
-    /// start-up. The list cannot grow while this process runs.
+    /// The config generations that the on-disk crash journal identifies as the cause of an earlier crash of this node.
+    /// The list is read at start-up and does not grow afterwards.
     crashed: Vec<GenerationKey>,
 }
 
@@ -84,27 +86,30 @@ struct JournalWriter {
 /// One line of the crash journal, which records an event in the activation of a config generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JournalRecord {
-    /// A crash journal record, written as `activating`: the node is about to prepare the config generation. The journal
-    /// is kept on disk and protects the node from crash loops.
+    /// The record `activating`, which a node writes to disk before it first prepares a config generation. If a
+    /// restarted node finds no later record for that generation, it treats the generation as the cause of a crash,
+    /// which prevents a crash loop.
     Activating,
     /// A record, written as `survived`, in the on-disk journal that protects a node from crash loops. It means that the
     /// config generation served for the minimum healthy time (`rollout.min_healthy`) without crashing the node.
     Survived,
-    /// A crash journal record, written as `stopped`: the node shut down cleanly while the config generation was
-    /// activating. The journal is kept on disk and protects the node from crash loops.
+    /// The record `stopped` in the on-disk journal that protects a node from crash loops: the node shut down cleanly
+    /// while it was activating a config generation. The restart therefore does not count as a crash caused by that
+    /// generation.
     Stopped,
-    /// The record `crashed n` in the on-disk journal used for crash-loop protection: how many times the config
-    /// generation had crashed the node when the journal was last compacted.
+    /// A crash journal record with the number of times that a config generation had crashed the node when the journal
+    /// was last compacted. It is written as `crashed n`. The journal is kept on disk for crash-loop protection.
     Crashed(u32),
-    /// A crash journal record, written as `spared`, for a host that rebooted while a config generation was being
-    /// activated. The node's crash loop protection does not count this as a crash caused by that generation.
+    /// A crash journal record which states that the host rebooted while a config generation was being activated. Crash
+    /// loop protection does not count the reboot as a crash caused by that generation. The record is written as
+    /// `spared`.
     Rebooted,
 }
 
 impl CrashJournal {
-    /// Reads the crash journal, the file in which the previous process recorded which config generations it had
-    /// activated, and counts a crash against each one that was not yet considered stable when that process died. If the
-    /// disk is not writable, this process's records are not persisted.
+    /// Reads the crash journal, the file in which the node's previous process recorded the config generations that it
+    /// activated. If that process died before a generation had run long enough to count as stable, a crash is counted
+    /// against that generation. If the disk is not writable, the current process keeps its own records only in memory.
     pub(crate) fn open(directory: &Path) -> Self {
         let boot = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
         Self::open_with_boot_id(boot.trim(), directory)
@@ -191,8 +196,8 @@ impl CrashJournal {
             .map(|(key, activation)| (key, activation.crashes))
     }
 
-    /// For the given apps, removes the records that detect crash loops while a config generation is being activated,
-    /// except those of generations that are still assigned to this node.
+    /// Removes the crash journal's records for those config generations of `apps` that are no longer assigned to this
+    /// node. The journal tracks which generations the node has activated, in order to detect crash loops.
     pub(crate) fn retain_assigned(
         &mut self,
         apps: &BTreeSet<AppName>,
@@ -215,8 +220,8 @@ impl CrashJournal {
     }
 }
 
-/// Records a clean stop for each config generation that is still being activated, in the on-disk journal used to detect
-/// crash loops, so that this shutdown is not mistaken for a crash caused by that generation.
+/// On a clean shutdown, writes a stop record to the on-disk crash journal for each config generation that is still
+/// being activated. Otherwise, crash-loop protection would treat the shutdown as a crash caused by that generation.
 impl Drop for CrashJournal {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -236,11 +241,11 @@ impl Drop for CrashJournal {
     }
 }
 
-/// Returns why the node may not yet retry loading an app configuration version that crashed it; `None` if it may retry.
-/// Performs no I/O.
+/// Decides whether the node may retry loading a config generation that previously crashed it. Returns `None` if it may,
+/// and otherwise the reason why not. Performs no I/O.
 ///
-/// `rollout` is the state of that version's rollout, or `None` if the rollout's record has been pruned. `uptime` is how
-/// long this process has been running.
+/// `rollout` is the state of that generation's rollout, or `None` if the rollout's record has been pruned. `uptime` is
+/// how long this process has been running.
 pub(crate) fn rejection_reason(
     crashes: u32,
     rollout: Option<RolloutState>,

@@ -16,8 +16,8 @@ pub(super) enum DrainMode {
     /// The node drains gracefully: each connection is closed after its next response, and the closes are staggered over
     /// the duration `spread`.
     Graceful { spread: Duration },
-    /// The drain mode in which remaining connections are closed immediately. The timestamp `since` distinguishes one
-    /// drain from the next.
+    /// The last phase of a node drain, in which the remaining client connections are closed immediately. `since` is
+    /// when the phase began, which distinguishes one drain of the node from the next.
     ForceClose { since: Timestamp },
 }
 

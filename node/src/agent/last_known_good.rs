@@ -1,9 +1,9 @@
 //! The cluster state from which this node serves traffic. It is available for the whole lifetime of the process,
 //! independently of the Raft store.
 //!
-//! At startup, before the store is opened, it is the last known good state, read from a small file next to the store.
-//! The state applied from the Raft log replaces it as soon as that has caught up. Closing, reopening or replacing the
-//! store has no effect on it.
+//! At startup, before the store is opened, the node uses its last known good state, which it reads from a small file
+//! next to the store. It switches to the state applied from the Raft log once that state is at least as recent.
+//! Closing, reopening or replacing the store does not affect the state in use.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,8 +17,8 @@ use crate::{agent::RunningState, raft::replica::Replica};
 
 /// Minimum time between two writes of the node's last known good cluster state to disk.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
-/// Minimum ratio of the pause after writing the last known good state to the duration of that write, so that thousands
-/// of frequently changing apps do not keep the disk busy.
+/// After saving the last known good cluster state to disk, the node waits at least this many times the duration of that
+/// write before it saves again. This keeps thousands of frequently changing apps from saturating the disk.
 const WRITE_INTERVAL_FACTOR: u32 = 20;
 
 /// The cluster state that this node should serve, and what its proxy is actually running. Cheap to clone.
@@ -54,8 +54,8 @@ impl ServingState {
     }
 }
 
-/// Whether the cluster state applied from the Raft log is recent enough to replace the saved copy that the node is
-/// serving from (its last known good state). Performs no I/O.
+/// Whether `applied`, the cluster state rebuilt from the Raft log, is recent enough to replace `served`. `served` is
+/// the last known good cluster state, which the node saved to disk and uses until the log is replayed. Performs no I/O.
 fn supersedes(served: &LastKnownGood, identity: &Identity, applied: &Fleet) -> bool {
     // The log is replayed entry by entry. After a change of node id, its indexes may belong to a different history, so
     // it counts as current from the entry that admitted the node.
@@ -121,8 +121,8 @@ pub(crate) async fn persist(
     }
 }
 
-/// Whether the last known good cluster state needs to be saved again: it differs from the copy on disk in more than its
-/// Raft log index and timestamp. Most log entries do not affect this node.
+/// Whether the on-disk copy of the last known good cluster state must be rewritten. Differences in only the Raft log
+/// index and the timestamp are ignored, because most log entries change nothing else that affects this node.
 fn has_changed(written: &LastKnownGood, current: &LastKnownGood) -> bool {
     let Fleet { index, time, .. } = *written.fleet;
     let normalized = Fleet { index, time, ..Fleet::clone(&current.fleet) };

@@ -1,8 +1,9 @@
-//! Finds the path prefixes of shared host names that a node must not route to another app, even if the node does not
-//! run the app that owns them. Pure.
+//! Finds the URL path prefixes that a node must reserve for the apps that own them, on host names that several apps
+//! share. A prefix is reserved even if the node does not run its app. Performs no I/O.
 //!
-//! An app can be absent from a node because of its placement, a cordon, or a failure to start. Requests for its paths
-//! would then go to the app that serves the whole host, which may have the same targets but not the same access rules.
+//! An app can be absent from a node because of its placement rules, a cordon, or a failure to start. Without the
+//! reservation, requests for its paths would go to the app that serves the whole host. That app may have the same
+//! upstream targets but different access rules.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -54,11 +55,11 @@ fn has_path_prefix(fleet: &Fleet, app: &App) -> bool {
     fleet.specs_in_use(app).any(|spec| spec.has_path_prefix())
 }
 
-/// Returns the URL path prefixes that `node` reserves for `app`, so that their requests are not routed to another app
-/// on the same host name. These are the prefixes of the app's last fully rolled out version.
+/// Returns the URL path prefixes that `node` reserves for `app`, so that requests for them are not routed to another
+/// app on the same host name. These are the prefixes of the app's last fully rolled out version.
 ///
-/// If the node already serves a newer version, the prefixes that this version has dropped are not reserved, so that
-/// another app can take them over without a failed request.
+/// If the node already serves a newer version, prefixes that the newer version no longer has are left out. Another app
+/// can then take them over without a failed request.
 fn reserved_by(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) -> Prefixes {
     let name = &app.spec.name;
     let prefixes_of =

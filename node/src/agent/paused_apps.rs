@@ -1,9 +1,9 @@
-//! Applies new versions of paused apps in the cases that a rollout does not cover: in a process that is draining after
-//! a stop signal or a binary upgrade, and on a node from which the app is being removed.
+//! Applies new versions of paused apps in two cases that a rollout does not cover. One is a process that is draining
+//! after a stop signal or a binary upgrade; the other is a node from which the app is being removed.
 //!
-//! In both cases, open sessions finish with their current configuration. But a paused app queues new requests, for
-//! example during a failover of its upstream servers. Those requests have not started yet, so when the app resumes they
-//! must go to the new version's targets instead of the old ones.
+//! In both cases, open sessions finish with their current configuration. However, a paused app also has queued requests
+//! that have not started yet. The app may have been paused to switch to other upstream servers, as in a failover. When
+//! it resumes, the queued requests must therefore go to the new version's targets, not to the old ones.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,17 +25,19 @@ use crate::{config::Config, security::DecryptedSecrets};
 /// paused app's new version to be resolved and health-checked. After this time, the requests queued during the pause
 /// may be forwarded anyway.
 const WARM_UP_MAX: Duration = Duration::from_secs(2);
-/// Interval at which a proxy process that is draining its connections checks whether the upstream targets of a paused
-/// app's new configuration version are available.
+/// How often a draining proxy process checks whether the upstream targets of a paused app are available, after it has
+/// loaded a newer configuration for that app.
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Keeps paused apps up to date in a proxy process that is draining its connections: switches each to the configuration
-/// version that the cluster has rolled out since the drain began.
+/// Keeps paused apps up to date in a proxy process that is draining its connections. It switches each paused app to the
+/// config generation that the cluster has rolled out since the drain began, so that the app's queued requests go to the
+/// new targets when it resumes.
 pub(crate) struct PausedAppUpdater {
     proxy: Proxy,
     settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
-    /// The config generations of paused apps that this process has already tried to switch to; none is tried twice.
+    /// The new configuration versions of paused apps that this process has already tried to activate. Each version is
+    /// tried only once.
     attempted: Vec<GenerationKey>,
 }
 
@@ -65,9 +67,9 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Updates a paused app that is being moved off this node but still has open ports here, by switching it to the
-    /// configuration version that the other nodes serve. Returns whether the switch was attempted, even if it failed;
-    /// if so, the caller then drains that version.
+    /// Switches a paused app that is being moved off this node, but still has open ports here, to the config generation
+    /// that the other nodes serve. Returns true if the switch was attempted, even if it failed. The caller must then
+    /// drain that generation.
     pub(super) async fn update_leaving(&mut self, fleet: &Fleet, me: NodeId, app: &AppName) -> bool {
         let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { return false };
         let (key, loaded) = ((app.clone(), generation), self.proxy.status_of([app.as_str()]));

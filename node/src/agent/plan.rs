@@ -1,9 +1,10 @@
-//! Plans a node's next actions and builds its reports. Pure: desired and running state in, actions and reports out.
+//! Compares the desired state of this node's apps with the state that its proxy is running, and returns the actions to
+//! take and the status reports for the leader. Performs no I/O.
 //!
-//! Applying a plan twice changes nothing. A node that boots with nothing running prepares and serves in one step:
-//! generations that served before the restart serve again, without waiting for health checks. A serving generation is
-//! removed only after its successor has taken over the traffic, so a node that was down while a rollout completed and
-//! cannot prepare the new generation keeps serving the old one.
+//! Applying a plan twice changes nothing. After a restart, the config generations that were serving before are prepared
+//! and serve again in one step, without waiting for health checks. A serving generation is removed only after its
+//! successor has taken over the traffic. So if a node was down during a rollout and cannot prepare the new generation,
+//! it keeps serving the old one.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -70,9 +71,11 @@ pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<GenerationKey, Ge
     status.iter().filter_map(|status| Some((key(status)?, (status.phase, status.percent)))).collect()
 }
 
-/// Returns the actions that bring the config generations running on this node in line with those assigned to it. The
-/// order is prepare, shift traffic, drain, remove, so that an app never stops serving. If the node has rejected a
-/// generation (`is_rejected`), its traffic goes to the next generation that is assigned to serve.
+/// Returns the actions that make the config generations running on this node match those that the cluster has assigned
+/// to it. The order is prepare, shift traffic, drain, remove, so that an app never stops serving.
+///
+/// If the node has rejected a generation (`is_rejected`), that generation's share of the traffic goes to the next
+/// generation that is assigned to serve.
 pub(crate) fn plan(
     assigned: &Assignments,
     running: &BTreeMap<GenerationKey, GenerationPhase>,
@@ -130,12 +133,12 @@ pub(crate) fn plan(
     actions
 }
 
-/// Returns the version of the app's configuration (generation) that should be serving on this node, if any of its ports
-/// is not being served. `running` contains the app's running generations.
+/// Returns the version of the app's configuration (generation) that the leader has assigned this node to serve, if any
+/// of that generation's ports is not open. `running` contains the app's running generations.
 ///
-/// A generation that the node is only assigned to prepare opens no ports, so it is normally ignored. The exception is
-/// an app that was already reported as not served (`was_unserved`), because the leader may have changed that
-/// generation's assignment from serving back to preparing.
+/// A generation that the node is only assigned to prepare opens no ports, so it is normally ignored. It does count if
+/// no generation is assigned to serve and the app was already reported as not served (`was_unserved`): the leader may
+/// have changed the assignment from "serve" back to "prepare" while the ports are still closed.
 pub(crate) fn unserved<'a>(
     assigned: &Assignments,
     app: &AppName,
@@ -190,9 +193,10 @@ pub(crate) struct CompiledDigests {
     pub(crate) proxy: [u8; 32],
 }
 
-/// Builds the status that this node reports to the leader for one config generation of an app. It contains the digest
-/// of the app's spec if the proxy is running exactly that configuration, and otherwise the digest of the running
-/// configuration, so that the leader can detect the drift.
+/// Builds the status that this node reports to the leader for one version (generation) of an app's configuration.
+///
+/// If the proxy runs exactly the configuration compiled from the app's spec, the status contains the spec's digest.
+/// Otherwise it contains the digest of the running configuration, so that the leader can detect the mismatch.
 pub(crate) fn report(
     generation: &Generation,
     desired: Option<Desired>,
@@ -246,8 +250,8 @@ pub(crate) fn report(
     GenerationReport { warnings, in_use: status.pins, targets, probes, ..empty(readiness, &detail) }
 }
 
-/// Describes the readiness and liveness probes that keep a config generation from being ready or, once it serves
-/// traffic, the probes that are failing.
+/// Returns a message that describes the readiness and liveness probes of a config generation that are failing. Until
+/// the generation serves traffic, the message also covers readiness probes that have not passed yet.
 fn describe_blocking_probes(probes: &[ProbeReport], phase: Phase) -> String {
     let is_blocking = |probe: &&ProbeReport| match (probe.kind, probe.state) {
         (_, ProbeState::Passing) => false,
@@ -290,8 +294,8 @@ pub(crate) fn probes<'a>(
     wanted
 }
 
-/// Checks whether at least `needed` upstream targets are healthy. Returns the reason if not (empty otherwise), and a
-/// warning for each failing target.
+/// Checks whether at least `needed` upstream targets are healthy. Returns a message that explains the shortfall, which
+/// is empty if there are enough, and a warning for each failing target.
 fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
     let mut healthy = 0;
     let mut undecided = Vec::new();
@@ -613,8 +617,8 @@ mod tests {
         check(&[], &[(7, Serving)], &["remove 7 cut 30s"]);
     }
 
-    /// Tests that the serving config generation is kept until its successor serves: if the proxy fails to prepare the
-    /// successor, the remaining planned actions fail too. The test uses generations 7 and 8.
+    /// Tests that a node keeps serving the current config generation (7) until the next one (8) serves. If the proxy
+    /// fails to prepare the next generation, the remaining planned actions must fail too.
     #[test]
     fn a_serving_generation_is_kept_until_its_successor_serves() {
         let assign = |generation, desired| {

@@ -1,4 +1,4 @@
-//! Reports this node's running state to the leader.
+//! Sends this node's status reports to the leader, with the state of the apps that it runs.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -132,8 +132,8 @@ struct RolloutComparisons {
     pairs: BTreeMap<AppName, [GenerationKey; 2]>,
     /// When this process first saw each config generation that is serving, or is supposed to serve, on this node.
     first_seen: BTreeMap<GenerationKey, Instant>,
-    /// For each config generation being rolled out: the percentage of the app's traffic that it receives on this node,
-    /// and the app's load from before that percentage took effect, as a baseline for comparison.
+    /// For each config generation being rolled out: its current percentage of the app's traffic on this node, and the
+    /// app's load just before that percentage took effect. That load serves as a baseline for comparison.
     baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
 }
 

@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_spec::AppName;
 
-/// The ports that several apps share, each mapped to the last of those apps to be loaded (apps are loaded in name
-/// order). At start-up, such a port stays closed until that app has been loaded, so that it does not open with some of
-/// its apps missing.
+/// Delays the opening of shared ports at start-up until all of their apps are loaded. Apps are loaded in name order, so
+/// this maps each shared port to the last of its apps in that order. The port opens once that app is loaded.
 #[derive(Default)]
 pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
 

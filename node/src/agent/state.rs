@@ -1,5 +1,5 @@
-//! Per-generation bookkeeping of the agent, which applies the cluster state to the local proxy. It supplements the
-//! replicated cluster state and the status that the proxy reports.
+//! The local state that a node keeps for each config generation while applying it to its proxy, such as the reason why
+//! it was rejected. This is the state that is neither in the replicated cluster state nor in the proxy's status.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,20 +22,22 @@ pub(super) struct GenerationRecords(BTreeMap<GenerationKey, GenerationRecord>);
 #[derive(Default)]
 pub(super) struct GenerationRecord {
     pub(super) runtime: RuntimeInfo,
-    /// Why the config generation was rejected; `None` if nothing has failed.
+    /// Why this node failed to run the config generation (one version of an app's configuration); `None` if nothing has
+    /// failed.
     pub(super) rejection: Option<GenerationRejection>,
-    /// Why this version of the app cannot be prepared for serving until a TLS certificate becomes available; `None` if
-    /// it is not waiting for one.
+    /// A message that explains which TLS certificate this config generation is waiting for before it can be prepared
+    /// for serving; `None` if it is not waiting for one.
     pub(super) waiting: Option<String>,
 }
 
-/// Bookkeeping data that a node keeps for a config generation only while that generation is running on it.
+/// Data that a node keeps about a config generation (one version of an app's configuration) only while the node is
+/// running that generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct RuntimeInfo {
     /// Digests of a config generation's app spec and of the proxy configuration compiled from it.
     pub(super) compiled: Option<CompiledDigests>,
-    /// The end of the config generation's observation period (bake time), after which it counts as stable if the node
-    /// has not crashed; `None` outside that period.
+    /// When this version of the app's configuration counts as stable, provided that the node has not crashed by then.
+    /// `None` if the version is not in its observation period after activation.
     pub(super) bake_end: Option<Instant>,
     /// Number of times that the node's agent found the proxy's running configuration to differ from the app's spec, and
     /// corrected it.
@@ -48,8 +50,8 @@ pub(super) struct GenerationRejection {
     /// Whether the rejected config generation is excluded from periodic retries, because it crashed the node or its
     /// compilation panicked or timed out.
     pub(super) is_permanent: bool,
-    /// Raft log index of the entry that assigned the rejected config generation to this node. If a later entry changes
-    /// the assignment, the generation is retried immediately.
+    /// Raft log index of the entry that assigned a config generation to this node, which then rejected the generation.
+    /// If a later entry changes the assignment, the node tries the generation again immediately.
     pub(super) index: u64,
     /// Ports that the rejected config generation could not bind because other processes are using them.
     pub(super) taken_ports: Vec<u16>,
@@ -97,8 +99,8 @@ impl GenerationRecords {
         self.0.values().filter_map(|record| record.runtime.bake_end).min()
     }
 
-    /// Applies `change` to this node's local bookkeeping for each config generation of the given apps, and removes the
-    /// entries that are empty afterwards.
+    /// Calls `change` on this node's record (such as the reason for a rejection) of each config generation of the given
+    /// apps. Then removes the records that have become empty.
     pub(super) fn update(
         &mut self,
         apps: &BTreeSet<AppName>,

@@ -350,9 +350,9 @@ fn pool(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSetti
     }
 }
 
-/// Returns an upstream pool's sticky session cookie. To avoid overwriting another cookie, its name gets a suffix: the
-/// pool's name if another pool uses the same cookie name, and the app's name if the app serves a path prefix of a
-/// shared host.
+/// Returns an upstream pool's sticky session cookie. The cookie's name may get suffixes so that it does not overwrite
+/// another cookie. The pool's name is appended if another pool uses the same cookie name. The app's name is appended if
+/// the app serves only a path prefix of a host that it shares with other apps.
 fn sticky_cookie(
     app: &spec::AppSpec,
     pool: &spec::PoolSettings<'_>,

@@ -49,9 +49,10 @@ pub(crate) async fn serve(
 pub(crate) struct ReadyQuery {
     /// Restricts the readiness check to one app: the node is ready only if it serves the app with this name.
     pub(crate) app: Option<String>,
-    /// A query parameter of the readiness endpoint: with the value `ok`, a draining node still counts as ready. This is
-    /// for external load balancers that reset the sessions of a server whose health check fails; all others should
-    /// detect a drain as early as possible.
+    /// A query parameter of the readiness endpoint: with `draining=ok`, a draining node still counts as ready.
+    ///
+    /// Use it only for external load balancers that reset a server's open sessions when its health check fails. Other
+    /// load balancers should omit it, so that they detect a drain as early as possible.
     pub(crate) draining: Option<String>,
     /// If this query parameter is present, the readiness response also reports the status of the leader, the disk and
     /// each app.

@@ -36,10 +36,11 @@ use crate::{
     },
 };
 
-/// A shared handle to the node's [`Components`].
+/// A shared handle to the node's [`Components`], such as its configuration and its proxy.
 ///
-/// The trait object hides their types. Otherwise the compiler proves `Send` for the whole data plane again in every gRPC
-/// method, which makes checking this crate five times slower.
+/// The components are behind a trait object to reduce compile time. With the concrete types visible, the compiler
+/// proves `Send` for the whole data plane again in every gRPC method, which makes type checking this crate five times
+/// slower.
 #[derive(Clone)]
 pub(crate) struct NodeContext(Arc<dyn AsRef<Components> + Send + Sync>);
 
@@ -128,8 +129,9 @@ impl NodeContext {
         self.membership.was_member.load(Ordering::Relaxed)
     }
 
-    /// Returns the newest cluster state on this node. While the Raft log is being replayed after a restart, that is the
-    /// copy that the node saved earlier and is serving from (its last known good state).
+    /// Returns the newest cluster state on this node. After a restart, the Raft state machine is out of date until the
+    /// log has been replayed. Until then, this returns the last known good state, which the node saved to disk before
+    /// the restart.
     pub(crate) fn fleet(&self) -> Option<Arc<Fleet>> {
         let applied = self.membership.replica.borrow().as_ref().map(|replica| replica.fleet());
         let served = self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().fleet.clone());
@@ -144,9 +146,9 @@ impl NodeContext {
         }
     }
 
-    /// Returns the cluster state in this node's Raft replica if the node has rejoined the cluster under a new node id,
-    /// but its proxy still uses the state from before the rejoin, which may come from a diverged Raft log. Returns
-    /// `None` otherwise.
+    /// Returns the cluster state in this node's Raft replica, but only in the period after the node has rejoined the
+    /// cluster under a new node id and before its proxy has switched to that state. In this period, the proxy still
+    /// uses the state from the node's old Raft log, which may have diverged from the cluster's.
     pub(crate) fn fleet_after_rejoin(&self) -> Option<Arc<Fleet>> {
         let replica = self.membership.replica.borrow().clone()?;
         let served = self.serving.borrow().as_ref()?.desired.borrow().identity.clone();
@@ -182,8 +184,8 @@ impl NodeContext {
         generations.filter_map(stats).collect()
     }
 
-    /// Waits until the proxy has been configured with the cluster state that this node last served, or that its
-    /// previous process served before a binary upgrade.
+    /// Waits until a starting node has configured its proxy with the cluster state that it was serving before the
+    /// restart or binary upgrade. Returns immediately if the node was not a cluster member.
     pub(crate) async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
         if !self.was_member() {
             return Ok(());

@@ -182,8 +182,9 @@ fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
     dangers.chain(placeholders)
 }
 
-/// Commits a no-op through Raft and returns the latency in microseconds. The no-op is a `TakeControl` command for a
-/// stale term, which members of every version reject in the same way.
+/// Commits a no-op through Raft and returns the latency in microseconds. The no-op is a `TakeControl` command with an
+/// outdated Raft term. It is committed to the log, but the state machine of every Flotilla version then rejects it in
+/// the same way.
 async fn measure_commit_latency(replica: &Replica) -> Result<u64, String> {
     let start = Instant::now();
     let change = Change::TakeControl { term: 0, node: replica.me(), day_offset: WallClockOffset::default() };

@@ -133,8 +133,8 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Runs work that grows with the number of apps on the blocking pool, so that it does not delay heartbeats on the
-/// control threads.
+/// Runs `work` on tokio's blocking thread pool. Used for work whose duration grows with the number of apps, which would
+/// delay Raft heartbeats if it ran on the control plane's async threads.
 async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {

@@ -27,8 +27,8 @@ use crate::{
 /// Maximum size of a secret, in bytes. A certificate chain with its key has a few KiB, a password file rarely more.
 const SECRET_BYTES_MAX: usize = 256 << 10;
 
-/// Builds the cluster state change that creates a secret or replaces its content. Fails if anything that uses the
-/// secret cannot load the new content.
+/// Builds the Raft command that creates a secret or replaces its content. Fails if the new content is invalid for one
+/// of the secret's existing uses, for example as a certificate of an app.
 pub(crate) async fn put_secret(
     credentials: Arc<Credentials>,
     fleet: Arc<Fleet>,
@@ -71,7 +71,8 @@ fn seal_checked(
     Ok(Change::Trust(TrustChange::PutSecret { name, sealed: key.seal(&content) }))
 }
 
-/// Checks that every app that uses the secret `name`, and the ACME settings, can load `content`.
+/// Checks that `content`, the new value of the secret `name`, is valid wherever that secret is used: in apps and in the
+/// ACME settings.
 fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Result<(), String> {
     if let Some(issuer) = &fleet.issuer {
         certificates::check_secret(&issuer.settings, name, content)
@@ -109,7 +110,8 @@ fn specs_using<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a 
     specs.filter(move |spec| secrets(spec).contains(name))
 }
 
-/// Prepares the removal of a secret. Fails if an app uses it: the app's nodes could not start again without it.
+/// Builds the Raft command that removes a secret. Fails if an app uses the secret, because nodes could not load that
+/// app after a restart.
 pub(crate) fn remove_secret(replica: &Replica, name: String) -> Result<Change, Status> {
     let fleet = replica.fleet();
     require_mtls(fleet.trust.as_deref())?;

@@ -61,10 +61,11 @@ pub(crate) fn evaluate_app_health(
     app_health
 }
 
-/// Returns the apps that are in [`AppHealth::Challenge`] on this node: they cannot serve yet, but external load
-/// balancers must send them traffic so that the ACME challenges for their first certificate arrive. Apps that already
-/// serve on any node are excluded: challenges reach the serving nodes, and clients sent to a node without the
-/// certificate would fail.
+/// Returns the apps that are in [`AppHealth::Challenge`] on this node. Such an app cannot serve until it has its first
+/// ACME certificate, but external load balancers must already send it traffic so that the CA's challenges arrive.
+///
+/// An app that already serves on any node is excluded: the challenges reach that node, and clients sent to a node
+/// without the certificate would fail.
 pub(crate) fn awaiting_challenges(
     fleet: &Fleet,
     me: NodeId,

@@ -163,8 +163,8 @@ impl Ports {
     }
 }
 
-/// Returns the bind address of a health check port. It uses the node's traffic address, so that any load balancer that
-/// can reach the apps can also reach this port.
+/// Returns the address on which the node serves health checks for external load balancers. It uses the same IP address
+/// as the apps, so that any load balancer that can reach the apps can also reach `port`.
 fn traffic_address(traffic: Option<IpAddr>, port: u16) -> SocketAddr {
     (traffic.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port).into()
 }
@@ -299,9 +299,11 @@ async fn read_line(stream: &mut TcpStream) -> std::io::Result<String> {
 
 const NO_SUCH_APP: &str = "down #no such app\n";
 
-/// Formats the response to an HAProxy agent check. `ready` cancels an earlier `drain` or `maint`, and `up` an earlier
-/// `down`. HAProxy splits words only at whitespace or a comma, so the `#` that introduces a reason text needs a space
-/// before it (configuration.txt, agent-check).
+/// Formats the response to an HAProxy agent check.
+///
+/// HAProxy keeps earlier states until they are cancelled, so the response includes `ready` to cancel `drain` or
+/// `maint`, and `up` to cancel `down`. The `#` that introduces a reason text needs a space before it, because HAProxy
+/// splits words only at whitespace or a comma (configuration.txt, agent-check).
 fn agent_check_response(health: Option<AppHealth>, weight: u32) -> String {
     match health {
         Some(AppHealth::Ready | AppHealth::Challenge) => format!("ready up {weight}%\n"),

@@ -1,10 +1,12 @@
-//! Computes where external load balancers should send traffic: derives their services from the cluster state and the
-//! nodes' status reports. Performs no I/O.
+//! Computes where external load balancers should send traffic, from the cluster state and the nodes' status reports.
+//! Performs no I/O.
 //!
-//! A service is one listener of an app (an entry of `listen`). It has an endpoint on each node that can receive the
-//! app's traffic now, or could until recently. An endpoint appears when its node reports that it is serving, not when
-//! the app is assigned to the node. The exception is a service on an ACME challenge port that no node serves yet: it
-//! routes to the nodes while its app waits for a certificate, which could not be issued otherwise.
+//! The result has one service for each listener of an app (an entry of `listen`). A service has an endpoint on each
+//! node that can receive the app's traffic now, or could until recently. An endpoint appears when its node reports that
+//! it is serving the app, not when the app is assigned to the node.
+//!
+//! There is one exception, for an app that no node serves yet because it is waiting for an ACME certificate. Its
+//! challenge port gets endpoints anyway, because the CA could not reach the nodes to validate the order otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -59,8 +61,8 @@ pub(crate) struct Endpoint {
     pub(crate) node: NodeId,
     pub(crate) node_name: String,
     pub(crate) address: SocketAddr,
-    /// The endpoint's load balancing weight, from 1 to 256. A node with the default weight has 100, so that a share in
-    /// percent is a whole number.
+    /// The endpoint's weight in an external load balancer, from 1 to 256. A node with the default weight gets 100, so
+    /// that any whole percentage of the default is also a whole number.
     pub(crate) weight: u32,
     pub(crate) state: EndpointState,
     pub(crate) generation: GenerationId,
@@ -163,8 +165,8 @@ fn challenge_endpoints<'a>(
 }
 
 /// Returns the name that external load balancers use for one of an app's listeners. The first listener always has the
-/// app's name, so that adding a port to the app does not rename it. Listeners without a fixed port are named by their
-/// position in the spec.
+/// app's name, so its name does not change when listeners are added. The others get a suffix: their port or, if they
+/// have no fixed port, their position in the spec.
 fn service_name(app: &AppName, entry: usize, listen: &Listen, entries: usize) -> String {
     debug_assert!(entry < entries);
     match (entry, listen.port) {
@@ -305,8 +307,9 @@ fn state_from_report(report: &ObservedNode, app: &AppName, generation: Generatio
     }
 }
 
-/// Marks endpoints that are down as ready if no other usable endpoint is left (fail open). A load balancer without
-/// servers would fail all traffic, and its own health checks detect which endpoints are really down.
+/// Fails open: if an external load balancer would be left without a usable endpoint, marks the endpoints that are down
+/// as ready. With an empty server list, the load balancer would fail all traffic. Its own health checks still detect
+/// which endpoints are really down.
 fn fail_open(endpoints: &mut [Endpoint]) {
     if endpoints
         .iter()

@@ -1,9 +1,10 @@
-//! Serves endpoints to Envoy over xDS. Every node is an xDS server, and the leader produces the responses for all streams.
+//! Serves endpoints to Envoy over xDS. Every node accepts xDS streams, but a follower forwards them to the leader,
+//! which produces all responses. When leadership changes, the streams end; Envoy keeps its configuration and
+//! reconnects.
 //!
-//! A follower forwards streams to the leader. When leadership changes the stream ends, and Envoy keeps its
-//! configuration and reconnects. Both state-of-the-world and incremental xDS are served (`session`), over ADS and EDS.
-//! An ACK only shows what Envoy has accepted; if the address of its admin interface is known, its actual state is
-//! queried too (`admin`).
+//! Both state-of-the-world and incremental xDS are served (module `session`), over ADS and EDS. An ACK only shows what
+//! Envoy has accepted. If the address of Envoy's admin interface is known, Envoy's actual state is therefore queried
+//! too (module `admin`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -113,8 +114,8 @@ pub(super) async fn observe(
     }
 }
 
-/// Returns the state of each endpoint that Envoy instances subscribe to, as acknowledged on the xDS stream that is
-/// furthest behind.
+/// Returns the state (such as ready or draining) that Envoy load balancers have acknowledged over xDS for each endpoint
+/// that they subscribe to. If the Envoy instances disagree, a state that is out of sync takes precedence.
 fn servers(subscribers: &[Subscriber], services: &[Service]) -> Vec<Server> {
     let mut servers = Vec::new();
     for service in services {

@@ -1,10 +1,11 @@
-//! Renders the fleet's services as load balancer configuration. Performs no I/O.
+//! Generates configuration for an external load balancer from the apps' listeners (services) and the nodes that serve
+//! them. Performs no I/O.
 //!
-//! A complete file is meant as a starting point. With `servers_only`, the output has only the parts that change with
-//! the nodes, to be included in or loaded alongside a file that the user maintains.
+//! By default the output is a complete file, meant as a starting point. With `servers_only`, it has only the parts that
+//! depend on the nodes, to be included in or loaded alongside a file that the user maintains.
 //!
-//! The balancer sends PROXY headers only for services whose nodes accept them, so that those apps get the client
-//! address. Other services would treat the header as client data.
+//! The PROXY protocol, which passes on the client address, is enabled only for listeners that accept it. Other
+//! listeners would treat its header as client data.
 
 use std::fmt::Write as _;
 
@@ -34,9 +35,10 @@ pub(crate) fn client_address_notes(services: &[Service]) -> Vec<String> {
     hidden.map(|service| client_address_note(service).join(" ")).collect()
 }
 
-/// Returns a note for an exported load balancer configuration, which says that the app sees the balancer's address
-/// instead of the client's, and how to enable the PROXY protocol. Following its steps drops no connections: the app
-/// first switches to the mode `accept`, which allows connections both with and without a PROXY header.
+/// Returns a note to include in an exported load balancer configuration. The note warns that the app sees the
+/// balancer's address instead of the client's, and lists the steps to enable the PROXY protocol. These steps drop no
+/// connections, because the app first switches to the mode `accept`, which allows connections both with and without a
+/// PROXY header.
 fn client_address_note(service: &Service) -> Vec<String> {
     if service.is_udp() {
         return vec![format!("`{}` is UDP: it sees the balancer's address, not the client's.", service.name)];

@@ -26,9 +26,10 @@ use plan::{WeightSource, plan};
 /// How long to remember that an HAProxy backend rejects weight changes; a reload may change its balancing algorithm.
 const STATIC_BACKEND_TTL: Duration = Duration::from_secs(60);
 
-/// HAProxy backends that rejected a weight change because their algorithm is static (`balance source`, `static-rr`),
-/// each with the time of the rejection. There is no other way to detect them, because `hash-type consistent` makes the
-/// same algorithm dynamic.
+/// HAProxy backends that rejected a weight change because their balancing algorithm is static (`balance source`,
+/// `static-rr`), each with the time of the rejection. A rejection is the only way to detect such a backend. The
+/// algorithm's name is not enough, because `hash-type consistent` makes an otherwise static algorithm accept weight
+/// changes.
 #[derive(Debug, Default)]
 pub(crate) struct StaticBackends(BTreeMap<String, Instant>);
 

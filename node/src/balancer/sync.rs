@@ -1,8 +1,8 @@
 //! Updates external load balancers from this node, either as the leader or at the leader's request.
 //!
-//! A load balancer that is controlled through a Unix socket, or an nginx process, is reachable from only one host, so
-//! the leader delegates the update to the node on that host. That node rejects a Raft term older than the latest it has
-//! seen, because a deposed leader may still have a request in flight.
+//! Some load balancers can be updated from only one host: nginx, and those that are controlled through a Unix socket.
+//! The leader delegates their updates to the node on that host. That node rejects a request whose Raft term is older
+//! than the latest it has seen, because a former leader may still have a request in flight.
 
 use std::{collections::BTreeMap, sync::Arc};
 

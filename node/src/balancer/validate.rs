@@ -1,7 +1,7 @@
-//! Validates user-supplied balancer settings before they are proposed to the fleet. Performs no I/O.
+//! Validates the settings of an external load balancer before they are proposed to Raft. Performs no I/O.
 //!
-//! Validation happens here and not in the state machine, because a command that was once accepted must remain
-//! applicable forever.
+//! The Raft state machine does not do this validation. It must keep accepting every command that it once accepted, so
+//! its rules could never be made stricter.
 
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
@@ -34,8 +34,8 @@ pub(crate) fn check(fleet: &Fleet, balancer: &Balancer) -> Result<(), String> {
     }
 }
 
-/// Returns the name of the node setting, such as `[admin] listen`, whose address conflicts with the `port` that the
-/// node would open for this kind of external load balancer.
+/// Checks whether `port`, which the node would open for this kind of external load balancer, conflicts with one of the
+/// node's own listen addresses. Returns the name of the conflicting setting, such as `[admin] listen`.
 fn conflicting_setting(member: &Member, kind: &BalancerKind, port: u16) -> Option<&'static str> {
     let cluster = host_of(&member.cluster_address);
     let bind_host = match kind {

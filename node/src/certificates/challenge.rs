@@ -1,9 +1,10 @@
 //! Decides how ACME challenges reach the nodes: which ports a node opens for them, and which apps receive challenge
 //! traffic from load balancers before they start serving. Performs no I/O.
 //!
-//! An app does not serve until it has its certificates, and a balancer sends nothing to an app that does not serve. To
-//! break this cycle, the challenge ports of a waiting app are opened with the app's own settings, and are announced to
-//! balancers for as long as it waits.
+//! An app does not serve until it has its certificates. But the challenges for those certificates arrive through load
+//! balancers, which send nothing to an app that does not serve. To break this cycle, nodes open the challenge ports of
+//! a waiting app early, with the app's own listener settings. The ports are announced to the load balancers for as long
+//! as the app waits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,15 +18,15 @@ use super::desired;
 use crate::security::app_certificates;
 
 /// How long an ACME challenge port is open before validation is requested, so that load balancer health checks can mark
-/// the nodes up. HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass in time for the next
-/// order.
+/// the nodes up. HAProxy's defaults (`inter 2s rise 2`) take four seconds. With slower health checks, this ACME order
+/// may fail, but the nodes are marked up in time for the next one.
 const HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// How long an ACME order waits for load balancers to forward the challenge port. Validation is then requested anyway,
 /// since the CA may not connect through them.
 pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An app's listener on an ACME challenge port of one node, while the app's config generation on that node is still
-/// waiting for its certificate.
+/// An app's listener, on one node, for a port on which ACME challenges are validated. The app's configuration on that
+/// node is still waiting for its TLS certificate.
 pub(crate) struct WaitingListener<'a> {
     pub(crate) app: &'a AppName,
     pub(crate) generation: GenerationId,
@@ -62,8 +63,8 @@ pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListe
     listeners
 }
 
-/// Returns the listeners that `node` opens for ACME challenges of one type. The result is empty if an app already
-/// listens on the port, because the proxy responds to challenges on the ports of all apps.
+/// Returns the extra listeners that `node` must open for ACME challenges of the type `kind`. None is needed if an app
+/// already listens on the challenge port, because the proxy responds to challenges on every app's ports.
 pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
     let Some(port) = fleet.issuer.as_ref().and_then(|issuer| port_of(&issuer.settings, kind)) else {
         return Vec::new();
@@ -127,8 +128,9 @@ fn is_port_in_use(fleet: &Fleet, node: NodeId, port: u16) -> bool {
     })
 }
 
-/// Returns the allowed ACME challenge types in the order in which they are tried. Load balancers forward only the ports
-/// of apps, so behind a load balancer a type is tried last if no app listens on its port.
+/// Returns the allowed ACME challenge types in the order in which they are tried. An external load balancer forwards
+/// only ports on which an app listens, so a challenge to any other port may not reach the nodes. Behind a load
+/// balancer, types that use such a port are therefore tried last.
 pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind> {
     let mut kinds = settings.challenges.clone();
     let trusts_balancer = |listen: &Listen| uses_acme(listen) && !listen.trusted_proxies.is_empty();
@@ -156,9 +158,9 @@ pub(super) fn apps_to_route(fleet: &Fleet, host: &str, port: u16) -> Vec<AppName
     waiting.map(|(name, _)| name.clone()).collect()
 }
 
-/// Whether external load balancers can be expected to forward ACME challenges to the nodes, for an app that is waiting
-/// for a certificate. The callback `is_ready_at` returns whether the named load balancer was seen to have a healthy
-/// backend server for the port that receives the challenges.
+/// Whether external load balancers can be expected to forward ACME challenges to the nodes of `app`, which is waiting
+/// for a certificate. `is_ready_at` takes a load balancer's name, and returns whether that load balancer has a healthy
+/// backend for the challenge port.
 pub(super) fn is_routed(
     fleet: &Fleet,
     app: &AppName,

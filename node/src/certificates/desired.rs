@@ -75,9 +75,11 @@ pub(crate) fn without_certificate<'a>(
     required_hosts(spec).filter(|(host, origin)| certificate(fleet, host, *origin).is_none())
 }
 
-/// Returns the first host whose missing TLS certificate blocks the rollout of a new app version. The rollout waits
-/// until each listener has at least one certificate, and issuance has succeeded or failed for each host, so that one
-/// failing host does not block the others.
+/// Returns the first host whose missing TLS certificate blocks the rollout of a new app version.
+///
+/// A host without a certificate blocks the rollout until one is issued. The exception is a host whose issuance has
+/// failed while another host of the same listener has a certificate, so that one failing host does not block the
+/// others.
 pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Origin)> {
     host_groups(spec).find_map(|(hosts, origin)| {
         let has_certificate = |host: &&String| certificate(fleet, host, origin).is_some();
@@ -88,7 +90,8 @@ pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Or
     })
 }
 
-/// Returns the host whose missing certificate keeps a config generation from being prepared on a node.
+/// Returns the host name whose missing TLS certificate keeps `node` from loading a version (generation) of an app's
+/// configuration, if there is such a host.
 pub(crate) fn blocking_host(
     fleet: &Fleet,
     node: NodeId,
@@ -102,16 +105,19 @@ pub(crate) fn blocking_host(
     if has_served && can_resume(fleet, spec) { None } else { first_missing(fleet, spec) }
 }
 
-/// Whether each TLS listener of an app has at least one certificate, from any issuer. That is enough to restart an app
-/// version that has already served traffic: it may have been started by Flotilla 0.2, which accepted certificates from
-/// any issuer. Hosts that lack a certificate from the configured issuer wait for one, while the app's other hosts and
-/// ports are served.
+/// Whether an app version that has served traffic before has enough certificates to be restarted: at least one for each
+/// TLS listener, from any issuer.
+///
+/// The issuer is not checked because the version may have been started by Flotilla 0.2, which accepted any issuer.
+/// Hosts that lack a certificate from the configured issuer wait for one, while the app's other hosts and ports are
+/// served.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))
 }
 
-/// Returns the last time that one of the app's certificates was stored or first failed to be issued.
+/// Returns when certificate issuance for the app last made progress: the latest time at which one of its certificates
+/// was stored, or at which the issuance of one failed for the first time.
 pub(crate) fn last_progress_at(fleet: &Fleet, spec: &AppSpec) -> Timestamp {
     let times = required_hosts(spec).filter_map(|(host, origin)| {
         certificate(fleet, &host, origin)

@@ -1,5 +1,6 @@
-//! Determines which app handles the TLS handshake on behalf of an app that serves only a path prefix of a host.
-//! Performs no I/O. The data plane applies the same rule to the apps that share a port.
+//! Determines whose TLS settings apply when several apps share a host name by serving different path prefixes. The path
+//! is unknown during the TLS handshake, so one app handles the handshake for all of them. The data plane applies the
+//! same rule. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -48,8 +49,9 @@ impl<'a> Handshakes<'a> {
         handshakes
     }
 
-    /// For an app that serves only a path prefix of a host, returns the other app that performs the TLS handshakes for
-    /// that host, and the name or wildcard under which that other app serves it; `None` if `app` performs them itself.
+    /// Finds the app that performs the TLS handshakes for `host`, of which `app` serves only a path prefix. Returns
+    /// that other app and its host name or wildcard that matches `host`; `None` if `app` performs the handshakes
+    /// itself.
     pub(super) fn other_app(&self, app: &'a str, host: &str) -> Option<(&'a str, String)> {
         let port = *self.prefixes.get(&(app, host.to_owned()))?;
         let dots = || host.match_indices('.').map(|(dot, _)| dot);

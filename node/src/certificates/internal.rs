@@ -16,8 +16,9 @@ use crate::{host::clock, raft::replica::Replica, security::Credentials};
 
 /// How far `notBefore` of a leaf certificate is backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(24 * 3600);
-/// How far `notBefore` of the internal CA's root certificate is backdated. The margin is large because clients keep the
-/// root in their trust stores, so it cannot be replaced if the clock turns out to have been ahead when it was created.
+/// How far `notBefore` of the internal CA's root certificate is backdated. If the node's clock is ahead when the root
+/// is created, clients would reject the root as not yet valid. The margin is large because the root cannot easily be
+/// replaced once it is in the clients' trust stores.
 const ROOT_BACKDATE: Duration = Duration::from_secs(366 * 24 * 3600);
 const ROOT_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 /// Validity period of a leaf certificate issued by the cluster's internal CA. Renewal is automatic and transparent, so

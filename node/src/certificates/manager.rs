@@ -1,5 +1,6 @@
 //! The certificate manager: orders, signs and renews TLS certificates while this node is the leader. The `plan` module
-//! decides what to do; the `acme` and `internal` (cluster CA) modules carry it out.
+//! decides what to do. The `acme` module orders certificates from an ACME CA, and the `internal` module signs them with
+//! the fleet's internal CA.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -32,8 +33,9 @@ use crate::{
 /// How often the certificate manager checks for due work when nothing has changed, because backoffs and certificates
 /// expire without any event.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After a slow planning pass of the certificate manager, the next pass is delayed by this multiple of its duration.
-/// This limits the control plane CPU time that planning for thousands of hosts can use.
+/// After a slow pass over all hosts to decide which certificates to order or renew, the next pass is delayed by this
+/// many times the duration of that pass. This limits the CPU time that these passes use when there are thousands of
+/// hosts.
 const PLAN_PAUSE_FACTOR: u32 = 20;
 const SLOW_PLAN: Duration = Duration::from_millis(5);
 /// Maximum number of certificate tasks that actively send requests to the ACME CA at the same time.
@@ -107,13 +109,14 @@ struct Manager {
     /// The cluster's apps at the time when the cached set of required certificates was last computed.
     apps: OrdMap<AppName, Arc<App>>,
     desired: DesiredCertificates,
-    /// The cluster's stored certificates as of the last time that their validity periods were computed and cached.
+    /// A snapshot of the cluster's stored certificates, taken when their validity periods were last computed and
+    /// cached.
     certificates: OrdMap<String, Arc<Certificate>>,
     validities: BTreeMap<String, CertificateValidity>,
     /// When to next poll the renewal information of each ACME certificate.
     next_renewal_info: BTreeMap<String, Instant>,
-    /// The ACME settings whose account contact was last sent to the CA, and the time at which to retry that update; the
-    /// time is `None` unless the update failed.
+    /// The last attempt to update the contact address of the ACME account: the ACME settings that were sent to the CA,
+    /// and the time at which to retry. The time is `None` unless the attempt failed.
     contact: Option<(Arc<Issuer>, Option<Instant>)>,
 }
 

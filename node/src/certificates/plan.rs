@@ -13,12 +13,12 @@ use super::{
 use crate::security::app_certificates::INTERNAL_SUFFIX;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Minimum time between the issuance of an ACME certificate and its renewal. The index is the number of consecutive
-/// earlier certificates that were replaced early, in the first third of their lifetime. The delay grows with that
-/// number because Let's Encrypt issues only five certificates per name and week.
+/// Minimum delays between the issuance of an ACME certificate and its renewal, in milliseconds. The array is indexed by
+/// how many consecutive earlier certificates were replaced in the first third of their lifetime. Repeated early
+/// renewals are delayed more and more, because Let's Encrypt issues only five certificates per name per week.
 const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
-/// Maximum lead time before an imported or wildcard certificate expires at which the hosts that it covers get their own
-/// certificates. The lead time is a tenth of the certificate's lifetime, capped at this value.
+/// Shortly before an imported or wildcard certificate expires, the hosts that it covers get their own certificates.
+/// This happens when a tenth of its lifetime remains, but at most this many milliseconds before it expires.
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Retry delay after an ACME order failure that did not count against the CA's limit on failed validations.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -141,8 +141,8 @@ impl PlanInputs<'_> {
         self.desired.contains(&(host.to_owned(), origin))
     }
 
-    /// Returns the name under which the certificate issued for a host is stored. This is the host name, except that a
-    /// certificate from the internal CA gets a suffix if an ACME or imported certificate needs the plain name.
+    /// Returns the name under which a certificate issued for `host` is stored. This is normally the host name. A
+    /// certificate from the internal CA gets a suffix if the host name is needed for an ACME or imported certificate.
     fn storage_name(&self, host: &str, origin: Origin) -> String {
         let suffixed = format!("{host}{INTERNAL_SUFFIX}");
         let is_taken = || {
@@ -165,12 +165,12 @@ impl PlanInputs<'_> {
             && !self.fleet.certificates.contains_key(&self.storage_name(host, Origin::Internal))
     }
 
-    /// Whether no certificate needs to be issued for `host`, because an imported or wildcard certificate covers it and
-    /// is not close to expiry.
+    /// Whether `host` needs no new certificate, because an imported or wildcard certificate covers it and is not close
+    /// to expiry.
     ///
-    /// A wildcard that the cluster issued counts only while the cluster still renews it, and only if the host does not
-    /// already have its own certificate (`has_own`). Adding a wildcard for one app therefore does not affect the
-    /// existing certificates of another app.
+    /// A wildcard certificate that the cluster obtained itself counts only while the cluster still renews it. It also
+    /// does not count if the host already has its own certificate (`has_own`), so that adding a wildcard for one app
+    /// does not affect the existing certificates of another app.
     fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
         desired::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
             let covered_host = name.trim_end_matches(INTERNAL_SUFFIX);
@@ -278,9 +278,8 @@ pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     Retry { after: after.max(failure.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)), ends_order }
 }
 
-/// Whether to abandon a stuck ACME order and create a new one. That is the case if the user retried the order with
-/// `cert renew` and this attempt has also failed with a temporary error. `before` is the state of the order at the
-/// start of the attempt.
+/// Whether to abandon a stuck ACME order and create a new one. True if the user retried the order with `cert renew`,
+/// and the retry also failed with a temporary error. `before` is the state of the order at the start of the retry.
 pub(super) fn ends_resumed_order(failure: &Failure, before: &Order) -> bool {
     // A renewal request clears `problem`.
     let is_resumed = before.is_asked_for && before.open.is_some() && before.problem.is_empty();

@@ -35,7 +35,8 @@ pub(super) struct HostSelection<'a> {
     /// The cluster's certificates that cover the host, best match first.
     pub(super) ranked: Ranked,
     /// Whether the listener also has certificates from files or secrets, besides those in the cluster's certificate
-    /// store. Only the nodes that serve the app load those additional certificates.
+    /// store. Only the nodes that serve the app load such certificates, so this node may not know which hosts they
+    /// cover.
     has_files: bool,
 }
 
@@ -89,8 +90,9 @@ impl<'a> Catalog<'a> {
         users
     }
 
-    /// Describes the certificate that clients get for each of `hosts`, as returned by [`Self::hosts`]. If an app serves
-    /// only a path prefix of a host, this is the certificate of the app that handles the host's TLS handshake.
+    /// Describes the TLS certificate that clients get for each of `hosts`, a list returned by [`Self::hosts`]. Several
+    /// apps can share a host under different path prefixes. The certificate is then that of the one app that handles
+    /// the host's TLS handshakes.
     pub(super) fn served(&self, hosts: &[HostSelection<'a>]) -> Vec<v1::HostCertificate> {
         let handshakes = Handshakes::new(self.specs());
         let describe = |own: &HostSelection<'a>| {

@@ -25,20 +25,20 @@ use crate::{
     },
 };
 
-/// How long a node that has removed itself from the cluster may rejoin under a new node id.
+/// How long after removing itself from the cluster a node is still authorized to join again, under a new node id.
 const REJOIN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for the DNS lookup of a host name from which nodes are authorized to join the cluster. A name that is not
 /// resolved in time matches no address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The Raft state change that adds a node to the cluster, and the public key for which the node gets a certificate.
+/// The Raft command that adds a node to the cluster, and the public key for which that node gets a certificate.
 pub(crate) struct Admission {
     pub(crate) change: Change,
     key: Option<PublicKey>,
 }
 
-/// Prepares the change that adds `member` to the cluster, with or without mTLS. `principal` is the caller, usually the
-/// joining node.
+/// Prepares the Raft command that adds `member` to the cluster, whether or not the cluster uses mTLS. `principal` is
+/// the identity of the API caller, usually the joining node.
 pub(crate) async fn prepare_admission(
     replica: &Replica,
     (member, rejoining): (Member, Option<v1::Rejoining>),
@@ -202,7 +202,8 @@ impl Admission {
     }
 }
 
-/// Authorizes the key of a node that removes itself from the cluster to join again as a new member.
+/// If a node removes itself from the cluster, authorizes its public key to join again as a new member. Does nothing for
+/// other callers.
 pub(crate) async fn allow_rejoin(
     replica: &Replica,
     principal: Option<&Principal>,

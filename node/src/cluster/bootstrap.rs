@@ -1,13 +1,13 @@
 //! The bootstrap election: decides which node creates the cluster when `cluster init` runs on several nodes that list
 //! each other in `[join]`.
 //!
-//! Each node picks a random number, its ticket, and sends it to the others before it creates anything. The node with
-//! the lowest ticket creates the cluster; the others wait for it and join. No node waits for a peer that never
-//! responded: when that peer starts, it finds the cluster and joins.
+//! Each node picks a random number, its ticket, and sends it to the other nodes in rounds of queries. The node with the
+//! lowest ticket creates the cluster; the others wait and then join. No node waits for a peer that has never responded:
+//! when that peer starts, it finds the cluster and joins.
 //!
-//! Two nodes cannot both win while either can reach the other. A received ticket is valid for [`TICKET_TTL`], and a
-//! node may act on the replies of a round only within [`ROUND_MAX`]. So two clusters can only form if a winner is
-//! unreachable for at least the difference between these two durations.
+//! Two nodes cannot both win while either can reach the other. A node honours a peer's ticket for [`TICKET_TTL`] after
+//! last receiving it, and creates the cluster only on the basis of a round that took at most [`ROUND_MAX`]. Two
+//! clusters can therefore form only if a winner is unreachable for at least the difference between these two durations.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,13 +34,13 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// a round takes longer, this node does not create the cluster based on its replies: the process may have been
 /// suspended, so they may be stale.
 const ROUND_MAX: Duration = Duration::from_secs(3);
-/// How long a candidate's random number in the bootstrap election, which picks the node that creates the cluster, stays
-/// valid after the candidate last sent it. That node may be about to create a cluster, or have created one, even if it
-/// does not respond now.
+/// How long a candidate's random number stays valid after the candidate last sent it, in the election that picks the
+/// node that creates a new cluster. A candidate that has stopped responding still counts for this long, because it may
+/// be creating the cluster or may already have created it.
 const TICKET_TTL: Duration = Duration::from_secs(12);
-/// How long a node that has won the election to create a new cluster keeps announcing this to other nodes, if the
-/// `cluster init` client has disconnected. It is counted from the decision, and is long enough to create the new
-/// cluster's Raft store.
+/// How long a node that has won the election to create a new cluster keeps announcing its win to other nodes, if the
+/// `cluster init` client has disconnected. The time counts from the win, and is long enough for the node to create the
+/// new cluster's Raft store.
 const DECISION_TTL: Duration = Duration::from_secs(10);
 /// If `cluster init` runs on this node and on another within this time, both count as concurrent attempts to create the
 /// same cluster.
@@ -74,8 +74,8 @@ pub(crate) struct BootstrapReply {
     /// Whether the node that sent this reply has already decided to create the cluster, regardless of other nodes that
     /// are trying to create it at the same time.
     pub(crate) decided: bool,
-    /// The random numbers drawn in the bootstrap election, which decides the node that creates a new cluster: the
-    /// lowest number wins. Holds all the numbers that the replying node knows, including its own.
+    /// The candidates' random numbers in the election that decides which node creates a new cluster; the lowest number
+    /// wins. The list has all numbers that the replying node has received, and its own.
     pub(crate) tickets: Vec<BootstrapTicket>,
 }
 
@@ -96,9 +96,9 @@ enum NextStep {
     Wait,
 }
 
-/// Decides whether this node creates a cluster, joins one, queries more nodes or waits, after a round of queries to its
-/// peers during bootstrap. Each node that wants to create the cluster draws a random number and the lowest wins;
-/// `received` has the numbers that other nodes sent recently.
+/// Decides this node's next bootstrap step after it has queried its peers: create a cluster, join one, query more
+/// nodes, or wait. If several nodes want to create the cluster, each draws a random number and the lowest wins.
+/// `received` holds the numbers that other nodes sent recently.
 fn decide(me: &BootstrapTicket, replies: &Replies, received: &[BootstrapTicket]) -> NextStep {
     let responded = || replies.iter().filter_map(|(address, reply)| Some((address, reply.as_ref()?)));
     let existing = responded().find_map(|(address, reply)| Some((address.clone(), reply.name_matches?)));
@@ -132,8 +132,8 @@ struct BootstrapState {
     /// When this node won the election among nodes that ran `cluster init` concurrently, and decided to create the
     /// cluster; `None` if it has not.
     decided: Option<Instant>,
-    /// The random numbers received from other nodes in the bootstrap election, in which the node with the lowest number
-    /// creates the cluster. Keyed by node address, each with the time when it was last received.
+    /// The random numbers that other nodes sent in the bootstrap election, by node address, each with the time when it
+    /// was last received. The node with the lowest number creates the cluster.
     received: BTreeMap<String, (BootstrapTicket, Instant)>,
 }
 
@@ -163,8 +163,8 @@ impl BootstrapElection {
         BootstrapReply { name_matches: None, decided, tickets }
     }
 
-    /// Whether this node has not created a cluster, but another node recently announced that it wants to. On a cluster
-    /// member, this means that the node joined a cluster created by a concurrent `cluster init` on another node.
+    /// Whether another node recently announced a `cluster init`, and this node has not created a cluster itself. If
+    /// this node is already a cluster member, `true` means that it joined the cluster that the other node created.
     fn joined_concurrent_init(&self) -> bool {
         let state = self.state();
         state.decided.is_none() && !state.received_within(CONCURRENT_INIT_WINDOW).is_empty()
@@ -176,9 +176,10 @@ impl BootstrapElection {
         TicketGuard(self)
     }
 
-    /// Decides the next step in the election of the node that creates the cluster. The candidate with the lowest random
-    /// number wins. The inputs are the `replies` to the queries that this node sent at `started`, and the numbers
-    /// recently received from other candidates. Records the decision if this node is to create the cluster.
+    /// Decides this node's next step in the election that determines which node creates the cluster, and records the
+    /// decision if this node wins. Each candidate draws a random number, and the lowest wins. `replies` are the
+    /// responses to the queries that this node sent to its peers at `started`. Numbers that other candidates sent
+    /// recently are also considered.
     fn decide(&self, me: &BootstrapTicket, started: Instant, replies: &Replies) -> NextStep {
         let mut state = self.state();
         match decide(me, replies, &state.received_within(TICKET_TTL)) {
@@ -196,8 +197,8 @@ impl BootstrapElection {
     }
 }
 
-/// A guard that keeps this node a candidate in the election of the node that creates a new cluster. It is also dropped
-/// when the `cluster init` client disconnects.
+/// A guard that keeps this node a candidate in the election that decides which node creates a new cluster. Dropping it,
+/// for example when the `cluster init` client disconnects, withdraws the candidacy.
 struct TicketGuard<'a>(&'a BootstrapElection);
 
 impl Drop for TicketGuard<'_> {

@@ -32,17 +32,20 @@ impl DuplicateDetector {
         Self { report_timeout, processes: Mutex::default() }
     }
 
-    /// Whether another process with this node id, such as one on a cloned machine, sent status reports to the leader
-    /// first and may still be running.
+    /// Whether the node id `node` is in use by a process other than the one identified by `incarnation`, such as a
+    /// process on a cloned machine. The id belongs to the process that first sent status reports to the leader, for as
+    /// long as its reports are recent.
     pub(crate) fn is_taken(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let first = tracked.get(&node).into_iter().flatten().find(|tracked| self.is_fresh(tracked, now));
         first.is_some_and(|first| first.incarnation != incarnation)
     }
 
-    /// Records on the leader that a node process has sent a status report. Returns whether the process is a duplicate,
-    /// meaning that two processes are running with one node id. That is detected when the older process reports again
-    /// after this one's first report.
+    /// Records on the leader that a process has sent a status report under the id `node`. `incarnation` identifies the
+    /// process.
+    ///
+    /// Returns whether the process duplicates an older one with the same node id. That is the case if the older process
+    /// has reported again since this process's first report, which shows that both are running.
     pub(crate) fn is_duplicate(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let mut tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let tracked = tracked.entry(node).or_default();

@@ -2,8 +2,9 @@
 //!
 //! Enabling mTLS has three steps. First, the cluster gets a CA and each node issues itself a certificate; nodes then
 //! connect to each other over TLS where possible, but still accept every caller. Second, once all nodes are reachable
-//! over TLS, they stop connecting in plaintext. Third, once all nodes have applied the second step, no plaintext
-//! connection between them is left and mTLS is enforced. The change can be canceled until then.
+//! over TLS, they stop opening plaintext connections. Third, once all nodes have applied the second step, mTLS is
+//! enforced, because no plaintext connection between them is left. The switch to mTLS can be canceled before the third
+//! step.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -143,7 +144,8 @@ pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
     }
 }
 
-/// Prepares the change that cancels enabling mTLS. Fails unless mTLS is being enabled.
+/// Prepares the Raft command that cancels a cluster's unfinished switch to mTLS. Fails if no such switch is in
+/// progress.
 pub(crate) fn cancel_mtls(replica: &Replica) -> Result<Change, Status> {
     match &replica.fleet().trust {
         Some(trust) if trust.is_open => Ok(Change::Trust(TrustChange::Reopen)),
@@ -161,8 +163,9 @@ fn failed_precondition(reason: &str) -> Status {
     )
 }
 
-/// Prepares a CA rotation: generates a new CA and a new data encryption key or, if `finish` is set, stops trusting the
-/// previous CA. In both cases the members reissue their certificates.
+/// Builds the Raft command for one step of rotating the cluster CA. The first step generates a new CA and a new data
+/// encryption key. The last step, selected by `finish`, stops trusting the previous CA. After either step, the members
+/// reissue their certificates.
 pub(crate) fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> {
     let fleet = replica.fleet();
     let trust = require_mtls(fleet.trust.as_deref())?;

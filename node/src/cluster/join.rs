@@ -1,4 +1,5 @@
-//! Joins a node to a cluster: it requests admission from the configured members until the leader grants it.
+//! Joins a node to a cluster. The node sends join requests to the members listed in its configuration until the leader
+//! admits it.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -125,8 +126,8 @@ pub(crate) async fn request_admission(
     }))
 }
 
-/// Whether a join attempt was definitively rejected by the cluster, which means that no earlier attempt can have made
-/// this node a member.
+/// Whether the error from a join request is a definitive rejection by the cluster. After such a rejection, this node is
+/// known not to be a member. After other errors, an earlier attempt may still have succeeded.
 fn is_final_rejection(status: &Status) -> bool {
     let is_untrusted = || status.metadata().get("flotilla-code").is_some_and(|code| code == "E0607");
     match status.code() {

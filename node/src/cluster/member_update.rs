@@ -131,8 +131,9 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
 }
 
 impl AnnounceOutcome {
-    /// Merges two responses to this node's request to update its membership record. A response that reports a duplicate
-    /// node id takes precedence, because only the leader detects duplicates.
+    /// Combines the responses of two peers to this node's request to update its membership record. A response that
+    /// another process uses the same node id takes precedence over an acceptance, because only the leader can detect
+    /// this.
     fn merge(self, other: Self) -> Self {
         match (self, other) {
             (Self::Duplicate, _) | (_, Self::Duplicate) => Self::Duplicate,

@@ -1,6 +1,7 @@
-//! The state that nodes report, as plain data with ages instead of timestamps, so that tests can reproduce a plan.
+//! The status that nodes report to the leader, as input for planning rollouts. It is plain data with ages instead of
+//! timestamps, so that tests can reproduce a plan.
 //!
-//! This is soft state on the leader. It is never written to the Raft log; only the transitions derived from it are.
+//! The leader keeps this status only in memory. Only the decisions derived from it are written to the Raft log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,8 +45,8 @@ pub(crate) struct ObservedState {
 /// new generation on one node, and those of the old generation on all nodes, over the same observation period.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct BakeWindow {
-    /// How long this leader has observed a node's traffic since the rollout gave the new config generation its current
-    /// traffic share there.
+    /// How long this leader has observed a node's traffic since the rollout last changed the new config generation's
+    /// share of that node's traffic.
     pub(crate) age: Duration,
     pub(crate) new: GenerationStats,
     pub(crate) old: GenerationStats,
@@ -58,16 +59,17 @@ pub(crate) struct BakeWindow {
     pub(crate) others_silent: bool,
 }
 
-/// An app's load per minute on a node, measured before a rollout's latest traffic shift on that node. It is the
-/// baseline against which the new config generation is compared.
+/// An app's load per minute on a node, measured before a rollout last moved more of that node's traffic to the new
+/// config generation. The load after that step is compared with this baseline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Baseline {
     pub(crate) requests: u64,
     /// The app's lowest request rate shortly before a rollout last shifted traffic to the new config generation, in
     /// requests per minute; 0 if traffic is bursty.
     pub(crate) min_rate: u64,
-    /// How many of the app's client connections per minute were normally rejected before a request or session began. A
-    /// rollout compares the new config generation's rate with this baseline.
+    /// The app's rate of client connections that were rejected before a request or session began, per minute, measured
+    /// before a rollout last shifted traffic to the new config generation. The rollout compares the new generation's
+    /// rate with this baseline.
     pub(crate) rejected: u64,
 }
 
@@ -112,8 +114,8 @@ pub(crate) enum BalancerDrainStatus {
 pub(crate) struct ObservedNode {
     /// Time since the leader received the node's last status report.
     pub(crate) age: Duration,
-    /// How long the node has been sending status reports to this leader without interruption. After a node was down,
-    /// the leader's deadlines for it are measured from when its reports resumed.
+    /// How long the node has been sending status reports to this leader without interruption. The leader uses it to
+    /// restart its timeouts for a node that was down, counting from when the node's reports resumed.
     pub(crate) live_for: Duration,
     /// Raft log index that the node had applied when it sent its status report to the leader.
     pub(crate) applied_index: u64,
@@ -122,8 +124,8 @@ pub(crate) struct ObservedNode {
     /// Whether the node is shutting down, so that external load balancers should send it no new traffic.
     pub(crate) stopping: bool,
     pub(crate) disk: DiskStatus,
-    /// Whether the node does not respond to the leader's Raft messages, although its own status reports arrive. It is
-    /// set only when the fleet's health is computed.
+    /// Whether the leader receives the node's status reports, but gets no response to its Raft messages to that node.
+    /// This field is filled in only while the fleet's health is computed.
     pub(crate) is_unreachable: bool,
     pub(crate) generations: Generations,
     /// Cumulative traffic counters of the old and new config generations that a rollout compares.

@@ -1,8 +1,9 @@
-//! Rejoins a node under a new id when it must no longer use its Raft store. The node joins either its own cluster, or
-//! one that a disaster recovery has split off from that cluster.
+//! Lets a node whose Raft store is no longer usable join a cluster again under a new node id. That is either its own
+//! cluster, or one that a disaster recovery has created from it.
 //!
-//! The store is moved aside, and the leader replaces the old id with a new one that keeps the node's settings and apps.
-//! The decision is persisted before anything is moved, so a node that is killed midway resumes where it stopped.
+//! The store is moved to a backup directory, and the leader transfers the node's settings and apps from the old id to
+//! the new one. The decision to rejoin is saved to disk first, so a node that is killed midway resumes where it
+//! stopped.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -94,11 +95,11 @@ impl Rejoin {
         self.former.as_ref().unwrap_or(&self.cluster)
     }
 
-    /// Archives the old Raft store of a node that is rejoining the cluster under a new identity, unless it is already
-    /// archived.
+    /// Archives the old Raft store of a node that is rejoining the cluster under a new node id, unless the store is
+    /// already archived.
     ///
-    /// If an earlier run created the new store but exited before it finished the rejoin, this finishes the rejoin and
-    /// returns the identity in that store. Otherwise it returns `None`.
+    /// Normally returns `None`. If the node had already created its new store but exited before completing the rejoin,
+    /// completes the rejoin and returns the identity from the new store.
     pub(crate) fn set_store_aside(&self, data_dir: &Path) -> anyhow::Result<Option<Identity>> {
         let is_old =
             |identity: &Identity| identity.cluster.0 == self.former_cluster() && identity.node.0 == self.node;
@@ -124,8 +125,8 @@ impl Rejoin {
     }
 }
 
-/// On the leader, returns the old node id that a rejoining node replaces, if any. `key` is the digest of the node's
-/// public key if the cluster uses mTLS. Performs no I/O.
+/// Returns the previous node id of a node that is rejoining the cluster, if the node replaces an existing member. `key`
+/// is the digest of the node's public key if the cluster uses mTLS. Runs on the leader and performs no I/O.
 pub(crate) fn replaced_id(
     fleet: &Fleet,
     name: &str,
@@ -203,9 +204,10 @@ async fn attempt(membership: &MembershipHandle, rejoin: &Rejoin) -> anyhow::Resu
     Ok(response.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
-/// Finds a member of the cluster that this node is to rejoin, and returns its address and its cluster status. The
-/// cluster id may have changed since the rejoin began: disaster recovery may have replaced that cluster, or it may have
-/// been abandoned in favor of the cluster that this node belonged to before.
+/// Finds a member of the cluster that this node is to rejoin, and returns that member's address and cluster status.
+///
+/// The cluster found may have a different id than when the rejoin began. A disaster recovery may have replaced the
+/// intended cluster, or operators may have abandoned that cluster in favor of this node's previous one.
 async fn find_cluster(
     connector: &Connector,
     rejoin: &Rejoin,
@@ -252,8 +254,9 @@ async fn is_recovered_cluster(connector: &Connector, address: &str, rejoin: &Rej
     matches!(reply, Ok(Ok(reply)) if reply.get_ref().successor.is_some())
 }
 
-/// Removes a rejoining node's old id from a cluster with version 0.2 members, which cannot replace a node id in one
-/// step. Returns a message that says why the rejoin must wait.
+/// Requests the removal of a rejoining node's old member entry. This separate step is needed in a cluster with version
+/// 0.2 members, which cannot replace a node id in one step. Returns a status message: that the rejoin is waiting for
+/// the removal, or why the request failed.
 async fn remove_old_member(connector: &Connector, address: &str, old: v1::Node) -> String {
     let waiting = format!("waiting for the removal of the old id {}", old.id);
     if old.drain.is_some_and(|drain| drain.leaves) {

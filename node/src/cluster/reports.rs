@@ -1,6 +1,8 @@
-//! The last report that the leader has received from each node. This is soft state, which is lost when the leader changes.
+//! The last status report that the leader has received from each node. The reports are kept only in memory, and are
+//! lost when the leader changes.
 //!
-//! Reports are never written to the Raft log; only the transitions that follow from them are.
+//! They are never written to the Raft log; only the decisions that the leader bases on them are, such as advancing a
+//! rollout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,8 +59,8 @@ pub(crate) struct Report {
 pub(crate) enum GenerationReports {
     /// The state of the node's config generations has not changed since its previous report to the leader.
     Unchanged,
-    /// A delta in a node's status report to the leader: the changes to its config generations since its earlier report
-    /// numbered `sequence`.
+    /// An incremental status report from a node to the leader. It lists only the config generations whose status has
+    /// changed, or that were removed, since the node's earlier report with the number `sequence`.
     Delta {
         sequence: u64,
         changed: Generations,
@@ -68,8 +70,8 @@ pub(crate) enum GenerationReports {
 }
 
 impl GenerationReports {
-    /// Computes the changes in a node's config generations between two of its reports. `sequence` is the sequence
-    /// number of the earlier report, which contained `previous`.
+    /// Computes how the status of a node's config generations has changed between two of the node's status reports to
+    /// the leader. `previous` is the content of the earlier report, and `sequence` is its sequence number.
     pub(crate) fn diff(sequence: u64, previous: &Generations, current: &Generations) -> Self {
         let (mut changed, mut removed) = (Generations::new(), Vec::new());
         for difference in previous.diff(current) {
@@ -206,8 +208,8 @@ impl Reports {
         serving.map(|((app, _), _)| app.clone()).collect()
     }
 
-    /// Returns the apps that are draining on a node and for which the node has responded `drain` to the HAProxy-style
-    /// agent check of every external load balancer.
+    /// Returns the draining apps on `node` whose drain every external load balancer has been notified of. A load
+    /// balancer is notified when the node responds `drain` to its HAProxy-style agent check for the app.
     pub(crate) fn confirmed_drains(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.liveness.timeout);

@@ -81,8 +81,9 @@ impl SharedTicketKeys {
         own.map(to_pb).ok_or_else(|| Status::failed_precondition("the ticket keys belong to another epoch"))
     }
 
-    /// Rotates the TLS session ticket keys, and exchanges them with the other cluster members. `served` is the cluster
-    /// state that the node serves, which is available without a quorum.
+    /// Rotates the TLS session ticket keys, and exchanges them with the other cluster members. The members are read
+    /// from `served`, the cluster state that this node's proxy is configured with, which is available even without a
+    /// quorum.
     pub(crate) async fn run(
         self: Arc<Self>,
         mut served: watch::Receiver<LastKnownGood>,
@@ -155,9 +156,11 @@ fn peers(fleet: &Fleet, me: NodeId) -> Vec<NodeId> {
     fleet.current_members().map(|(id, _)| id).filter(|id| *id != me && is_shared_in(fleet)).collect()
 }
 
-/// Returns the epoch of the TLS session ticket keys; a change of epoch discards all keys. It changes when a member is
-/// removed, because that node could forge tickets with any client certificate, and when the cluster's CA or data key is
-/// rotated, as after a compromise.
+/// Returns a digest (the epoch) of the parts of the cluster state that TLS session ticket keys depend on. When it
+/// changes, all ticket keys are discarded.
+///
+/// It changes when a member is removed, because that node knows the keys and could forge tickets with any client
+/// certificate. It also changes when the cluster's CA or data encryption key is rotated, as is done after a compromise.
 fn epoch(fleet: &Fleet) -> Epoch {
     let mut digest = Sha256::new_with_prefix(&fleet.cluster.id.0);
     for (id, _) in fleet.members.iter().filter(|(_, member)| member.availability == Availability::Left) {

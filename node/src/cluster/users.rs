@@ -155,7 +155,7 @@ pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Stat
 pub(crate) struct Enrolment {
     user: String,
     key: PublicKey,
-    /// The Raft state change that registers the user's public key; `None` if the key is already registered.
+    /// The Raft command that registers the user's public key; `None` if the key is already registered.
     pub(crate) change: Option<Change>,
 }
 

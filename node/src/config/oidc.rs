@@ -1,5 +1,5 @@
-//! `[admin.oidc]`: single sign-on for the dashboard. The settings name the client secret and never hold it, so they are
-//! safe to print.
+//! The `[admin.oidc]` section of the node config: single sign-on for the dashboard. The settings contain only a
+//! reference to the OAuth client secret, not its value, so they are safe to print.
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
@@ -9,8 +9,8 @@ use serde::Deserialize;
 
 use super::{Problems, duration};
 
-/// The allowed range for the lifetime of a dashboard single sign-on session. It has an upper bound because all nodes
-/// store each logout for a whole session lifetime.
+/// The allowed range for the lifetime of a dashboard single sign-on session. The upper bound limits storage: every node
+/// must keep a record of each logout until the session would have expired.
 const LIFETIME_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(60)..=Duration::from_secs(90 * 24 * 3_600);
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(12 * 3_600);
@@ -37,7 +37,8 @@ pub struct OidcSection {
     /// The longest time from a login to the end of its session. Default: 12 hours.
     #[serde(with = "duration")]
     pub session_lifetime: Option<Duration>,
-    /// The roles of the provider's groups. The first entry that names one of a user's groups applies.
+    /// Maps groups at the OpenID provider to dashboard roles. A user gets the role of the first entry that names one of
+    /// the user's groups.
     pub roles: Vec<RoleMapping>,
 }
 

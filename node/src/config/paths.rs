@@ -51,8 +51,9 @@ impl ConfigFile {
     }
 }
 
-/// Resolves a path from the config file against the directory `base`. The path is left unchanged if the file exists
-/// only relative to the working directory, as tested by `exists`.
+/// Resolves a relative path from the config file against the directory `base`. As a fallback, the path is left
+/// unchanged if the file exists relative to the working directory but not under `base`. `exists` tests whether a file
+/// exists.
 fn resolve(base: &Path, path: &Path, exists: impl Fn(&Path) -> bool) -> PathBuf {
     let beside_file = base.join(path);
     if exists(path) && !exists(&beside_file) { path.to_owned() } else { beside_file }

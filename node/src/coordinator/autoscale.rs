@@ -1,8 +1,9 @@
 //! Autoscaler: computes how many replicas an app needs for its load. Pure: takes the rules, the load and the time, and
 //! returns a decision with its reason.
 //!
-//! An app scales up on its current load, and scales down on its peak load over the whole `cooldown`. The gap between
-//! the two thresholds provides hysteresis: a constant load never triggers a second change.
+//! An app is scaled up if its current load exceeds the targets. It is scaled down only if its peak load over the whole
+//! `cooldown` period would stay well below the targets with fewer replicas. This hysteresis ensures that a constant
+//! load never triggers a second change.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -88,8 +89,8 @@ struct Requirement {
 }
 
 impl Requirement {
-    /// Finds the autoscaling metric (connections, request rate or CPU) that requires the most replicas, with each
-    /// replica loaded to `utilization_percent` of that metric's target value.
+    /// Computes the number of replicas that each autoscaling metric (connections, request rate or CPU) requires, and
+    /// returns the highest. Each replica is assumed to be loaded to `utilization_percent` of the metric's target value.
     fn of(rules: &Autoscale, demand: Demand, utilization_percent: u64) -> Self {
         let kinds = [
             (rules.target_connections, demand.connections, "connections"),
@@ -175,8 +176,8 @@ fn demand(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Demand {
     total
 }
 
-/// Returns a `Scale` command for each autoscaled app for which one of two numbers has changed: its desired replicas, or
-/// the replicas that no node has capacity for.
+/// Returns a `Scale` command for each autoscaled app whose desired number of replicas has changed, or whose number of
+/// replicas that fit on no node has changed.
 pub(crate) fn scale(
     fleet: &Fleet,
     observed: &ObservedState,

@@ -5,17 +5,17 @@ use std::{collections::BTreeSet, sync::Arc};
 use flotilla_raft_store::{AppChanged, Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::Listen;
 
-/// The kind of action that a node must take to apply an app change. `flotilla app plan` prints and explains a code for
-/// each kind.
+/// What a node must do to apply a new version of an app's spec, such as opening or closing ports. `flotilla app plan`
+/// prints a short code for each kind of action, with an explanation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeClass {
     /// Applying the new app spec adds the app to a node that did not run it before.
     New,
     /// The change to the app's spec removes the app from the node.
     Leave,
-    /// The node applies the app change by replacing the configuration in place; its listening ports stay open.
+    /// Applying the new app spec replaces the app's configuration on the node, and leaves its listening ports open.
     InPlace,
-    /// The node applies the app change by setting options on sockets that are already open.
+    /// Applying the new app spec changes options on the node's listening sockets, which stay open.
     Socket,
     /// The change to the app's spec makes the app listen on a different address on the node.
     Address,
@@ -47,7 +47,8 @@ pub(crate) struct NodeChange {
     pub(crate) ports: BTreeSet<PortId>,
 }
 
-/// Compares the cluster state before and after an app change, and returns the effect on each node.
+/// Compares the cluster state before and after an app's spec was applied, and returns how the app changes on each node,
+/// such as which ports it uses there.
 pub(crate) fn node_changes(before: &Fleet, after: &Fleet, changed: &AppChanged) -> Vec<NodeChange> {
     let ports =
         |fleet: &Fleet, node: &NodeId, generation: Option<GenerationId>| -> Option<BTreeSet<PortId>> {

@@ -1,6 +1,6 @@
-//! Tracks which apps the rollout coordinator must plan in each round of its loop: only those that have changed or are
-//! waiting for a timer, since a cluster may have 10,000 apps. Performs no I/O; changes are detected against a snapshot
-//! from the previous round.
+//! Tracks which apps the rollout coordinator must process in each round of its loop. A cluster may have 10,000 apps, so
+//! a round covers only those that have changed since the previous round, or that are waiting for a timer. Performs no
+//! I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

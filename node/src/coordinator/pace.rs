@@ -20,8 +20,8 @@ pub(crate) fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
     }
 }
 
-/// How many of a rollout's `nodes` may shift traffic to the new config generation at the same time, once `done` of them
-/// have finished. At least one.
+/// Returns how many nodes may shift traffic to a new config generation at the same time; at least one. `nodes` is the
+/// number of nodes in the rollout, and `done` is the number that have finished.
 pub(crate) fn wave_size(parallelism: MaxParallel, nodes: usize, done: usize) -> usize {
     let size = match parallelism {
         MaxParallel::Auto if done == 0 => 1,
@@ -54,8 +54,9 @@ pub(crate) fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationI
     rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
 }
 
-/// Returns the command that makes a changed app's rollout skip its canary steps and observation periods; `None` if the
-/// rollout already skips them, has finished, or has no previous version to compare the new one with.
+/// Returns the Raft command that makes the rollout of an app's new version skip its canary steps and observation
+/// periods. Returns `None` if the rollout already skips them or has finished, or if the app has no previous version to
+/// compare the new one with.
 pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let AppChanged { app, version, generation, outcome: _ } = changed;
     let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;
@@ -65,9 +66,9 @@ pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer: action })
 }
 
-/// Returns the command that makes the rollout of a paused app skip its canary steps and observation periods, as
-/// [`expedite`] does. A paused app forwards no requests, so these steps would measure nothing and could last longer
-/// than the pause. Returns `None` if the spec requires a manual promotion.
+/// Returns the Raft command that makes a rollout skip its canary steps and observation periods (see [`expedite`]), for
+/// an app that is paused. A paused app forwards no requests, so these steps would measure nothing and could outlast the
+/// pause. Returns `None` if the app's spec requires a manual promotion.
 pub(crate) fn expedite_paused(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let generation = fleet.generation(&changed.app, changed.generation).ok()?;
     expedite(fleet, changed).filter(|_| generation.spec.rollout.auto_promote)

@@ -1,12 +1,12 @@
-//! Chooses the nodes that run an app. Pure: takes the fleet state and returns nodes.
+//! Chooses the nodes that run an app. Performs no I/O: it takes the cluster state and returns nodes.
 //!
-//! Stability takes priority over balance: a node keeps an app as long as it stays eligible, because moving an app drops
-//! connections and a restarting node comes back. A new replica goes to the failure domain with the fewest replicas of
-//! the app, then to the node with the lowest load for its weight. Placement is idempotent.
+//! Stability takes priority over balance. A node keeps an app as long as the node stays eligible, even during a
+//! restart, because moving an app drops connections. A new replica goes to the failure domain with the fewest replicas
+//! of the app, and there to the node with the lowest load for its weight. Placement is idempotent.
 //!
-//! A lost node (one that has been down for longer than the grace period) does not count and is replaced. When it
-//! returns, the app has a surplus replica and is removed from the node that [`place_among`] would have chosen last: the
-//! most loaded node in the zone with the most replicas, which is usually the replacement.
+//! A node that has been down for longer than a grace period no longer counts as a replica, and another node replaces
+//! it. If it returns, the app has one replica too many. The app is then removed from the node that [`place_among`]
+//! would have chosen last: the most loaded node in the zone with the most replicas, which is usually the replacement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -162,9 +162,10 @@ impl NodeRanker<'_> {
         chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
     }
 
-    /// Returns the cost of placing the app on `node`, by which candidate nodes are ranked. One component is the node's
-    /// load, measured in listening ports. The load of the nodes in `chosen` already includes this app's ports; for any
-    /// other node they are added, so that the costs are comparable.
+    /// Returns the cost of placing an app on `node`, for ranking candidate nodes.
+    ///
+    /// One component of the cost is the number of listening ports that the node would have with the app. The nodes in
+    /// `chosen` already run the app. For any other node, the app's ports are added to its current count.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
         let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);

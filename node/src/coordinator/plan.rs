@@ -65,9 +65,9 @@ pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> P
     planner.finish()
 }
 
-/// Plans the next rollout actions for only the apps in `names`, with the same result as planning all apps. `names` must
-/// include every app that the previous plan marked for replanning, and every app whose desired state, or status as
-/// reported by the nodes, has changed since.
+/// Plans the next rollout actions for only the apps in `names`. The result equals that of planning all apps, provided
+/// that `names` includes every app that may need an action. Those are the apps that the previous plan marked for
+/// replanning, and the apps whose desired state or reported status has changed since that plan.
 pub(crate) fn plan_apps(
     fleet: &Fleet,
     observed: &ObservedState,
@@ -281,8 +281,8 @@ impl<'a> AppView<'a> {
         self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
     }
 
-    /// Whether the node still has apps placed on it but no longer counts towards their replica counts, because it has
-    /// been down for too long, or is draining but still serving.
+    /// Whether the app replicas on this node no longer count towards their apps' replica counts, although they are
+    /// still placed there. This is the case if the node has been down for too long, or is draining but still serving.
     fn is_excluded(&self, node: NodeId) -> bool {
         let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
         (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)

@@ -1,9 +1,10 @@
-//! Measures the traffic of a rollout's old and new config generation on a node since the current step, with its traffic
-//! percentage, began.
+//! Measures the traffic of a rollout's old and new config generation on a node during the current step. A step is the
+//! period in which the new generation gets a given percentage of the traffic.
 //!
-//! Nodes report cumulative counters, and the rollout's canary analysis compares their increase during the step. The
-//! measurements exist only in the leader's memory, so a new leader starts them again. Only measured time counts towards
-//! a step's observation period, so a generation is never promoted on the basis of time that no leader observed.
+//! Nodes report cumulative counters, and the rollout's canary analysis compares how much they increase during the step.
+//! The measurements exist only in the leader's memory, so a new leader starts measuring from zero. Only measured time
+//! counts towards a step's observation period, so a generation is never promoted on the basis of time that no leader
+//! observed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -30,17 +31,18 @@ struct OpenWindow {
     since: Timestamp,
     opened_at: Timestamp,
     /// Whether the app was paused or in maintenance mode during the rollout's current observation period. If so, the
-    /// app's earlier traffic is not a valid baseline for evaluating the new config generation.
+    /// traffic on the new config generation cannot be compared with the app's earlier traffic.
     was_suspended: bool,
     new: GenerationStats,
-    /// Each node's traffic counters for the app's old configuration version, taken when the rollout began monitoring
-    /// the current traffic split.
+    /// Each node's traffic counters for the app's old config generation, recorded when the rollout began to monitor the
+    /// current traffic split between the old and the new generation.
     ///
-    /// A rollout compares the new version with the old one. A node that sends all its traffic to the new version has no
-    /// old traffic to compare with, so the counters of the other nodes are used.
+    /// The rollout evaluates the new generation by comparing its traffic with the old one's. For a node that already
+    /// sends all traffic to the new generation, it uses the old generation's counters from the other nodes.
     old: BTreeMap<NodeId, GenerationStats>,
-    /// Baseline traffic for a rollout: the app's lowest recent request rate on each node that was still running the old
-    /// config generation. It is recorded each time the rollout starts to monitor a new traffic percentage.
+    /// The app's lowest recent request rate on each node that a rollout has not updated yet, as the rollout's baseline
+    /// for traffic. It is recorded each time the rollout starts to monitor the new configuration at another percentage
+    /// of the traffic.
     untouched: BTreeMap<NodeId, u64>,
 }
 

@@ -23,9 +23,9 @@ use tracing::warn;
 use super::Transport;
 use crate::host::data_dir::replace_file;
 
-/// How long after startup the disk cache keeps the discovered endpoints of upstream targets that no app uses, because
-/// the apps that use them may not have started yet. They are then deleted, since the addresses may belong to other
-/// servers by the time the target is used again.
+/// How long after startup the disk cache of service discovery keeps the endpoints of upstream targets that no app uses.
+/// The delay gives the apps time to start. Unused entries are deleted afterwards, because their addresses may belong to
+/// other servers by the time they are needed again.
 const STARTUP_PERIOD: Duration = Duration::from_secs(600);
 /// Minimum interval between two writes of a target's discovered endpoints to the disk cache.
 const WRITE_INTERVAL: Duration = Duration::from_millis(250);
@@ -65,8 +65,8 @@ impl Cache {
         Self { directory, created: Instant::now(), entries: Mutex::default() }
     }
 
-    /// Returns a target's entry in the disk cache of discovered endpoints. Its file is kept at least as long as the
-    /// entry exists.
+    /// Returns the handle to an upstream target's file in the disk cache of discovered endpoints. The file is not
+    /// deleted while a handle to it exists.
     pub(super) fn entry(self: Arc<Self>, target: &str, transport: Transport) -> Arc<Entry> {
         let file_name =
             format!("{}.json", hex::encode(Sha256::digest(format!("{} {target}", transport.name()))));

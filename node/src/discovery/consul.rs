@@ -40,14 +40,17 @@ mod recent;
 
 /// How long Consul may hold a blocking query. This bounds the time to detect a dead connection.
 const WAIT: Duration = Duration::from_secs(30);
-/// The shorter wait time for a Consul blocking query, used when a target's endpoints can change without a change of
-/// Consul's index, which would end the wait. There are three cases: instances have host names, which are resolved after
-/// each query; the list of instances is empty, possibly because of the Consul token's ACL policy; or instances of
-/// unknown health are in use for a limited time.
+/// The shorter wait time for a Consul blocking query. A blocking query returns early only if Consul's index changes, so
+/// this wait time is used when a target's endpoints can change while the index stays the same.
+///
+/// There are three such cases. Instances are registered by host name, and the names are resolved again after each
+/// query. The list of instances is empty, possibly because of the Consul token's ACL policy. Or instances of unknown
+/// health are in use, which is allowed only for a limited time.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
 /// Minimum interval between two Consul queries, which limits the load when a service changes constantly.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// Timeout for resolving the host name of a Consul instance. It then keeps its previous addresses.
+/// Timeout for resolving the host name of a Consul service instance. After a timeout, the instance keeps its previous
+/// addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of host names of Consul instances that are resolved concurrently.
 const LOOKUPS_MAX: usize = 64;
@@ -76,7 +79,8 @@ pub(super) struct ConsulWatcher {
 /// A response to a Consul query that supports blocking, with the metadata from its headers.
 struct QueryResponse<T> {
     body: T,
-    /// The Consul index of the result. It is at least 1, because a query with the index 0 would not block.
+    /// The result's `X-Consul-Index`, which the next blocking query sends to wait for a change. It is at least 1,
+    /// because a query with the index 0 would not block.
     index: u64,
     /// Whether the Consul server that responded has a Raft leader.
     has_leader: bool,
@@ -166,8 +170,9 @@ impl ConsulWatcher {
         Ok(instances)
     }
 
-    /// Queries the instances of the Consul service. Any Consul server may respond (`stale`), which spreads the load and
-    /// needs no leader. The query is repeated on the leader if that server may be behind.
+    /// Queries the instances of the Consul service. The query uses the `stale` consistency mode, so any Consul server
+    /// may respond, which spreads the load and works without a leader. If the response may be out of date, the query is
+    /// repeated on Consul's leader.
     async fn query(&mut self, client: &Client, wait: Duration) -> anyhow::Result<Vec<Instance>> {
         let ConsulService { name, tags, datacenter, .. } = &self.service;
         let tags: String = tags.iter().map(|tag| format!("tag={}&", percent_encode(tag))).collect();
@@ -243,16 +248,17 @@ fn datacenter_parameter(datacenter: Option<&str>) -> String {
     datacenter.map(|name| format!("dc={}&", percent_encode(name))).unwrap_or_default()
 }
 
-/// Whether `datacenter` differs from that of the Consul agent. Consul lists datacenters by their distance, so the
-/// agent's own is the first. Unlike `/v1/agent/self`, that list needs no ACL permission.
+/// Whether `datacenter` differs from the Consul agent's own datacenter. That is the first in Consul's list of
+/// datacenters, which is sorted by distance. The list is used instead of `/v1/agent/self` because it needs no ACL
+/// permission.
 async fn is_remote(client: &Client, datacenter: Option<&str>) -> anyhow::Result<bool> {
     let Some(datacenter) = datacenter else { return Ok(false) };
     let all = client.get::<Vec<String>>("/v1/catalog/datacenters", Duration::ZERO).await?.into_body();
     Ok(all.first().is_some_and(|local| !local.eq_ignore_ascii_case(datacenter)))
 }
 
-/// Creates a client for the Consul agent on the blocking pool. The credentials are read each time, so that they can be
-/// rotated.
+/// Creates a client for the Consul agent. Each call reads the credentials again, so that they can be rotated, and
+/// therefore runs on the blocking thread pool.
 async fn load_client(settings: &ConsulSection) -> anyhow::Result<Client> {
     let settings = settings.clone();
     spawn_blocking(move || client(settings)).await?
@@ -297,8 +303,8 @@ fn read_cas(path: &Path) -> anyhow::Result<Vec<u8>> {
     Ok(files.map(|file| read_file(&file)).collect::<anyhow::Result<Vec<_>>>()?.join(&b'\n'))
 }
 
-/// Returns the scheme for a Consul address without one, from the value of `CONSUL_HTTP_SSL`, which is a Go boolean. Any
-/// other value is an error, so that a typo does not send the token in clear text.
+/// Returns the URL scheme for a Consul address that has none, based on the value of `CONSUL_HTTP_SSL`. Fails unless
+/// that value is a boolean in Go's syntax, so that a typo cannot cause the Consul ACL token to be sent in clear text.
 fn default_scheme(is_tls: Option<&str>) -> anyhow::Result<&'static str> {
     match is_tls.map(str::to_ascii_lowercase).as_deref() {
         Some("1" | "t" | "true") => Ok("https"),
@@ -331,7 +337,8 @@ mod tests {
         assert_eq!(read_cas(directory.path()).unwrap(), b"ca\nca");
     }
 
-    /// The end of an expected request target, and the headers and body of the mock Consul agent's response.
+    /// One scripted exchange with the mock Consul agent: a suffix that the request's URL must end with, the response
+    /// headers, and the response body.
     type Exchange<'a> = (&'a str, &'a str, &'a str);
 
     fn watcher(server: &MockServer, query: &str) -> ConsulWatcher {

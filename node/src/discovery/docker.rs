@@ -37,8 +37,8 @@ type Containers = BTreeMap<String, Result<Option<SocketAddr>, String>>;
 pub(super) struct DockerWatcher {
     query: Query,
     containers: Containers,
-    /// The Docker engine that containers were last listed from, with its event stream unless the subscription was
-    /// refused; `None` initially and after a failure.
+    /// The Docker engine that was last queried for containers, and the stream of its container events. The stream is
+    /// `None` if the engine refused the subscription. The whole field is `None` initially and after a failure.
     connection: Option<(Engine, Option<EventStream>)>,
 }
 

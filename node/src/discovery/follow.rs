@@ -105,8 +105,8 @@ async fn publish<W: Watcher>(
     }
 }
 
-/// Waits for the first result of a service discovery watcher, and returns it. If it is late or an error, the endpoints
-/// cached from an earlier run, `stored`, are published for use in the meantime.
+/// Waits for the first result of a service discovery watcher, and returns that result. If the result is delayed or is
+/// an error, publishes `stored`, the endpoints cached by an earlier run, for use in the meantime.
 async fn first_result(
     watcher: &mut impl Watcher,
     endpoints: &Endpoints,
@@ -158,7 +158,8 @@ impl Outage {
         previous.as_deref() != Some(error)
     }
 
-    /// Marks the discovery source as available again. Returns whether it was unavailable.
+    /// Marks a service discovery source as available again. Returns `true` if the source was marked as unavailable
+    /// before this call.
     fn end(&mut self) -> bool {
         self.error.take().inspect(|_| self.stale_targets.decrement(1.0)).is_some()
     }

@@ -41,8 +41,8 @@ pub(super) struct KubernetesWatcher {
     /// The Kubernetes resource version from which the next watch resumes; `None` if the `EndpointSlices` must be listed
     /// first.
     version: Option<String>,
-    /// Whether a full list of the Kubernetes `EndpointSlices` has been fetched whose endpoints have not been returned
-    /// to the caller yet.
+    /// Whether the watcher has fetched a new full list of Kubernetes `EndpointSlices` and has not yet returned the
+    /// resulting endpoints to its caller.
     has_new_list: bool,
     watch: Option<Watch>,
     rate_limit: RateLimit,
@@ -109,9 +109,9 @@ impl Watcher for KubernetesWatcher {
         Ok(slices::endpoints(self.slices.values(), &self.service, self.transport))
     }
 
-    /// Returns the endpoints from the latest list request for a Kubernetes Service, if the watch that should follow it
-    /// failed to start. Each retry lists the endpoints again, so discovery falls back to polling if the node lacks the
-    /// permission to watch.
+    /// Returns the endpoints from the latest Kubernetes list request for the Service, if they have not been returned
+    /// yet. Used when the watch request that follows the list has failed. Each retry sends a new list request, so a
+    /// node that lacks the permission to watch still gets updates, by polling.
     fn take_partial(&mut self) -> Option<Snapshot> {
         std::mem::take(&mut self.has_new_list)
             .then(|| slices::endpoints(self.slices.values(), &self.service, self.transport))
@@ -190,7 +190,8 @@ impl KubernetesWatcher {
         Ok(metadata.resource_version)
     }
 
-    /// Applies Kubernetes watch events to the known `EndpointSlices`, and returns whether any event was a change.
+    /// Applies Kubernetes watch events to the known `EndpointSlices`. Returns whether any event added, modified or
+    /// deleted one.
     fn apply(&mut self, events: Vec<Event>) -> anyhow::Result<bool> {
         let mut has_changed = false;
         for event in events {

@@ -5,11 +5,16 @@ use flotilla_api::v1;
 use flotilla_raft_store::{App, Fleet, Rollout, RolloutState};
 
 use super::{
-    ExpiredCertificates,
+    ExpiredCertificates, NO_LEADER,
     instance::{self, Cause, Instance, InstanceState},
     node,
 };
-use crate::cluster::observed::{ObservedState, Readiness, Resolution, TargetReport};
+use crate::{
+    certificates::first_missing,
+    cluster::observed::{ObservedState, Readiness, Resolution, TargetReport},
+};
+
+const NOT_SERVING: &str = "it is not serving yet";
 
 /// An app with its state on each node that should serve it.
 pub(super) struct AppAssessment<'a> {
@@ -23,6 +28,8 @@ pub(super) struct AppAssessment<'a> {
     /// The targets for which the app's rollout waits because their lookup fails, each with the name of the reporting
     /// node. Targets that already fail in a serving version are not included.
     pub(super) unresolved: Vec<(&'a str, &'a TargetReport)>,
+    /// The nodes that prepare the app's first version and do not serve it yet.
+    preparing: Vec<Instance<'a>>,
     has_leader: bool,
 }
 
@@ -63,6 +70,7 @@ pub(super) fn assess<'a>(
         app,
         rollout,
         unresolved,
+        preparing: rollout.map(|rollout| preparing(fleet, observed, app, rollout)).unwrap_or_default(),
         suspension: suspension.unwrap_or_default(),
         instances,
         has_leader: observed.is_some(),
@@ -89,6 +97,33 @@ fn unresolved_targets<'a>(
         unresolved.extend(failed.map(|target| (member.name.as_str(), target)));
     }
     unresolved
+}
+
+/// Returns the nodes of `rollout` that do not serve the app yet, if it is the app's first rollout and has not finished.
+fn preparing<'a>(
+    fleet: &'a Fleet,
+    observed: Option<&ObservedState>,
+    app: &App,
+    rollout: &Rollout,
+) -> Vec<Instance<'a>> {
+    if rollout.from.is_some() || rollout.state.is_finished() {
+        return Vec::new();
+    }
+    let reason = match first_missing(fleet, &app.spec) {
+        Some((host, _)) => format!("it is waiting for a certificate for {host}"),
+        None => NOT_SERVING.to_owned(),
+    };
+    let nodes = fleet.current_members().filter(|(node, _)| {
+        rollout.steps.contains_key(node) && fleet.newest_serving_generation(*node, &app.spec.name).is_none()
+    });
+    let instances = nodes.map(|(node, member)| {
+        let (state, reason) = match observed.and_then(|observed| observed.recent_report(node)) {
+            Some(_) => (InstanceState::Pending, reason.clone()),
+            None => (InstanceState::Unknown, "the node has no current report".to_owned()),
+        };
+        Instance { node: &member.name, state, reason, cause: Cause::None, faults: Vec::new() }
+    });
+    instances.collect()
 }
 
 impl<'a> AppAssessment<'a> {
@@ -133,7 +168,8 @@ impl<'a> AppAssessment<'a> {
     }
 
     fn count(&self, states: &[InstanceState]) -> u32 {
-        let count = self.instances.iter().filter(|instance| states.contains(&instance.state)).count();
+        let all = self.instances.iter().chain(&self.preparing);
+        let count = all.filter(|instance| states.contains(&instance.state)).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
@@ -142,9 +178,10 @@ impl<'a> AppAssessment<'a> {
         let nodes_unknown = self.count(&[InstanceState::Unknown]);
         let impaired =
             self.reported().find(|one| matches!(one.state, InstanceState::Degraded | InstanceState::Down));
+        let pending = self.preparing.iter().find(|one| one.state == InstanceState::Pending);
         let (state, reason) = match impaired {
             _ if self.app.deleted => ("deleting", String::new()),
-            _ if !self.has_leader => ("unknown", "there is no leader".to_owned()),
+            _ if !self.has_leader => ("unknown", NO_LEADER.to_owned()),
             _ if self.suspension.pause.is_some() => ("paused", String::new()),
             _ if self.suspension.maintenance.is_some() => ("maintenance", String::new()),
             _ if self.is_down() => ("down", self.down_reason().to_owned()),
@@ -153,24 +190,26 @@ impl<'a> AppAssessment<'a> {
                 Some(certificate) => ("degraded", format!("certificate {certificate} has expired")),
                 None => ("healthy", String::new()),
             },
-            None if nodes_unknown > 0 && self.reported().next().is_none() => {
+            None if nodes_unknown > 0 && self.reported().next().or(pending).is_none() => {
                 ("unknown", "its nodes have not reported yet".to_owned())
             }
-            None => ("pending", "it is not serving yet".to_owned()),
+            None => ("pending", pending.map_or(NOT_SERVING, |one| &one.reason).to_owned()),
         };
         let node = |instance: &Instance<'_>| v1::AppNodeHealth {
             node: instance.node.to_owned(),
             state: instance.state.name().to_owned(),
             reason: instance.reason.clone(),
         };
+        let mut nodes: Vec<_> = self.instances.iter().chain(&self.preparing).map(node).collect();
+        nodes.sort_by(|one, other| one.node.cmp(&other.node));
         v1::AppHealth {
             name: self.name.to_owned(),
             state: state.to_owned(),
             reason,
             nodes_serving,
             nodes_unknown,
-            nodes_desired: u32::try_from(self.instances.len()).unwrap_or(u32::MAX),
-            nodes: self.instances.iter().map(node).collect(),
+            nodes_desired: u32::try_from(nodes.len()).unwrap_or(u32::MAX),
+            nodes,
         }
     }
 }

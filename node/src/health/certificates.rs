@@ -20,9 +20,11 @@ pub(crate) struct Expiry {
     pub(crate) is_critical: bool,
 }
 
-/// Checks whether a certificate is about to expire. `valid` is its validity period, in milliseconds since the Unix
-/// epoch. A short-lived certificate is renewed when a third of its lifetime is left, so it is reported only in its last
-/// quarter.
+/// Checks whether a certificate has expired or is about to. `valid` is its validity period, in milliseconds since the
+/// Unix epoch.
+///
+/// No warning is given before the last quarter of the certificate's lifetime. This avoids false warnings for
+/// short-lived certificates, which are normally renewed when a third is left.
 pub(crate) fn expiry(valid: Range<u64>, now: Timestamp) -> Option<Expiry> {
     let (lifetime, remaining) = (valid.end.saturating_sub(valid.start), valid.end.checked_sub(now.0));
     let text = match remaining {

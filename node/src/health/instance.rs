@@ -146,8 +146,8 @@ pub(super) fn assess<'a>(
     Instance { node: &member.name, state, reason, cause, faults: targets.faults }
 }
 
-/// Derives an app's health on a node from the node's recent status report. `judged` holds the reports of the app's
-/// configuration versions to evaluate: those that are serving on the node, or the newest one if none is.
+/// Derives an app's health on a node from the node's recent status report. `judged` is the status of each config
+/// generation to evaluate: the generations that are serving on the node, or the newest generation if none is serving.
 fn judge(
     node: &ObservedNode,
     judged: &[&GenerationReport],

@@ -13,8 +13,8 @@ use std::{
 use flotilla_raft_store::{Timestamp, WallClockOffset};
 use tokio::time::Instant;
 
-/// Maximum wall-clock skew between successive leaders that is tolerated without correcting the stored offset from the
-/// monotonic cluster clock to wall-clock time.
+/// Tolerance for the stored offset between the cluster's monotonic clock and wall-clock time. A leader corrects the
+/// offset only if its own wall clock differs by more than this, for example from that of the previous leader.
 const WALL_CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Returns this machine's wall-clock time, which may jump or be wrong. Use `Replica::now` to measure durations.
@@ -30,15 +30,16 @@ pub(crate) fn needs_correction(current: WallClockOffset, actual: WallClockOffset
     u128::from(current.0.abs_diff(actual.0)) > WALL_CLOCK_TOLERANCE.as_millis()
 }
 
-/// This node's view of the cluster-wide monotonic clock: the newest timestamp of an applied Raft log entry, plus the
-/// time elapsed since then on the local monotonic clock. A new leader therefore continues from the previous leader's
-/// time, to within the replication delay of one entry.
+/// This node's view of the cluster-wide monotonic clock. Its value is the newest timestamp of an applied Raft log
+/// entry, plus the time elapsed since then on the local monotonic clock. A new leader therefore continues from the
+/// previous leader's time, to within the replication delay of one entry.
 ///
-/// The clock starts at the first leader's wall-clock time, because older versions stamp log entries with wall-clock
-/// time. So in a mixed-version cluster, timestamps do not jump as long as the machines' clocks agree.
+/// The clock starts at the first leader's wall-clock time, because older Flotilla versions stamp log entries with
+/// wall-clock time. This keeps timestamps from jumping in a mixed-version cluster, as long as the machines' clocks
+/// agree.
 ///
-/// The clock falls behind wall-clock time only while no node is running, so drain and rollout timers do not advance
-/// while the whole cluster is down. [`WallClockOffset`] converts it to wall-clock time for display.
+/// The clock stops while the whole cluster is down, and drain and rollout timers stop with it. Only then does it fall
+/// behind wall-clock time. [`WallClockOffset`] converts it to wall-clock time for display.
 pub(crate) struct FleetClock {
     anchor: Mutex<Option<Anchor>>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,

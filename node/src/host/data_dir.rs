@@ -1,5 +1,5 @@
-//! Checks at startup that the data directory is writable, before a store exists in it. Otherwise a joining node would
-//! detect the problem only after being admitted, and would retry forever.
+//! Checks at startup that the data directory is writable, before a Raft store exists in it. Without this check, a
+//! joining node would fail to create its store only after the cluster had admitted it, and would then retry forever.
 
 use std::{fs, io, path::Path};
 

@@ -13,9 +13,9 @@ use std::{
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use tokio::net::UnixListener;
 
-/// Returns the address of a node's Unix socket in the abstract namespace, which has no files and no permissions
-/// (unix(7)). It is derived from the data directory's device and inode, so a copy of the directory has a different
-/// address.
+/// Returns the address of a node's Unix socket in the abstract namespace, where sockets have no files and no
+/// permissions (unix(7)). The address is derived from the device and inode of the node's data directory, so a node that
+/// runs on a copy of the directory gets a different address.
 pub(crate) fn address(data_dir: &Path, name: &str) -> io::Result<SocketAddr> {
     let directory = fs::metadata(data_dir)?;
     SocketAddr::from_abstract_name(format!("flotilla {name} {} {}", directory.dev(), directory.ino()))

@@ -35,7 +35,8 @@ fn sockets() -> MutexGuard<'static, Sockets> {
 pub(crate) struct SocketGuard(SocketAddr);
 
 impl SocketGuard {
-    /// Keeps this guard, and so its listening socket, alive until `serving` completes.
+    /// Awaits the future `serving` while keeping this guard alive, and with it the listening socket that the guard
+    /// represents.
     pub(crate) async fn hold_during<T>(self, serving: impl Future<Output = T>) -> T {
         serving.await
     }

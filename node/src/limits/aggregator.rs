@@ -27,17 +27,18 @@ use escrows::{Escrows, RecallId};
 use leases::{Conditions, Leases};
 pub(super) use rates::{Forward, Rates};
 
-/// How long a node may go without reporting its usage of cluster-wide limits before the node that coordinates those
-/// limits treats it as unreachable. Its unused concurrency permits then go to the other nodes, but its fraction of each
-/// rate limit stays reserved for it.
+/// How long a node may go without reporting its usage of cluster-wide limits before the coordinating node treats it as
+/// unreachable. The unreachable node's unused concurrency permits are then given to other nodes. Its share of each rate
+/// limit is not redistributed.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long the permits of a fleet-wide concurrency limit stay reserved for a node after it has lost contact with the
 /// aggregator, the node that allocates permits. They stay reserved because a node that has only stalled still has its
 /// sessions open at the upstream targets. This does not apply to a node that is known to be dead.
 const RESERVE_TIME: Duration = Duration::from_secs(10);
-/// How long a node grants no additional permits for fleet-wide concurrency limits after it takes over their allocation.
-/// After a binary upgrade, a node's old process may still hold permits while it drains, but other nodes cannot connect
-/// to it. The delay gives that process time to report those permits itself.
+/// How long a node grants no additional permits of fleet-wide concurrency limits after it has become the node that
+/// allocates them. The delay gives all current permit holders time to report. In particular, a node's old process may
+/// still hold permits while it drains after a binary upgrade. Other nodes cannot connect to that process, so they must
+/// wait for its report.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 
 /// The state of the cluster-wide rate and concurrency limits on the node that aggregates all nodes' usage.
@@ -47,23 +48,25 @@ pub(super) struct Aggregator {
     pub(super) escrows: Escrows,
     leases: Leases,
     contacts: BTreeMap<Process, Contact>,
-    /// The nodes from which this node, as the aggregator of fleet-wide limits, still expects a first usage report, each
-    /// with a deadline for it. A peer can reach them, so they count as reachable, and they may still hold concurrency
-    /// permits that the previous aggregator granted.
+    /// The nodes whose first usage report this node still awaits in its role as the aggregator of fleet-wide limits,
+    /// each with a deadline for that report. They count as reachable because another node can reach them. They may
+    /// still hold concurrency permits that the previous aggregator granted.
     expected: BTreeMap<NodeId, Duration>,
-    /// When this node, as the aggregator of cluster-wide rate and concurrency limits, last went from receiving no usage
-    /// reports to receiving some.
+    /// When this node's current period as the aggregator of cluster-wide rate and concurrency limits began: the time of
+    /// the first usage report after a period without any.
     active_since: Duration,
     /// The proxy processes that have stopped reporting their usage of cluster-wide concurrency limits, each with the
     /// time until which the permits that it was using stay reserved.
     silent: BTreeMap<Process, Duration>,
-    /// The current aggregator (the process that sums all nodes' usage of fleet-wide limits), and the concurrency
-    /// permits in use on its node. The standby node records this so that it can take over if the aggregator fails.
+    /// On the standby node for fleet-wide limits: the process that currently sums all nodes' usage of those limits (the
+    /// aggregator), and the concurrency permits in use on the aggregator's own node. The standby needs this to take
+    /// over if the aggregator fails.
     pub(super) predecessor: Option<(Process, Vec<LeaseReport>)>,
 }
 
-/// An unfinished reply to a node's report of its usage of fleet-wide limits. The decisions on some rate-limited
-/// requests may be pending until other proxies have reported how many of their reserved tokens they have used.
+/// A reply under construction to a node's usage report for fleet-wide limits. It may still lack the allow or reject
+/// decision for some rate-limited requests. Those decisions wait until other proxies have reported how many of the
+/// tokens reserved for them they have used.
 pub(super) struct DraftReply {
     /// The reply to a node's rate limit usage report, as built so far. Requests whose decision is still pending appear
     /// in it as rejected.
@@ -75,13 +78,13 @@ pub(super) struct DraftReply {
 /// The requests in a node's usage report for one fleet-wide rate limit that cannot be allowed or rejected yet. The
 /// decision waits until other proxies have given up the tokens reserved for them, and have reported how many they used.
 struct Deferred {
-    /// The position of this rate limit in the usage report that a node has sent for fleet-wide limits.
+    /// The index of this fleet-wide rate limit among those listed in the usage report that a node has sent.
     rate_index: usize,
-    /// For each request whose rate limit decision has been deferred, its position in the key list of the proxy's usage
-    /// report, so that the decision can later be stored at the same position in the reply.
+    /// For each request whose rate limit decision has been deferred, its index in the proxy's usage report. The
+    /// decision is later stored at the same index in the reply to that report.
     key_indexes: Vec<usize>,
-    /// A proxy's usage report for a fleet-wide rate limit, reduced to the requests that cannot be allowed or rejected
-    /// until other proxies have given back their reserved tokens.
+    /// The undecided part of a proxy's usage report for a fleet-wide rate limit. It lists the waiting requests that can
+    /// be allowed or rejected only after other proxies have given back the tokens reserved for them.
     report: RateReport,
 }
 
@@ -101,12 +104,12 @@ struct Contact {
 
 impl Aggregator {
     /// Adds a node's reported usage of fleet-wide rate and concurrency limits to the totals, and returns the reply to
-    /// that node; `None` if the report is outdated, or if the node must first send its full usage rather than only
-    /// changes.
+    /// that node. Returns `None` if the report is outdated, or if the node must first send its full usage rather than
+    /// only changes.
     ///
-    /// Allowing a request may need tokens that are reserved for other proxies and must first be recalled from them.
-    /// That decision is deferred while the recall is younger than `recall_timeout`; [`Aggregator::decide_deferred`]
-    /// completes the reply.
+    /// The report may ask whether a request is allowed. If that needs tokens that are reserved for other proxies, the
+    /// tokens must first be taken back (recalled). The decision then waits for the recall, for at most
+    /// `recall_timeout`, and [`Aggregator::decide_deferred`] completes the reply.
     pub(super) fn handle(
         &mut self,
         from: Process,
@@ -170,11 +173,12 @@ impl Aggregator {
         Some(DraftReply { reply, from, deferred })
     }
 
-    /// Allows or denies the rate-limited requests in a reply whose decision was deferred until other proxies respond to
-    /// a recall, that is, report their use of the tokens reserved for them.
+    /// Allows or rejects the requests in `draft`, a reply to a proxy's usage report, whose rate limit decision was
+    /// deferred. A decision is deferred while other proxies have yet to give up the tokens reserved for them and to
+    /// report how many they used.
     ///
-    /// Requests whose recall is younger than `recall_timeout` stay deferred. With a timeout of zero, all are decided
-    /// from the usage known so far.
+    /// A request stays deferred until those proxies have had `recall_timeout` to respond. With a timeout of zero, all
+    /// requests are decided from the usage known so far.
     pub(super) fn decide_deferred(
         &mut self,
         draft: &mut DraftReply,
@@ -192,8 +196,9 @@ impl Aggregator {
         });
     }
 
-    /// Applies a proxy's `response` to a recall, which is a request to stop using its reserved tokens for some keys of
-    /// a fleet-wide rate limit and to report those already used. `response` is `None` if the request failed.
+    /// Processes a proxy's response to a recall; `response` is `None` if the recall failed. A recall requests that the
+    /// proxy stop using its reserved tokens for some keys of a fleet-wide rate limit, and that it report the tokens
+    /// that it has already used.
     pub(super) fn finish_recall(
         &mut self,
         recall: RecallId,
@@ -212,11 +217,11 @@ impl Aggregator {
         }
     }
 
-    /// Charges a proxy's usage report to the token buckets of one fleet-wide rate limit. If a key needs tokens that are
-    /// reserved for other proxies, starts a recall, which makes those proxies stop using them.
+    /// Deducts the requests in a proxy's usage report from the token buckets of one fleet-wide rate limit. If a key
+    /// needs tokens that are reserved for other proxies, starts to revoke (recall) those reservations.
     ///
     /// Returns the reply to the report, and the indexes of the requests that cannot be allowed or rejected until the
-    /// recall has finished. No request waits if `recall_timeout` is zero.
+    /// other proxies have confirmed the revocation. No request is deferred if `recall_timeout` is zero.
     fn charge(
         &mut self,
         from: Process,
@@ -258,8 +263,8 @@ impl Aggregator {
         self.escrows.expire(now);
     }
 
-    /// Frees the permits of cluster-wide concurrency limits that were being kept for an unresponsive node. Called when
-    /// the node refuses connections, which shows that its process is not running.
+    /// Releases the permits of cluster-wide concurrency limits that were still reserved for an unresponsive node.
+    /// Called when that node refuses connections, which shows that its process has exited and uses no permits.
     pub(super) fn mark_dead(&mut self, node: NodeId) {
         self.predecessor.take_if(|(process, _)| process.node == node);
         self.release_reserved(|process, _| process.node == node);
@@ -292,8 +297,8 @@ impl Aggregator {
         self.contacts.keys().map(|process| process.node).collect()
     }
 
-    /// Returns the standby process that the other nodes will select to aggregate the usage of fleet-wide limits if the
-    /// current aggregator, on the node `me`, fails.
+    /// Returns the standby for the aggregator, the process that sums all nodes' usage of fleet-wide limits. The standby
+    /// is the process that the other nodes will select if the current aggregator, on the node `me`, fails.
     pub(super) fn standby(&self, me: NodeId) -> Option<Process> {
         let eligible =
             self.contacts.iter().filter(|(process, contact)| process.node != me && !contact.is_leaving);

@@ -1,7 +1,8 @@
 //! Selects the aggregator, the node that coordinates fleet-wide limits, from the reachable nodes. Performs no I/O.
 //!
-//! There is no vote: nodes that can all reach each other make the same choice. An aggregator keeps its role as long as
-//! more nodes report to it than to any other, so a node that restarts without state does not take over.
+//! There is no vote: the rule is deterministic, so nodes that can all reach each other make the same choice. An
+//! aggregator keeps its role as long as more nodes send their usage reports to it than to any other node. A node that
+//! has just restarted, and so has no usage data, therefore does not replace it.
 
 use std::cmp::Reverse;
 

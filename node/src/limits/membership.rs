@@ -9,8 +9,9 @@ use flotilla_raft_store::{Fleet, NodeId};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     pub members: BTreeSet<NodeId>,
-    /// The cluster members that have announced their shutdown. Unlike a node that has merely become unreachable, they
-    /// cannot be serving traffic, so no part of a fleet-wide rate or concurrency limit is reserved for them.
+    /// The cluster members that have announced their shutdown. No share of a fleet-wide rate or concurrency limit is
+    /// reserved for them, because they are known not to serve traffic. A node that is merely unreachable may still be
+    /// serving.
     pub stopped: BTreeSet<NodeId>,
     /// The apps that have a fleet-wide rate or concurrency limit, each with the nodes that run it.
     pub apps: BTreeMap<String, BTreeSet<NodeId>>,
@@ -38,14 +39,14 @@ impl Membership {
         Self { members, stopped, apps }
     }
 
-    /// Returns the fraction of an app's fleet-wide limits that belongs to the nodes in `in_contact`: those that can
-    /// reach the node that aggregates the usage of these limits.
+    /// Returns the fraction of an app's fleet-wide limits that the nodes in `in_contact` may use together. These are
+    /// the nodes that can currently reach the aggregator, the node that sums the usage of the limits.
     pub(super) fn share(&self, app: &str, in_contact: &BTreeSet<NodeId>) -> Share {
         self.share_of(self.apps.get(app).unwrap_or(&self.members), in_contact)
     }
 
-    /// Whether more than half of the cluster members that may be running are in contact with the aggregator, the node
-    /// that sums the usage of fleet-wide limits.
+    /// Whether the node that sums the usage of fleet-wide limits (the aggregator) is in contact with more than half of
+    /// the cluster members. Members that were stopped on purpose are not counted.
     pub(super) fn is_majority(&self, in_contact: &BTreeSet<NodeId>) -> bool {
         let share = self.share_of(&self.members, in_contact);
         share.in_contact * 2 > share.nodes

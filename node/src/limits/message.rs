@@ -24,41 +24,43 @@ pub struct Request {
 /// The body of a node-to-node message about cluster-wide rate and concurrency limits, such as a usage report.
 #[derive(Clone, Debug)]
 pub enum Body {
-    /// Queries the receiving node's role in coordinating fleet-wide rate and concurrency limits, and changes nothing.
+    /// A read-only query for the receiving node's role in coordinating fleet-wide rate and concurrency limits.
     Probe,
     Report(NodeReport),
     Copy(BucketCopy),
-    /// The node that allocates the permits of cluster-wide concurrency limits reports its own permits in use to its
-    /// standby, which takes over the allocation if that node fails.
+    /// A message from the node that allocates the permits of cluster-wide concurrency limits to its standby node. It
+    /// lists the permits in use on the sending node, which the standby needs if it has to take over the allocation.
     PermitsInUse(Vec<LeaseReport>),
-    /// Notifies a node that the number of permits allocated to it under a cluster-wide concurrency limit has changed.
-    /// To fetch the new number, it reports its usage to the node that allocates the permits.
+    /// Notifies a node that its allocation of permits under a fleet-wide concurrency limit has changed. The notified
+    /// node then sends a usage report, and gets its new allocation in the reply.
     LeasesChanged,
     Recall(RecallRequest),
 }
 
-/// A request from the node that coordinates fleet-wide rate limits that a proxy stop using its escrow for some keys. An
-/// escrow is a lease that lets the proxy take one token from each bucket without contacting that node.
+/// A recall: a request that a proxy stop using its leased tokens of a fleet-wide rate limit for some keys. It is sent
+/// by the node that coordinates the limit. The lease otherwise lets the proxy take one token from each bucket without
+/// contacting that node.
 #[derive(Clone, Debug)]
 pub struct RecallRequest {
-    /// The random id of the proxy process that is to stop using its reserved tokens (escrow) of a fleet-wide rate
-    /// limit. Any other process of the same node, such as one started by a binary upgrade, ignores the request.
+    /// The random id of the proxy process to which this recall is addressed. A recall makes a proxy stop using the
+    /// tokens of a fleet-wide rate limit that are reserved for it. Any other process of the same node, such as one
+    /// started by a binary upgrade, ignores the recall.
     pub incarnation: u64,
-    /// Identifies, within the proxy process that holds it, the escrow being recalled. An escrow is a lease on one token
-    /// of each bucket of a fleet-wide rate limit.
+    /// The id of the token lease that this recall message suspends; unique within the proxy process that holds the
+    /// lease. Such a lease (escrow) reserves one token of each bucket of a fleet-wide rate limit.
     pub escrow: u64,
     pub recall: Recall,
 }
 
-/// A proxy's response to a recall: it confirms that, for the recalled keys, the proxy has stopped using its escrow, the
-/// tokens of a fleet-wide rate limit that are reserved for its local use.
+/// A proxy's response to a recall, which is a request to stop using the tokens of a fleet-wide rate limit that are
+/// reserved for it, for certain keys. The response confirms that the proxy has stopped using them.
 #[derive(Clone, Debug)]
 pub struct RecallResponse {
-    /// The proxy's unreported usage of a fleet-wide rate limit for the recalled keys, which are the keys for which it
-    /// must stop using its reserved tokens; `None` if there is no such usage.
+    /// The requests that a proxy has allowed under a fleet-wide rate limit but not yet reported, for those keys for
+    /// which it must now stop using its reserved tokens; `None` if there are no such requests.
     pub usage: Option<RateReport>,
-    /// The sequence number that the proxy will give its next report of rate limit usage. Its earlier reports may still
-    /// be in transit to the node that aggregates usage.
+    /// The sequence number that the proxy will give its next report of rate limit usage. Reports with lower numbers
+    /// have already been sent to the node that aggregates usage, but may not have arrived yet.
     pub next_sequence: u64,
 }
 
@@ -70,8 +72,8 @@ pub struct NodeReport {
     /// receiver can ignore a delayed one.
     pub sequence: u64,
     /// The nodes that the sender of this usage report could reach when it selected the aggregator, the node that
-    /// coordinates cluster-wide limits. `Some` in a full report of the sender's concurrency permits; `None` in a report
-    /// that lists only changes.
+    /// coordinates fleet-wide limits. `Some` if the report lists all of the sender's concurrency permits; `None` if it
+    /// lists only those that changed.
     pub reachable: Option<BTreeSet<NodeId>>,
     /// Whether the node that sent this report on fleet-wide limits is shutting down, and so must not become the standby
     /// for the aggregator, the node that coordinates those limits.
@@ -79,8 +81,8 @@ pub struct NodeReport {
     pub usage: Report,
 }
 
-/// The token buckets of one fleet-wide rate limit, copied to the standby or successor of the node that aggregates the
-/// limit's usage.
+/// A copy of the token buckets of one fleet-wide rate limit. The node that keeps the buckets sends it to its standby
+/// node, or to the node that takes over from it.
 #[derive(Clone, Debug)]
 pub struct BucketCopy {
     /// The id of the cluster-wide rate limit whose buckets are copied to another node.
@@ -91,8 +93,8 @@ pub struct BucketCopy {
     /// The token buckets of a rate limit, as pairs of a key's hash and the nanoseconds until its bucket is fully
     /// replenished.
     pub debts: Vec<(u64, u64)>,
-    /// Time in nanoseconds until all token buckets that were charged under a reduced rate limit are full again. A
-    /// fleet-wide rate limit is reduced while some nodes cannot reach the node that aggregates usage.
+    /// Nanoseconds until every token bucket from which tokens were taken under a reduced rate is full again. The rate
+    /// of a fleet-wide limit is reduced while some nodes cannot reach the node that aggregates usage.
     pub reduced_for: u64,
 }
 
@@ -100,12 +102,14 @@ pub struct BucketCopy {
 #[derive(Clone, Debug)]
 pub struct Response {
     pub candidate: Candidate,
-    /// The reply to a proxy's usage report for fleet-wide limits, from the node that sums the usage of all proxies.
-    /// `None` if the received message was not a usage report, or if it held only changes and the sender must first
-    /// report its full usage.
+    /// The aggregator's reply to a proxy's usage report for fleet-wide limits. The aggregator is the node that sums the
+    /// usage of all proxies.
+    ///
+    /// `None` if the request was not a usage report. Also `None` if the report was incremental, but the aggregator
+    /// needs a full report first.
     pub reply: Option<Reply>,
-    /// A proxy's response to a recall, which is a request to stop using the rate limit tokens reserved for it (its
-    /// escrow) for certain keys. `None` if the received message was not a recall for this process.
+    /// The proxy's response to a recall: a request to stop using the rate limit tokens reserved for it, for certain
+    /// keys. `None` if the request was not a recall, or was addressed to another process on the node.
     pub recall: Option<RecallResponse>,
 }
 
@@ -113,12 +117,12 @@ pub struct Response {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub process: Process,
-    /// Number of nodes, including this one, that use this node as their aggregator, to which they report their usage of
-    /// fleet-wide rate and concurrency limits; 0 unless this node has also selected itself as the aggregator.
+    /// Number of nodes, including this one, that have selected this node as their aggregator; 0 if this node has
+    /// selected another. The aggregator is the node to which usage of fleet-wide rate and concurrency limits is
+    /// reported.
     pub followers: u32,
-    /// Whether the node holds the token buckets of the cluster-wide rate limits. One node, the aggregator, maintains
-    /// them for the whole cluster and replicates them to a standby node. A node holds them if it is or was in either
-    /// role.
+    /// Whether the node has the token buckets of the fleet-wide rate limits. This is the case if it is or was the
+    /// aggregator, which maintains the buckets for the whole cluster, or the standby node to which they are replicated.
     pub has_state: bool,
     /// Whether the node's process is shutting down, and so must not be selected as the aggregator of cluster-wide
     /// limits.

@@ -1,7 +1,8 @@
-//! The tasks with which one process takes part in enforcing fleet-wide rate and concurrency limits: selecting the
-//! aggregator (the process that sums all nodes' usage), reporting to it, and acting as the aggregator if selected.
+//! The tasks with which one process takes part in enforcing fleet-wide rate and concurrency limits. They select the
+//! aggregator (the process that sums all nodes' usage), report to it, and act as the aggregator if this process is
+//! selected.
 //!
-//! The transport is an argument, so that the simulation can run this code.
+//! The network transport is passed in, so that simulation tests can run the same code.
 
 use std::{
     collections::BTreeSet,
@@ -38,9 +39,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(700);
 /// cluster-wide limits. Also the interval at which the aggregator polls the nodes that send it no usage reports.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// This node counts as busy once this many requests are waiting for the same reply from the aggregator, the node that
-/// coordinates fleet-wide rate limits. A busy node leaves at least [`BUSY_REPORT_SPACING`] between its usage reports to
-/// the aggregator.
+/// The number of waiting requests at which this node starts to batch its usage reports for fleet-wide rate limits. If
+/// this many requests wait for the same reply from the node that coordinates the limits, reports are sent at least
+/// [`BUSY_REPORT_SPACING`] apart.
 const BUSY_WAITING_MIN: usize = 4;
 /// Minimum time between two usage reports of a busy node to the node that aggregates fleet-wide limits. A report costs
 /// far more CPU time than a request, so the requests that wait for a decision are collected for this long.
@@ -64,17 +65,18 @@ pub struct Participant {
     select_again: Notify,
     /// Signals that the number of permits allocated to this process under a cluster-wide concurrency limit has changed.
     leases_changed: Notify,
-    /// Signals that this process, which allocates the permits of fleet-wide concurrency limits, has to notify other
-    /// nodes that their allocations have changed.
+    /// Wakes the task that notifies other nodes when their allocated permits of a fleet-wide concurrency limit have
+    /// changed. It is used only while this process allocates the permits.
     has_urgent: Notify,
     /// Signals that this process, as the aggregator of cluster-wide rate limits, has modified buckets that must be
     /// replicated to another node.
     has_copies: Notify,
-    /// Signals that this process, which coordinates fleet-wide rate limits, has recall messages to send. A recall stops
-    /// a proxy from using its escrow (one reserved token of each bucket) for keys that are near the limit.
+    /// Signals that there are recall messages to send to other proxies. This process keeps the token buckets of
+    /// fleet-wide rate limits, and reserves one token of each bucket for each proxy. A recall stops a proxy from using
+    /// that token for keys that are near their limit.
     has_recalls: Notify,
-    /// Wakes the rate limit decisions that wait for a recall, whenever one may have completed. In a recall, this
-    /// process, as the aggregator of fleet-wide rate limits, takes back the tokens of a rate limit key that it had
+    /// Wakes the pending decisions on rate-limited requests whenever a recall that they wait for may have completed. In
+    /// a recall, this process, as the coordinator (aggregator) of fleet-wide rate limits, takes back tokens that it had
     /// reserved for other proxies.
     recall_progress: watch::Sender<()>,
 }
@@ -129,14 +131,15 @@ impl Participant {
         self.selection.borrow().as_ref().map(|selection| selection.aggregator.node)
     }
 
-    /// If this process has selected itself as the aggregator of cluster-wide limits (the one that sums all nodes'
-    /// usage), returns the nodes that report their usage to it; otherwise returns an empty set.
+    /// Returns the nodes that report their usage of cluster-wide limits to this process. The set is empty unless this
+    /// process acts as the aggregator, which sums all nodes' usage.
     pub fn followers(&self) -> BTreeSet<NodeId> {
         if self.is_aggregator() { self.state().followers() } else { BTreeSet::new() }
     }
 
-    /// Handles a message that coordinates cluster-wide rate and concurrency limits, sent by another node or by this
-    /// one. Waits only if a report needs rate limit tokens that must first be recalled from other nodes.
+    /// Handles a message about cluster-wide rate and concurrency limits from another node or from this one. It normally
+    /// returns at once. It waits only if a usage report requests rate limit tokens that are reserved for other nodes
+    /// and must be taken back first.
     pub async fn handle(&self, Request { from, body }: Request) -> Response {
         let (mut reply, mut recall) = (None, None);
         match body {
@@ -184,8 +187,8 @@ impl Participant {
         }
     }
 
-    /// Handles a usage report that a node has sent to this node, which coordinates fleet-wide limits. Returns the reply
-    /// once every client request that is waiting in the report has been allowed or rejected.
+    /// Handles another node's usage report on this node, which coordinates fleet-wide limits. A report can list client
+    /// requests that are waiting for a decision. The reply is returned once each of them has been allowed or rejected.
     async fn handle_report(&self, from: Process, report: NodeReport) -> Option<Reply> {
         // The rest of a request's waiting time is for the report and the reply to travel.
         let recall_timeout = (self.shared.wait() * 3 / 5).min(REPLY_TIMEOUT / 2);
@@ -203,8 +206,8 @@ impl Participant {
         Some(draft.reply)
     }
 
-    /// Calls `change` with the current time on the state of the aggregator, which sums all nodes' usage of fleet-wide
-    /// limits. Then wakes the tasks that have messages to send as a result.
+    /// Calls `change` with the current time and the state of the aggregator, the component that sums all nodes' usage
+    /// of fleet-wide limits. If the call has queued messages for other nodes, wakes the tasks that send them.
     fn update<T>(&self, change: impl FnOnce(&mut Aggregator, Duration) -> T) -> T {
         let mut state = self.state();
         let result = change(&mut state, self.started.elapsed());
@@ -251,8 +254,8 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
     /// Repeatedly selects the aggregator, the node that sums all nodes' usage of cluster-wide rate and concurrency
     /// limits.
     ///
-    /// If this node is the aggregator, it keeps querying the nodes that do not report to it, to detect whether more
-    /// nodes have selected a different aggregator.
+    /// While this node is the aggregator, it keeps querying the nodes that send it no usage reports. This detects a
+    /// competing aggregator that has been selected by more nodes than this one.
     async fn select_aggregator(&self) {
         let node = self.node;
         loop {
@@ -370,8 +373,9 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// On the node that aggregates fleet-wide limits, notifies other nodes of new concurrency permits that their
-    /// requests are waiting for. One notification per node is in flight at a time, so a slow node delays no other.
+    /// Notifies nodes with queued requests that they have been allocated more permits of a fleet-wide concurrency
+    /// limit. Runs on the node that allocates the permits. Nodes are notified concurrently, with at most one
+    /// notification in flight to each, so a slow node delays no other.
     async fn notify_holders(&self) {
         let node = self.node;
         let (mut due, mut busy, mut in_flight) = (BTreeSet::new(), BTreeSet::new(), FuturesUnordered::new());
@@ -395,9 +399,11 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// Runs on the node that aggregates fleet-wide rate limits. A proxy that holds an escrow may use one reserved token
-    /// per rate limit key without a round trip. When a key is near its limit, this task instructs those proxies to stop
-    /// using their escrow for that key, and counts the requests that they have already allowed.
+    /// The task that revokes token reservations (escrows), on the node that coordinates fleet-wide rate limits.
+    ///
+    /// With a reservation, a proxy may take one token per rate limit key without contacting this node. When a key is
+    /// near its limit, this task sends each such proxy a message to stop doing so for that key, and counts the requests
+    /// that the proxy has already allowed.
     async fn recall_escrows(&self) {
         let node = self.node;
         let mut in_flight = FuturesUnordered::new();
@@ -422,10 +428,10 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// Keeps sending the changed token buckets of fleet-wide rate limits to another node, so that they survive a
-    /// failover. If this process is the aggregator, which coordinates these limits, it sends them to its standby.
-    /// Otherwise it sends the buckets that it still holds to the current aggregator. A new recipient first gets all
-    /// buckets.
+    /// Continuously replicates changed token buckets of fleet-wide rate limits to another node, so that they survive a
+    /// failover. The aggregator, the node that coordinates these limits, sends them to its standby node. Any other node
+    /// sends the buckets that it still holds to the current aggregator. When the recipient changes, all buckets are
+    /// sent again.
     async fn copy_buckets(&self) {
         let node = self.node;
         let mut recipient = None;
@@ -456,9 +462,12 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         }
     }
 
-    /// While this node is the aggregator, which divides the permits of fleet-wide concurrency limits among the nodes,
-    /// sends its own permit usage to the standby node that would take over that role. The other nodes need no such
-    /// copy, because they report their usage to the new aggregator after a failover.
+    /// Periodically sends this node's usage of fleet-wide concurrency limits to the standby node, for as long as this
+    /// node is the aggregator. The aggregator divides the permits among the nodes, and the standby takes over if it
+    /// fails.
+    ///
+    /// Only the aggregator's own usage has to be copied. After a failover, all other nodes report their usage to the
+    /// new aggregator themselves.
     async fn copy_permits_in_use(&self) {
         let node = self.node;
         let mut sent = None;

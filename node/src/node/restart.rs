@@ -1,6 +1,8 @@
-//! Restarts and recovers a node, depending on the state of its Raft store. The node resumes with the store, runs
-//! without it for a while, rejoins the cluster under a new id if the store is outdated, damaged or inconsistent with
-//! the cluster's log, or becomes the first member of a new cluster after a disaster recovery.
+//! Restarts or recovers a node, depending on the state of its Raft store.
+//!
+//! Normally the node resumes with its store. It may also run without the store for a while. If the store is outdated,
+//! damaged or inconsistent with the cluster's log, the node rejoins the cluster under a new id. After a disaster
+//! recovery, it becomes the first member of a new cluster.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -260,9 +262,10 @@ impl Node {
         self.begin_rejoin(&identity, destination).await
     }
 
-    /// Makes this node rejoin the cluster under a new node id, after recording that decision on disk. If the record
-    /// cannot be written, the node keeps serving traffic without its Raft store, and repeats the store's consistency
-    /// check when it reopens the store.
+    /// Records on disk that this node will rejoin the cluster under a new node id, and then rejoins.
+    ///
+    /// If the record cannot be written, the node does not rejoin, and keeps serving traffic without its Raft store.
+    /// When it later reopens the store, it checks again whether a rejoin is needed.
     async fn begin_rejoin(&mut self, identity: &Identity, destination: Destination) -> anyhow::Result<()> {
         match Rejoin::begin(&self.shared.config.data_dir, identity, destination) {
             Ok(rejoin) => self.rejoin_with_new_id(rejoin).await,

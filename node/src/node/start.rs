@@ -111,8 +111,9 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the node with the cluster state that a binary upgrade hands over, and waits for the first attempt to open
-    /// the Raft store. Further attempts run in the background: a disk may stay full for a long time.
+    /// Starts the node in the new process of a binary upgrade, with the cluster state received from the old process.
+    /// Waits only for the first attempt to open the Raft store. Retries run in the background, because the cause of a
+    /// failure, such as a full disk, may last a long time.
     pub(super) async fn resume(&mut self, served: Option<LastKnownGood>) -> anyhow::Result<()> {
         self.open(served).await?;
         match self.opening.join_next().await {

@@ -1,9 +1,9 @@
 //! Sends readiness and watchdog notifications to systemd (sd_notify(3)).
 //!
-//! A binary upgrade starts a new node process, but the process that systemd started stays the service's main process;
-//! see `upgrade::supervisor`. Naming the new process with `MAINPID=` would not work: systemd neither waits for nor
-//! detects the exit of a process that it did not start, so it would stop an upgraded node without letting it drain its
-//! connections.
+//! A binary upgrade starts a new node process, but the process that systemd started remains the service's main process,
+//! as a supervisor (see `upgrade::supervisor`). Reporting the new process with `MAINPID=` would not work. systemd does
+//! not wait for the exit of a process that it did not start, so when stopping the service it would not give the node
+//! time to drain its connections.
 
 use std::{
     os::{
@@ -18,8 +18,8 @@ use tracing::warn;
 
 use crate::api::context::NodeContext;
 
-/// How long the systemd readiness notification waits for the apps that this node served before it restarted. A slow app
-/// must not block the machine's boot; `/readyz` still reports it to load balancers.
+/// How long a restarted node waits for its apps to serve again before it notifies systemd that it is ready. The limit
+/// keeps a slow app from blocking the machine's boot. `/readyz` still reports such an app to load balancers.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of pings sent to the systemd watchdog per watchdog timeout.
 const PINGS_PER_TIMEOUT: u32 = 3;

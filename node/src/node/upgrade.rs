@@ -58,15 +58,16 @@ pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Grace period that the old process of a binary upgrade adds to the new process's timeout for preparing the apps, so
-/// that the new process can report why it timed out.
+/// How much longer the old process of a binary upgrade waits than the new process's own timeout for preparing the apps.
+/// The extra time lets the new process report why it timed out.
 const PREPARE_GRACE: Duration = Duration::from_secs(5);
 /// How long the new process of a binary upgrade may take to open the Raft store and start serving. The node is not a
 /// Raft member meanwhile.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the old process of a binary upgrade waits for its connections to peers and API clients to close.
 const STOP_TASKS_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a process that has closed its end of the IPC channel may take to exit.
+/// How long the old process of a binary upgrade waits for the new process to exit, after the new process has closed its
+/// end of the IPC channel.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -78,8 +79,8 @@ pub(super) struct UpgradeState {
     /// which process serves traffic.
     supervisor: Pid,
     is_in_progress: bool,
-    /// Whether this process is taking over from the old process of a binary upgrade. If this process then cannot use
-    /// the Raft store, the old process reopens it.
+    /// Whether this process is the new process of a binary upgrade, and is taking over from the old one. If it then
+    /// fails to open the Raft store, the old process opens the store again.
     pub(super) is_taking_over: bool,
     events: mpsc::Sender<UpgradeEvent>,
     incoming: mpsc::Receiver<UpgradeEvent>,
@@ -153,7 +154,8 @@ impl Node {
         });
     }
 
-    /// Runs the next step of a binary upgrade (hot restart). Returns the new process once it is serving.
+    /// Handles one event of a binary upgrade (hot restart) in the old process, such as a request to start the upgrade.
+    /// Returns the new process once that process is serving traffic.
     pub(super) async fn upgrade(&mut self, event: UpgradeEvent) -> anyhow::Result<Option<NewProcess>> {
         let (request, outcome) = match event {
             UpgradeEvent::Requested(request) if self.upgrades.is_in_progress => {
@@ -299,11 +301,11 @@ impl Node {
         timeout(HANDOFF_TIMEOUT, store.closed()).await.context("failed to close the store")
     }
 
-    /// Drains the old process's sessions after a binary upgrade, while the new process accepts all new ones. Stop
+    /// Drains this process's sessions after a binary upgrade, while the new process accepts all new sessions. Stop
     /// signals are also forwarded to the new process.
     ///
-    /// The node's original process does not exit afterwards, but keeps running as the supervisor of the newer
-    /// processes. In that case this returns `signals`, for the supervisor to keep listening on; otherwise `None`.
+    /// If this is the node's original process, it must keep running afterwards as the supervisor of the newer
+    /// processes. `signals` is then returned for the supervisor to listen on. Any other process gets `None`.
     pub(super) async fn drain_after_upgrade(
         self,
         mut signals: StopSignals,
@@ -340,9 +342,9 @@ impl Node {
         Ok(is_supervisor.then_some(signals))
     }
 
-    /// Runs in the old process after a binary upgrade, while it drains its connections: keeps applying the new
-    /// process's client bans, app pauses and maintenance settings. A paused app is first switched to its current
-    /// version, so that its queued requests use that version when it resumes.
+    /// Keeps applying updates of client bans, app pauses and maintenance mode in a process that a binary upgrade has
+    /// replaced, while that process drains its connections. The updates come from the new process. A paused app is
+    /// first switched to its latest configuration, so that its queued requests use that configuration when it resumes.
     async fn follow_restrictions(&self) -> Infallible {
         let (config, restrictions) = (&self.shared.config, &self.shared.restrictions);
         let (mut updater, mut fleet) = (self.paused_app_updater(), Fleet::default());

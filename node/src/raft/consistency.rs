@@ -31,18 +31,18 @@ pub(crate) use decide::{Action, Destination};
 use decide::{Decision, Difference, Participation};
 use poll::Transport;
 
-/// How often a node compares its Raft state with its peers' to detect divergence, in heartbeat intervals. Applies to
-/// voters, and to nodes whose Raft store has lost acknowledged entries.
+/// How often a node compares its Raft state with that of its peers to detect divergence, as a number of heartbeat
+/// intervals. This interval is used by voters, and by nodes whose Raft log has lost acknowledged entries.
 const VOTER_INTERVAL_HEARTBEATS: u32 = 4;
 /// Interval at which a Raft learner compares its state with the voters to detect lost or divergent data, in heartbeats.
 /// It is longer than on a voter because there may be many learners, and each calls every voter.
 const LEARNER_INTERVAL_HEARTBEATS: u32 = 20;
-/// Grace period after startup, in heartbeat intervals, during which another process that the leader lists under this
-/// node's id is assumed to be this node's previous run. If that process still sends status reports afterwards, it
-/// counts as a duplicate node.
+/// Grace period after startup before this node reports that another process is using its node id, in heartbeat
+/// intervals. During this period, the leader may still list this node's previous process under the id. A process that
+/// still sends status reports afterwards counts as a duplicate.
 const DUPLICATE_HEARTBEATS: u32 = 20;
-/// The pause before the next digest of the cluster state is computed, as a multiple of the time that the last digest
-/// took.
+/// Limits the CPU time spent on hashing the cluster state for comparison with other replicas. After computing a digest,
+/// the node pauses for this many times as long as the computation took.
 const DIGEST_PAUSE_FACTOR: u32 = 20;
 
 /// The results of comparing this Raft replica with its peers to detect lost log entries or diverged state. They are not
@@ -65,8 +65,8 @@ struct State {
     /// Whether this node has seen a Raft leader during any of its periodic consistency checks, which compare its Raft
     /// state with that of its peers.
     had_leader: bool,
-    /// The action decided on when this node last compared its Raft state with its peers to detect lost or divergent
-    /// data; `None` before the first comparison.
+    /// What this node decided to do after its last consistency check; `None` before the first check. The check compares
+    /// the node's Raft state with that of its peers to detect lost or conflicting data.
     decision: Option<Decision>,
 }
 
@@ -81,9 +81,12 @@ impl Consistency {
         self.state().participation == Participation::Stale
     }
 
-    /// Whether this node may grant its Raft vote to `candidate`, whose log ends at `last`. It may not if its own store
-    /// is stale, if the candidate's history has diverged from its own, or if the candidate's log is older than the
-    /// minimum that was set when this node resumed voting. These checks are in addition to openraft's.
+    /// Whether this node may grant its Raft vote to `candidate`, whose log ends at `last`. These checks are in addition
+    /// to openraft's.
+    ///
+    /// It must not vote while its own log lacks entries that it has acknowledged. If it has resumed voting after such a
+    /// loss, the candidate's log must reach the minimum position that was recorded then. It also must not vote for a
+    /// candidate whose history has diverged from its own.
     pub(crate) fn may_vote_for(&self, candidate: NodeId, last: Option<LogId>) -> bool {
         let state = self.state();
         let is_recent_enough = match state.participation {
@@ -94,8 +97,8 @@ impl Consistency {
         is_recent_enough && state.differences.get(&candidate) != Some(&Difference::History)
     }
 
-    /// Rejects user changes while this cluster is read-only. That is the case when the cluster has split into two
-    /// independent copies, for example in a disaster recovery, and the other copy accepts writes.
+    /// Rejects a user's Raft command if this cluster is read-only. A cluster becomes read-only when it has split into
+    /// two independent clusters, for example through disaster recovery, and the other one accepts writes.
     pub(crate) fn check_writable(&self, change: &Change) -> Result<(), ApiError> {
         let is_internal = change.joining_member().is_some()
             || matches!(
@@ -175,7 +178,7 @@ pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Acti
 /// Polls the other nodes once to detect whether this node's Raft store is stale or has diverged from theirs, and
 /// returns the action to take.
 ///
-/// The action of rejoining the cluster under a new node id abandons the local store. It is therefore returned only if a
+/// One possible action, rejoining the cluster under a new node id, abandons the local store. It is returned only if a
 /// second poll, in which the leader confirms that it still has a quorum, gives the same result.
 async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase) -> Action {
     let view = poll::collect_view(replica, transport, phase, poll::Leadership::Assumed).await;

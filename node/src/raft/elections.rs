@@ -56,8 +56,8 @@ pub(crate) struct LeadershipState {
     last_leader_contact: Mutex<Option<Instant>>,
     /// The candidate that this node last voted for in a Raft election, which may be itself, and the time of that vote.
     last_vote: Mutex<Option<(NodeId, Instant)>>,
-    /// Lock held during a Raft leadership transfer. Proposals wait for it, because the next leader must have the whole
-    /// log.
+    /// Lock that is held during a Raft leadership transfer, and that blocks new proposals. The log must not grow
+    /// meanwhile, because the next leader has to catch up with all of it.
     transfer_lock: tokio::sync::Mutex<()>,
 }
 
@@ -83,8 +83,8 @@ impl LeadershipState {
         *self.last_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, Instant::now()));
     }
 
-    /// Whether this node recently voted in a Raft election for a node other than `candidate`. That other node may be
-    /// about to win.
+    /// Whether this node recently voted for a node other than `candidate` in a Raft election. If so, that election may
+    /// still be in progress.
     fn recently_voted_for_other(&self, candidate: NodeId) -> bool {
         let last_vote = self.last_vote.lock().unwrap_or_else(PoisonError::into_inner);
         last_vote
@@ -108,9 +108,10 @@ impl LeadershipState {
         self.since_leader_contact().is_some_and(|idle| idle < self.timings.election_max)
     }
 
-    /// Returns how long after the last leader contact this node is willing to vote for another candidate. It is less
-    /// than the minimum election timeout (`election_min`), because the voters receive the leader's last message at
-    /// slightly different times.
+    /// Returns how long this node must have had no contact with the leader before it votes for another candidate.
+    ///
+    /// This is less than the minimum election timeout (`election_min`). Voters receive the leader's last message at
+    /// slightly different times, so with equal timeouts they could reject the first candidate to time out.
     fn leader_timeout(&self) -> Duration {
         self.timings.election_min.saturating_sub(self.timings.heartbeat / 2)
     }
@@ -126,8 +127,8 @@ impl Replica {
         }
     }
 
-    /// Records the time of a message from a Raft leader, unless this node already has a newer Raft vote (term and
-    /// leader). The message itself may still be rejected.
+    /// Records the time of a message from a Raft leader, unless this node already knows a newer term or leader. The
+    /// contact is recorded even if Raft goes on to reject the message.
     pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
             *self.leadership.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -196,9 +197,9 @@ impl Replica {
         Ok(response)
     }
 
-    /// Ends the Raft leader lease when the leader has timed out or is transferring leadership, so that openraft does
-    /// not reject a candidate's vote request because of the lease. `transfer_term` is the term of the transferring
-    /// leader; 0 = no transfer.
+    /// Ends the leader lease on this node if the Raft leader has timed out or is transferring leadership. While the
+    /// lease is valid, openraft rejects every candidate's vote request. `transfer_term` is the term of the leader that
+    /// is transferring leadership; 0 = no transfer.
     async fn end_lease(&self, candidate: &Vote, transfer_term: u64) {
         let mine = self.raft.metrics().borrow().vote;
         let (term, new) = (mine.leader_id.term, candidate.leader_id.term);

@@ -1,8 +1,8 @@
-//! Decides which members are voters. The leader adds every member of the fleet to Raft as a learner, and promotes as
-//! many as keep the region writable through the most failures.
+//! Decides which cluster members are Raft voters. The leader adds every member as a learner, and then promotes enough
+//! of them to maximize the number of failures that the cluster survives with a quorum.
 //!
-//! One task makes one change at a time, because concurrent membership changes can leave a joint configuration behind
-//! (see openraft's FAQ). A leftover joint configuration is finished first.
+//! A single task makes one membership change at a time, because concurrent changes can leave Raft in a joint
+//! configuration (see openraft's FAQ). If such a configuration is found, its change is completed first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,8 @@ use tracing::{info, warn};
 
 use crate::raft::{liveness::Liveness, replica::Replica};
 
-/// Maximum number of voters. More would slow down every commit, and only tolerate unrealistic failures.
+/// Maximum number of Raft voters. More voters would slow down every commit, and would only help if an unrealistic
+/// number of nodes failed at once.
 pub(crate) const VOTERS_MAX: usize = 5;
 /// Maximum number of entries by which a learner may lag behind the leader's Raft log and still count as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 100;
@@ -116,12 +117,13 @@ pub(crate) fn plan(
         .map(|node| MembershipChange::RemoveLearner(*node))
 }
 
-/// Returns the desired voters: an odd number, at most five, spread over as many zones as possible. Existing voters are
-/// kept while they are members, so a restart changes nothing. A lost voter is replaced by a promotable learner, and
-/// leaving voters are demoted, the leader last.
+/// Returns the desired Raft voters: an odd number, at most five, spread over as many zones as possible. Existing voters
+/// are kept while they are cluster members, so a restart changes nothing. A voter that has been unreachable for too
+/// long is replaced by an eligible learner. Voters that are leaving the cluster are demoted, the leader last.
 ///
-/// Every voter change uses joint consensus (Raft §6): both majorities must agree until it completes, so a new voter
-/// counts before the old one is removed. A set without a live majority is never proposed.
+/// Every change of voters uses joint consensus (Raft §6), which needs a majority of both the old and the new set until
+/// it completes. A new voter therefore counts before the one it replaces is removed. A set in which fewer than a
+/// majority are live is never proposed.
 fn desired_voters(
     candidates: &BTreeMap<NodeId, VoterCandidate>,
     current: &RaftMembership,
@@ -169,8 +171,9 @@ fn desired_voters(
     if live > chosen.len() / 2 { chosen } else { existing }
 }
 
-/// Returns the target number of Raft voters, given the number of `voters` that remain and of `promotable` learners. It
-/// prefers an odd number, since an even one tolerates no more failures than the odd number below it.
+/// Returns the number of Raft voters that the cluster should have, given how many current `voters` remain and how many
+/// learners are `promotable`. An odd number is preferred, because an even number of voters tolerates no more failures
+/// than one voter fewer.
 fn target_voter_count(voters: usize, promotable: usize) -> usize {
     let odd = |count: usize| if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
     odd((voters + promotable).min(VOTERS_MAX)).max(voters.min(VOTERS_MAX))
@@ -188,7 +191,8 @@ fn count_in_zone(
     voters.iter().filter(|node| candidates[*node].zone == zone).count()
 }
 
-/// Runs the membership controller on every node. It acts only while the node is the leader.
+/// Runs the loop that adjusts the Raft membership, such as which nodes are voters. It runs on every node, but acts only
+/// while the node is the leader.
 pub(crate) async fn run(replica: Arc<Replica>, lost_after: Duration) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut metrics = replica.raft.metrics();

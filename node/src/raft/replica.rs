@@ -49,7 +49,8 @@ pub(crate) struct Replica {
     pub(crate) raft: Raft<TypeConfig>,
     /// The replicated cluster state, published after every applied log entry.
     pub(crate) fleet: watch::Receiver<Arc<Fleet>>,
-    /// The cluster clock. Every node tracks it, so that a new leader continues from the previous leader's time.
+    /// The cluster-wide monotonic clock, which times rollouts, drains and other deadlines. Every node tracks it, so
+    /// that a new leader continues from the previous leader's time.
     pub(crate) clock: FleetClock,
     pub(crate) proposer: Proposer,
     pub(crate) peers: Arc<Peers>,
@@ -214,8 +215,8 @@ impl Replica {
         self.clock.now()
     }
 
-    /// Reads the wall clock and the cluster's monotonic clock, by which certificates and invitations to join the
-    /// cluster expire.
+    /// Returns the current time on the wall clock and on the cluster's monotonic clock, for checking whether
+    /// certificates and invitations to join the cluster have expired.
     pub(crate) fn clocks(&self) -> Clocks {
         Clocks { wall: clock::now(), fleet: self.now() }
     }
@@ -236,8 +237,8 @@ impl Replica {
         self.clock.day_offset()
     }
 
-    /// Returns the leader, if it is this node or has been in contact recently. openraft alone keeps reporting a failed
-    /// leader until another one is elected.
+    /// Returns the Raft leader, if that is this node or a node that has recently been in contact. The check for contact
+    /// is needed because openraft keeps reporting a failed leader until another one is elected.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let metrics = self.raft.metrics();
         let (leader, is_leader) = {

@@ -20,8 +20,9 @@ use tracing::{debug, warn};
 
 use crate::host::local_socket::{address, check_peer_uid, listen};
 
-/// Maximum number of old processes, still draining after binary upgrades, whose in-flight requests `app pause` waits
-/// for. Any further process is not waited for, and logs a warning.
+/// Maximum number of old proxy processes whose in-flight requests `app pause` waits for. Each binary upgrade leaves one
+/// such process running until it has drained. A process beyond this limit logs a warning, and `app pause` does not wait
+/// for it.
 const PROCESSES_MAX: usize = 16;
 const MESSAGE_BYTES_MAX: u64 = 4_096;
 /// Timeout for the old process of a binary upgrade to respond to one query about the sessions that it is still
@@ -47,8 +48,9 @@ pub(crate) struct Reply {
     pub(crate) held: u64,
 }
 
-/// Queries each old process that is still draining after a binary upgrade about its requests and sessions, and returns
-/// the replies. There is no timeout, because a process that does not respond may still have requests in flight.
+/// Queries each old process that is still draining after a binary upgrade for its in-flight requests and sessions, and
+/// returns the replies. It waits without a timeout, because skipping an unresponsive process could miss requests that
+/// are still in flight.
 pub(crate) async fn query_all(data_dir: &Path, query: &Query) -> Vec<Reply> {
     let replies = join_all((0..PROCESSES_MAX).map(|slot| query_one(data_dir, slot, query))).await;
     // An error means that no process has the socket, or that it has just exited.

@@ -1,7 +1,8 @@
 //! Saves client bans, app pauses and maintenance periods in the data directory, so that they survive a restart of the
 //! whole fleet and a binary upgrade.
 //!
-//! Their expiry depends on the wall clock only for measuring how long the node was stopped.
+//! They expire by the monotonic clock. The wall clock is used only on loading, to subtract the time for which the node
+//! was stopped.
 
 use std::{
     convert::Infallible,
@@ -28,8 +29,8 @@ use super::{
 use crate::host::data_dir;
 
 const FILE: &str = "restrictions";
-/// Throttles saving the client bans to disk: the pause after a save is this multiple of the time for which the save
-/// held the lock on the bans. That time grows with the number of bans.
+/// Throttles saving the client bans to disk. The delay before the next save is this factor times how long the last save
+/// held the lock on the ban list. A longer list is therefore saved less often.
 const PAUSE_FACTOR: u32 = 10;
 /// Shortest and longest delay between two saves of the bans, app pauses and maintenance to disk, while they keep
 /// changing.
@@ -37,8 +38,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Delay before retrying after a failure to save client bans, app pauses and maintenance settings to disk.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often a process that is draining after a binary upgrade checks the file of saved client bans, app pauses and
-/// maintenance periods for changes.
+/// How often the old process, which drains its connections after a binary upgrade, polls for changes to the file that
+/// stores client bans, app pauses and maintenance periods.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Loads the bans, app pauses and maintenance entries saved on disk, merges them with the current ones and applies them
@@ -138,19 +139,22 @@ pub(crate) async fn persist_with<F: Future<Output = io::Result<()>>>(
     }
 }
 
-/// Returns a copy of the client bans, app pauses and maintenance periods for saving, and how long it took to make.
+/// Returns a snapshot of the client bans, app pauses and maintenance periods for saving to disk, and the time that it
+/// took to create the snapshot.
 fn snapshot(Transaction { map, now, .. }: &mut Transaction<'_>) -> (SavedRestrictions, Duration) {
     let started = Instant::now();
     let runs = map.missing(&VersionVector::new(), None, usize::MAX, now.monotonic);
     (SavedRestrictions { saved_ms: now.wall, runs }, started.elapsed())
 }
 
-/// Runs in the old process after a binary upgrade, and reloads the client bans, app pauses and maintenance settings
-/// whenever the new process saves them, until the future is dropped. The old process is no longer a cluster member, but
-/// while it drains it must still close the connections of banned clients, and forward its queued requests when a paused
-/// app resumes.
+/// Reloads the client bans, app pauses and maintenance settings from disk whenever the new process of a binary upgrade
+/// saves them, until the future is dropped.
 ///
-/// `before_change` is called periodically, and also between reading a change and applying it.
+/// This runs in the old process, which is no longer a cluster member and so gets no updates from other nodes. While it
+/// drains, it must still close the connections of banned clients, and forward its queued requests when a paused app
+/// resumes.
+///
+/// `before_change` is called periodically, and also between reading an update and applying it.
 pub(crate) async fn follow(
     restrictions: &Arc<Restrictions>,
     dir: &Path,

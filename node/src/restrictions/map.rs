@@ -1,10 +1,11 @@
 //! The map of client bans, app pauses, maintenance periods and OpenID Connect logouts that is replicated between nodes.
 //! Performs no I/O.
 //!
-//! The last writer wins, by a hybrid logical clock (Kulkarni et al., 2014): a write overrides every entry that its node
-//! has received, regardless of wall clock skew. A removal is stored as an entry that has already expired (a tombstone).
-//! An entry is kept until every entry that it has overridden would have expired, so that a node that was offline cannot
-//! reintroduce an overridden entry.
+//! The last writer wins, ordered by a hybrid logical clock (Kulkarni et al., 2014). A node's write therefore overrides
+//! every entry that the node has received for that key, regardless of wall clock skew.
+//!
+//! A removal is stored as an already expired entry (a tombstone). Each entry is kept until all entries that it overrode
+//! would have expired. Otherwise a node that was offline could reintroduce them.
 //!
 //! Nodes reconcile by version vectors, as in Scuttlebutt (van Renesse et al., 2008). Times are milliseconds of the
 //! local monotonic clock, and are sent as remaining durations.
@@ -17,19 +18,19 @@ use flotilla_proxy::BanKey;
 
 /// The expiry time that marks a ban, app pause or maintenance entry as lasting until it is explicitly removed.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// How long a ban, pause or maintenance entry is kept after it expires, in milliseconds. Replication delay makes it
-/// expire slightly later on other nodes.
+/// How long the record of a client ban, an app pause or an app's maintenance mode is kept after it expires, in
+/// milliseconds. This allows for other nodes, where replication delay makes the same record expire slightly later.
 const GRACE_MS: u64 = 60_000;
-/// Upper bound of the version counter in a replicated ban, pause or maintenance entry. It leaves room for any number of
-/// further writes without overflow.
+/// Upper bound of the version counter in a replicated client ban, app pause or maintenance entry. It is far below
+/// `u64::MAX`, so later writes can increment the counter without overflow.
 const COUNTER_MAX: u64 = 1 << 62;
 
 /// A version vector for the replicated bans, app pauses and maintenance entries: for each writer, the sequence number
 /// up to which a node has received all of its entries.
 pub(crate) type VersionVector = BTreeMap<u64, u64>;
 
-/// The key of a traffic restriction: an app's pause, an app's maintenance mode, a client ban, or a logout. They sort in
-/// this order.
+/// Identifies an entry in the replicated map of traffic restrictions: an app's pause, an app's maintenance mode, a
+/// client ban, or an OpenID Connect logout. Keys sort in this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     Pause(Arc<str>),
@@ -199,8 +200,9 @@ impl Map {
         changed
     }
 
-    /// Returns at most `limit` entries of the replicated map of bans, pauses and maintenance that a node with the
-    /// version vector `known` lacks. If `origin` is given, returns only entries written by the process with that id.
+    /// Returns the entries of the replicated map of bans, app pauses and maintenance periods that a peer has not
+    /// received yet, at most `limit` of them. `known` is the peer's version vector. If `origin` is given, returns only
+    /// the entries written by the process with that id.
     pub(crate) fn missing(
         &self,
         known: &VersionVector,
@@ -234,8 +236,9 @@ impl Map {
         runs
     }
 
-    /// Returns the per-app client bans that were removed before they expired and would otherwise still apply. Each
-    /// comes with the wall-clock milliseconds since its removal, and its original expiry in monotonic time.
+    /// Returns the per-app client bans that were removed early and whose original expiry time has not passed yet. Each
+    /// item is the ban's key, the wall-clock milliseconds since the removal, and the original expiry time on the
+    /// monotonic clock.
     pub(crate) fn removed_bans(&self, now: Now) -> impl Iterator<Item = (&BanKey, u64, u64)> {
         self.entries.iter().filter_map(move |(key, entry)| {
             let ban = key.ban().filter(|ban| ban.app.is_some() && !entry.is_active(now.monotonic))?;
@@ -245,8 +248,8 @@ impl Map {
         })
     }
 
-    /// Resets the version vector of the replicated client bans, app pauses and maintenance periods, so that the other
-    /// nodes send all of theirs again.
+    /// Clears the version vector, which records the client bans, app pauses and maintenance periods that this node has
+    /// already received. The other nodes then send all their entries again.
     pub(crate) fn reset_versions(&mut self) {
         self.versions.clear();
     }

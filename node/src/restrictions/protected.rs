@@ -5,13 +5,16 @@ use std::{collections::BTreeMap, net::IpAddr};
 use flotilla_raft_store::Fleet;
 use ipnet::{IpNet, Ipv4Net};
 
-/// Minimum prefix length that a trusted proxy network needs in order to be protected from client bans that apply to all
-/// apps. It is the length of `fc00::/7`. A wider network, such as `0.0.0.0/0`, identifies no particular proxy; if it
-/// were protected, one app that trusts it would prevent every such ban.
+/// Minimum prefix length for a trusted proxy network to be protected from client bans that apply to all apps. The value
+/// is the prefix length of `fc00::/7`.
+///
+/// Wider networks are not protected, because they identify no particular proxy. Otherwise, a single app that trusts
+/// `0.0.0.0/0` would prevent every such ban.
 const TRUSTED_PREFIX_MIN: u8 = 7;
 
-/// The IP networks that must not be banned by accident because that would also lock out other clients: those of nodes,
-/// load balancers and trusted proxies. Each has a description for an error message.
+/// The IP networks of nodes, load balancers and trusted proxies. They are protected from accidental bans, because
+/// banning one would block all clients whose traffic passes through it. Each has a description for use in error
+/// messages.
 pub(crate) struct Protected(BTreeMap<IpNet, String>);
 
 impl Protected {

@@ -32,8 +32,8 @@ use crate::raft::{
 /// Maximum number of entries (client bans, paused apps and apps in maintenance mode) in one replication message between
 /// nodes.
 const BATCH_MAX: usize = 20_000;
-/// Maximum number of replicated entries, such as client bans, that a starting node fetches from a peer. Active app
-/// pauses and maintenance periods do not count towards it.
+/// Maximum number of replicated restrictions, such as client bans, that a starting node fetches from a peer. Active app
+/// pauses and maintenance periods do not count towards this limit.
 const FETCH_MAX: usize = 5_000;
 /// Number of peers from which a starting node fetches client bans, app pauses and maintenance entries.
 const FETCH_PEERS_MAX: usize = 8;
@@ -43,8 +43,9 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a node in a small cluster compares its replicated client bans, app pauses and maintenance periods
 /// with those of each peer, to repair differences.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum average interval between anti-entropy rounds across all peers. Each round compares this node's client bans,
-/// app pauses and maintenance periods with those of one peer, so in a large fleet each peer is checked less often.
+/// Minimum average interval between two anti-entropy rounds of a node. Each round compares the node's client bans, app
+/// pauses and maintenance periods with those of one peer. The interval applies to all peers together, so in a large
+/// fleet each peer is checked less often.
 const REPAIR_SPACING: Duration = Duration::from_millis(100);
 /// How long a node waits for the client bans, app pauses and maintenance settings received from a peer to be saved to
 /// disk, before it acknowledges them anyway.
@@ -67,8 +68,8 @@ pub(super) struct PeerProgress {
     /// The sequence number up to which a peer node has acknowledged this process's replicated changes to client bans,
     /// app pauses and maintenance periods.
     confirmed: u64,
-    /// The sequence number up to which the last failed replication call should have brought this peer. This process
-    /// numbers its changes to client bans, app pauses and maintenance mode in sequence.
+    /// The highest sequence number covered by the last failed attempt to replicate to this peer. Sequence numbers are
+    /// assigned by this process to its updates of client bans, app pauses and maintenance mode.
     failed: u64,
 }
 
@@ -192,8 +193,8 @@ async fn fetch_from(peers: &Peers, node: NodeId) -> anyhow::Result<Vec<Restricti
     Ok(client.push(request).await?.into_inner().runs)
 }
 
-/// Runs one task per peer that sends it the client bans, app pauses and maintenance entries, until the future is
-/// dropped.
+/// Replicates client bans and the paused or maintenance state of apps to the other nodes, with one task per node, until
+/// the future is dropped.
 pub(crate) async fn run(restrictions: Arc<Restrictions>, replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<NodeId, AbortHandle>::new());

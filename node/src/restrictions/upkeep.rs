@@ -25,11 +25,13 @@ const AUTOMATIC_BANS_MAX: usize = 100_000;
 const AUTOMATIC_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between two scans that delete old records of client bans, app pauses and maintenance periods.
 const FORGET_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum pause after a scan for old ban, pause and maintenance entries, as a multiple of the time that the scan took.
+/// After a scan that deletes old entries for client bans, app pauses and maintenance periods, the node waits at least
+/// this many times the scan's duration before the next scan.
 const FORGET_PAUSE_FACTOR: u32 = 20;
-/// Interval between full syncs of client bans, app pauses and maintenance entries from the other nodes. The incremental
-/// sync by version vectors skips an entry that a newer one supersedes. If the newer entry is then lost because the node
-/// that held it fails, only a full sync fetches the skipped one.
+/// Interval between full syncs of client bans, app pauses and maintenance entries from the other nodes. Full syncs
+/// repair a gap that the incremental sync can leave. A node never sends an entry that a newer one has replaced, yet the
+/// receiver counts it as received. If the newer entry is lost in a node failure before it has spread, only a full sync
+/// fetches the older one.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the host names of the cluster's nodes are resolved again, to exempt their addresses from automatic bans.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -133,8 +135,8 @@ async fn forget_old_entries(restrictions: &Arc<Restrictions>, replica: &Replica)
 /// deleted apps.
 #[derive(Default)]
 pub(crate) struct KnownApps {
-    /// The cluster state, from which the node determines which apps exist; `None` if the node has no Raft store,
-    /// because it then knows only the apps that are assigned to it.
+    /// The cluster state, used to determine which apps exist. `None` if the node has no Raft store: such a node knows
+    /// only the apps assigned to it, and so cannot determine whether an app was deleted.
     fleet: Option<Arc<Fleet>>,
     is_leader: bool,
 }
@@ -166,9 +168,9 @@ impl KnownApps {
 
     /// Drops the client bans, app pauses and maintenance entries that belong to deleted apps or are no longer needed.
     ///
-    /// For deleted apps, the leader also replicates the removals, so that offline nodes get them later. Followers do
-    /// not: a lagging follower may not know that an app of the same name has been created since, and would remove that
-    /// app's entries.
+    /// Only the leader also replicates the removal of a deleted app's entries, so that offline nodes receive it later.
+    /// A follower drops them only locally. It may lag behind and not know that a new app of the same name exists, and
+    /// would then remove the new app's entries from all nodes.
     pub(super) fn forget(&self, transaction: &mut Transaction<'_>) {
         if self.is_leader {
             transaction.remove(|key, entry| self.is_gone(key, entry));

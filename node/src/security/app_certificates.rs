@@ -7,8 +7,9 @@ use flotilla_proxy::certificate::select::Kind;
 use flotilla_raft_store::{Fleet, Origin};
 use flotilla_spec::{AppName, AppSpec, Listen, split_claim};
 
-/// Suffix for the stored name of a certificate from the internal CA when an ACME or imported certificate already uses
-/// the host name. The suffix is not allowed in names of imported certificates.
+/// Certificates are stored under their host name. This suffix is appended to the name of a certificate from the
+/// internal CA if an ACME or imported certificate already has that name. Names of imported certificates must not use
+/// the suffix.
 pub(crate) const INTERNAL_SUFFIX: &str = "~internal";
 
 /// Returns the host name that a certificate is for, given the name under which the cluster stores it.
@@ -40,8 +41,9 @@ pub(crate) fn client_identity(app: &AppName) -> String {
     format!("{app}.app.internal")
 }
 
-/// Returns the groups of hosts for which the cluster obtains an app's certificates: one for each listener, and one for
-/// the client certificate that the app presents to its targets.
+/// Returns the groups of host names for which the cluster obtains an app's certificates. Each listener that uses such
+/// certificates has one group. Another group is for the client certificate that the app presents to its upstream
+/// targets, if it uses one from the internal CA.
 pub(crate) fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
     let listeners = spec
         .listen

@@ -1,8 +1,8 @@
 //! Prevents apps from authenticating as a node or a user of the cluster.
 //!
-//! A node can read its own private key, and often an admin's CLI credentials too. An app spec could name such a file as
-//! its upstream client certificate, and the cluster port (7400) of any node as its target. Anyone who connects to the
-//! app would then act with that node's or admin's identity.
+//! A node can read the file with its own private key, and often an admin's CLI credentials too. Without this check, an
+//! app spec could use such a file as its upstream client certificate, and the cluster port (7400) of any node as its
+//! target. Anyone who connects to the app would then act with the identity of that node or admin.
 
 use flotilla_proxy::{AppConfig, files};
 use flotilla_raft_store::Trust;

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{config::Config, host::clock};
 
-/// File that holds the initial CA, keys and users for the cluster's first Raft log entry, in case the first node stops
-/// before it writes that entry.
+/// Name of the file in which the first node of a new cluster saves the initial CA, keys and users. They belong in the
+/// first Raft log entry, and the file preserves them if the node stops before writing that entry.
 const BOOTSTRAP_FILE: &str = "founding.json";
 /// Name of the admin user that is created when a cluster is bootstrapped.
 const FIRST_USER: &str = "admin";
@@ -68,8 +68,8 @@ pub(crate) fn initial_trust(
     Ok((trust, result))
 }
 
-/// Creates the CA of a new cluster, with this node as its first member. The cluster's initial security state is saved
-/// to a local file, because it has not been written to the Raft log yet.
+/// Creates the CA of a new cluster whose first member is this node. The cluster's initial security state, which
+/// includes that CA, is saved to a local file, because it has not been written to the Raft log yet.
 pub(crate) fn bootstrap_cluster(
     config: &Config,
     credentials: &Credentials,

@@ -38,8 +38,8 @@ pub(crate) enum CertSubject<'a> {
     User(&'a str),
 }
 
-/// The public key of a node or user. A certificate is useless without the private key, so issuing one requires no proof
-/// of possession.
+/// The public key of a node or user. The cluster CA issues a certificate for it without proof that the requester holds
+/// the private key, because the certificate is useless to anyone who does not.
 pub(crate) struct PublicKey(Vec<u8>);
 
 impl PublicKey {

@@ -116,10 +116,10 @@ impl Caller {
     }
 }
 
-/// Why authentication failed.
+/// Why the authentication of an API caller failed.
 ///
-/// Do not add variants. A node sends this value along when it forwards an API call, and a node of version 0.2 that
-/// receives an unknown variant treats the call as if the forwarding node itself had made it.
+/// Do not add variants. A node that forwards an API call includes this value in the forwarded call. If the receiver
+/// runs version 0.2 and does not know the variant, it treats the call as if the forwarding node itself had made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AuthError {
     /// Authentication failed because the caller presented no client certificate.
@@ -142,16 +142,16 @@ pub(crate) enum AuthError {
     Presence,
 }
 
-/// The current time on the wall clock and on the cluster's replicated clock. Certificates expire by the wall clock, and
-/// invitation tokens by whichever clock reaches their expiry first.
+/// The current time on the wall clock and on the cluster's replicated clock. Certificates expire by the wall clock. An
+/// invitation token expires as soon as either clock reaches its expiry time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clocks {
     pub(crate) wall: Timestamp,
     pub(crate) fleet: Timestamp,
 }
 
-/// Whether the Unix user `uid` is root or the user that the node runs as, and so could read the node's private key
-/// anyway.
+/// Whether the Unix user `uid` is root or the user that the node runs as. Such a user is treated as privileged, because
+/// it can read the node's private key.
 pub(crate) fn is_privileged(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }

@@ -1,14 +1,15 @@
 //! Determines whether a connection to this node's API comes from a local program, which may act with the rights of its
 //! OS user.
 //!
-//! The uid of the client socket is not enough: an app can name the API port as its target, so that a node relays
-//! untrusted traffic to it from a socket of the node's own user. A socket is therefore attributed to its user only if
-//! no node process holds it ([`processes`]). This excludes every connection of this process, of its predecessor in a
-//! hot restart, of other nodes and of the probe commands that they run, whatever their version.
+//! The uid of the client socket is not enough: an app can name the API port as its upstream target, so that a node
+//! relays untrusted traffic to the API from a socket of the node's own user. A socket is therefore attributed to its
+//! user only if no Flotilla node process holds it ([`processes`]). This excludes all connections of this process, of
+//! the process that it replaced in a hot restart, of other nodes of any version, and of the probe commands that nodes
+//! run.
 //!
-//! Nodes also label their outgoing sockets with a [`Mark`]. It identifies proxied connections of nodes whose processes
-//! cannot be inspected, because they run as another user or in another container. It also lets a node's own API calls
-//! to another node use the rights of the node's OS user.
+//! Nodes also label their outgoing sockets with a [`Mark`]. The mark identifies traffic relayed by a node whose process
+//! cannot be inspected, because it runs as another user or in another container. The mark also distinguishes a node's
+//! own API calls to another node, which do get the rights of the calling node's OS user.
 
 use std::net::SocketAddr;
 

@@ -92,8 +92,9 @@ impl Credentials {
         }
     }
 
-    /// Makes this node authenticate its peers against the latest cluster state from the given watch channel. Also
-    /// renews the node's certificate, if due, before it connects to peers.
+    /// Makes this node authenticate its peers against the member list in the latest cluster state, which it reads from
+    /// the watch channel `fleet`. Also renews the node's own certificate if that is due, so that it is valid when the
+    /// node connects to peers.
     pub(crate) fn track_fleet(&self, node: NodeId, fleet: &watch::Receiver<Arc<Fleet>>, config: &Config) {
         *self.node.write().unwrap_or_else(PoisonError::into_inner) = Some(node);
         self.members.track(fleet.clone());
@@ -128,11 +129,11 @@ impl Credentials {
         }
     }
 
-    /// Loads this node's key and certificate. This must happen before anything is served: the key decrypts the
-    /// cluster's secrets, and a member of an mTLS cluster needs the certificate for its first connection.
+    /// Loads this node's private key and certificate. Must be called before the node serves anything, because the key
+    /// decrypts the cluster's secrets, and every mTLS connection to a peer needs the certificate.
     ///
-    /// A missing or damaged certificate is reissued from `last_known`, the copy of the cluster state that the node last
-    /// saved to disk.
+    /// A missing or damaged certificate is reissued from `last_known`, the cluster state that the node last saved to
+    /// disk.
     pub(crate) fn load(&self, config: &Config, last_known: Option<&Fleet>) -> anyhow::Result<()> {
         let error = match Identity::read(&config.data_dir, self.members.clone()) {
             Ok(Some(identity)) => {
@@ -217,8 +218,8 @@ impl Credentials {
     }
 
     /// Renews this node's certificate if renewal is due or the cluster's CAs have changed. Every member can sign with
-    /// the CA key, so this needs neither a leader nor a connection. On failure the node keeps its current certificate,
-    /// because its peers recognize the node by its public key.
+    /// the CA key, so this needs neither a leader nor a connection. If renewal fails, the node keeps its current
+    /// certificate. That is enough to stay connected, because its peers recognize it by its public key.
     fn renew_if_due(&self, fleet: &Fleet, config: &Config) {
         let current = self.identity();
         let Some(trust) = &fleet.trust else {
@@ -303,9 +304,9 @@ impl ClientTls {
     }
 }
 
-/// Whether clients of `node` must authenticate, according to the given cluster state. Returns `None` (not known yet) if
-/// that state has no mTLS and predates the node's join: a new node replays the Raft log from the start, and a later
-/// entry may enable mTLS.
+/// Whether clients of `node` must authenticate with mTLS, according to the cluster state `fleet`. Returns `None` (not
+/// known yet) if mTLS is off in that state and `node` is not a member in it. Such a node is still replaying the Raft
+/// log from the start, and a later entry may enable mTLS.
 fn is_secured(fleet: &Fleet, node: Option<NodeId>) -> Option<bool> {
     if fleet.trust.as_ref().is_some_and(|trust| !trust.is_open) {
         return Some(true);

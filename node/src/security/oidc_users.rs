@@ -12,8 +12,8 @@ use crate::config::{OidcConfig, RoleMapping};
 const NAME_PREFIX: &str = "oidc:";
 /// Maximum length of a user name claim, in bytes, which is also the limit of `sub` (OpenID Connect Core §2).
 const CLAIM_BYTES_MAX: usize = 255;
-/// The characters that are percent-encoded in the name of an OpenID Connect user. The name is sent to the leader in a
-/// header, and must not be able to imitate the text around it in the audit log.
+/// The characters that are percent-encoded in the name of an OpenID Connect user. The encoding makes the name safe to
+/// send to the leader in a header, and prevents a crafted name from forging parts of an audit log record.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'@').remove(b'+');
 
 /// Why a user who has signed in with OpenID Connect has no role.
@@ -32,7 +32,8 @@ pub(crate) fn is_oidc_user(name: &str) -> bool {
     name.starts_with(NAME_PREFIX)
 }
 
-/// Returns the API caller for a user's claims, according to the first role mapping that names one of the user's groups.
+/// Maps the claims of a user's OpenID Connect token to an identity and role for the API. The role comes from the first
+/// configured role mapping that names one of the user's groups.
 pub(crate) fn caller_of(
     config: &OidcConfig,
     claims: &Value,

@@ -139,8 +139,8 @@ fn scan_proc_net(source: SocketAddr, destination: SocketAddr) -> Option<ClientSo
     })
 }
 
-/// Parses a line of `/proc/net/tcp` (proc(5)) if it describes the socket at `source` that is connected to
-/// `destination`. A closed socket has no owner, although the table shows uid 0.
+/// Parses a line of `/proc/net/tcp` (proc(5)) if it describes an established connection from `source` to `destination`.
+/// Other states are ignored: a closed socket has no owner, but the table shows uid 0 for it.
 fn parse_proc_line(line: &str, source: SocketAddr, destination: SocketAddr) -> Option<ClientSocket> {
     const ESTABLISHED: &str = "01";
     let mut fields = line.split_ascii_whitespace().skip(1);

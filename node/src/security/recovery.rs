@@ -24,7 +24,8 @@ pub(crate) fn recipient(fleet: &Fleet) -> Result<Option<&str>, Status> {
     Ok(require_secured(fleet)?.recovery_recipient.as_deref())
 }
 
-/// Builds the change that sets the cluster's recovery key, the public key to which backups are encrypted.
+/// Builds the Raft command that sets the cluster's recovery key. This is the public key to which each backup encrypts
+/// the key for the cluster's secrets.
 pub(crate) fn set_recipient(fleet: &Fleet, text: &str) -> Result<Change, Status> {
     require_secured(fleet)?;
     // The error does not quote the text, which may be the private key.
@@ -53,9 +54,9 @@ fn is_usable(recipient: &Recipient) -> bool {
     X25519.start().and_then(|exchange| exchange.complete(&point)).is_ok()
 }
 
-/// Encrypts the cluster's data key, which protects its secrets, to the public key `recipient` in the `age` file format,
-/// for storage in a backup. `body` is the encoded cluster state in that backup; the result is bound to it, and is not
-/// valid for any other.
+/// Encrypts the cluster's data key, which protects its secrets, for storage in a backup. The result is in the `age`
+/// file format, encrypted to the public key `recipient`. It is valid only together with `body`, the encoded cluster
+/// state in the same backup.
 pub(crate) fn encrypt_data_key(
     credentials: &Credentials,
     fleet: &Fleet,
@@ -80,7 +81,8 @@ fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
 pub(crate) struct Keyring {
     /// The data encryption key of this cluster; `None` if the cluster has no mTLS.
     cluster: Option<DataKey>,
-    /// The data encryption key of the backup being restored; `None` if no recovery key was given to decrypt it.
+    /// The key with which the secrets in the backup being restored are encrypted. The backup stores this key encrypted
+    /// to a recovery key; `None` if the user did not supply that recovery key.
     backup: Option<DataKey>,
 }
 
@@ -126,8 +128,8 @@ impl Keyring {
         one != other && self.open(one).zip(self.open(other)).is_some_and(|(one, other)| one != other)
     }
 
-    /// Returns a certificate chain that lets the clients of a backed-up cluster, which trust only that cluster's CAs,
-    /// verify the nodes of the new cluster into which the backup is restored. The first certificate is the new
+    /// Returns a certificate chain for use after a backup is restored into a new cluster. The old cluster's clients
+    /// trust only the old CAs, and need this chain to verify the new cluster's nodes. The first certificate is the new
     /// cluster's CA, cross-signed by the newest CA in the backup.
     pub(crate) fn cross_sign(&self, current: &Trust, backup: &Trust) -> anyhow::Result<Vec<Blob>> {
         let keys = self.cluster.as_ref().zip(self.backup.as_ref());

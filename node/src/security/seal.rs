@@ -56,7 +56,8 @@ impl DataKey {
         Self::with_former(key_from_bytes(secret.unseal(&wrapped.0).map_err(|_| DecryptError)?)?, former)
     }
 
-    /// The cluster's current data encryption key. It also decrypts all earlier data keys; see [`Self::with_former`].
+    /// The cluster's current data encryption key, which encrypts its secrets. All earlier data keys can be recovered
+    /// with it; see [`Self::with_former`].
     pub(super) fn newest(&self) -> [u8; 32] {
         self.newest
     }
@@ -66,8 +67,8 @@ impl DataKey {
         self.former.last().unwrap_or(&self.newest)
     }
 
-    /// Builds the cluster's set of data encryption keys from the current key and the earlier ones, each of which is
-    /// encrypted with its successor, as in [`Self::unwrap`].
+    /// Builds the cluster's set of data encryption keys from the current key, `newest`, by decrypting the earlier keys
+    /// in `sealed_keys`. Each earlier key is encrypted with the next newer one, as in [`Self::unwrap`].
     pub(super) fn with_former(newest: [u8; 32], sealed_keys: &[Blob]) -> Result<Self, DecryptError> {
         let mut former: Vec<[u8; 32]> = Vec::new();
         for sealed in sealed_keys.iter().rev() {

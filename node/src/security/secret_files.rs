@@ -86,8 +86,8 @@ impl DecryptedSecrets {
         self.lock().secrets.files.path().to_owned()
     }
 
-    /// Whether this node has loaded the keys and secrets of an mTLS cluster. Until it has, the key with which it
-    /// protects cookies differs from that of the other nodes.
+    /// Whether this node has loaded the keys and secrets of a cluster that uses mTLS. Until then, the node protects the
+    /// proxy's cookies with a key that the other nodes do not share.
     pub(crate) fn is_loaded(&self) -> bool {
         self.lock().source.is_some()
     }

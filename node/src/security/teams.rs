@@ -1,8 +1,9 @@
-//! Authorizes the resources that a change refers to, and limits what an API caller can see. It runs after the role
-//! check (`security/roles.rs`) has allowed the call itself. Performs no I/O.
+//! Authorizes the resources that a requested change refers to, and limits what an API caller can see. These checks run
+//! after the role check (`security/roles.rs`) has allowed the call itself. Performs no I/O.
 //!
-//! Two modules check the resources of a spec: `grants` against what the caller's team was granted, and `conflicts`
-//! against what others already use. Only `conflicts` applies to deployers who are limited to some apps with `--app`.
+//! Two modules check the resources in an app spec. `grants` checks that the caller's team is permitted to use them, and
+//! `conflicts` checks that no one else already uses them. For a user who is restricted to certain apps (`--app`)
+//! instead of to a team, only `conflicts` applies.
 
 use std::collections::BTreeMap;
 

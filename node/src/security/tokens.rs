@@ -1,10 +1,12 @@
 //! Determines when invitations to join the cluster and authentication tokens expire, and which CA a token pins.
 //! Performs no I/O.
 //!
-//! The expiry in [`Invitation::until`] uses the cluster's monotonic clock, which stops while no node runs. So an
-//! invitation also records its wall-clock expiry, as a note at the end of the text in [`Invitation::by`]: `ann from
-//! 10.0.0.9 (until 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`. Nodes of version 0.2 can store and display that text,
-//! whereas a new field would prevent them from staying in the cluster.
+//! [`Invitation::until`] uses the cluster's monotonic clock, which stops while no node runs. An invitation therefore
+//! also needs a wall-clock expiry. It is appended to the issuer's name in [`Invitation::by`]: `ann from 10.0.0.9 (until
+//! 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`.
+//!
+//! The existing text field is used for compatibility: nodes of version 0.2 can store and display it, but could not stay
+//! in a cluster that used a new field.
 
 use std::{
     net::IpAddr,
@@ -78,8 +80,8 @@ pub(crate) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Ite
     trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
 }
 
-/// Whether any valid token for joining the cluster as a node or user may pin the fingerprint of an older cluster CA
-/// instead of the newest.
+/// Whether any unexpired token, for a node or user to join the cluster, may have been issued under an older cluster CA.
+/// A token contains the fingerprint of the CA, against which its holder verifies the cluster's nodes.
 pub(crate) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {
@@ -99,9 +101,11 @@ pub(crate) fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
     })
 }
 
-/// Verifies a token's secret, and returns the name of the valid cluster invitation that it belongs to. Only attempts
-/// with an invalid secret are rate limited, so that valid clients behind a shared proxy address are not locked out.
-/// This is safe because a secret of 128 random bits cannot be guessed.
+/// Verifies the secret of a token with which a node or user joins the cluster, and returns the name of the valid
+/// invitation that it belongs to.
+///
+/// Only attempts with an invalid secret are rate limited, so that valid clients behind a shared proxy address are not
+/// locked out. An attacker can therefore keep guessing, but a secret of 128 random bits cannot be guessed.
 pub(crate) fn verify_token(
     trust: &Trust,
     (secret, from): (&[u8], IpAddr),
@@ -125,7 +129,7 @@ pub(crate) fn verify_token(
     BAD_TOKEN_LIMITER.record(from);
     Err(status(
         tonic::Code::PermissionDenied,
-        "the token has expired, was used or was revoked; a cluster admin can issue a new one",
+        "the token has expired, was used or was revoked, or is not valid for this cluster; a cluster admin can issue a new one",
         "E0610",
         "run `flotilla cluster token create` for a node, or `flotilla cluster user add` for a user",
     ))

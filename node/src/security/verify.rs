@@ -1,7 +1,8 @@
 //! The certificate verifiers for TLS handshakes on the cluster port.
 //!
-//! A client may present any certificate, or none. The handshake proves possession of the key; authorization happens per
-//! request, where the response can say what is missing. A server must be a member of the cluster.
+//! A client may present any certificate, or none: the handshake only proves that the client has the certificate's
+//! private key. Each request is authorized separately, so that an error response can explain why access is denied. A
+//! server's certificate must be that of a cluster member.
 
 use std::sync::Arc;
 

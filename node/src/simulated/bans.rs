@@ -1,4 +1,4 @@
-//! One process's copy of the cluster's bans, with an injected network, disk and wall clock, for the simulation.
+//! A simulated node's replica of the cluster's client bans, with an injected network, disk and wall clock.
 //!
 //! The replicated map and the tasks that replicate and save it are the production code.
 
@@ -44,7 +44,7 @@ impl BanList {
             .await
     }
 
-    /// Handles a message in which another node replicates its bans.
+    /// Handles a replication message that carries another simulated node's client bans.
     pub async fn receive(&self, runs: Vec<RestrictionRun>) -> PushRestrictionsReply {
         self.0.receive(KnownApps::default(), runs).await
     }

@@ -62,8 +62,8 @@ async fn http_get(port: u16, host: &str) -> (String, String) {
     request_after("", port, host).await
 }
 
-/// Sends `preamble` and then an HTTP request on a new connection. Like `http_get`, returns the response status and the
-/// one-byte body.
+/// Sends `preamble` and then an HTTP request on a new connection. Returns the response status and the one-byte response
+/// body.
 async fn request_after(preamble: &str, port: u16, host: &str) -> (String, String) {
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();

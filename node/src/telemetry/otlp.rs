@@ -1,8 +1,8 @@
 //! Exports traces and metrics to an OpenTelemetry collector over OTLP.
 //!
-//! Exporting never delays requests: traces are batched afterwards, and are dropped and counted if the buffer is full.
-//! So are those that the collector does not accept within the export timeout and a few retries. Metrics are cumulative,
-//! so the next export makes up for a lost one.
+//! Exporting never delays requests: traces are buffered and sent in batches afterwards. Traces are dropped and counted
+//! if the buffer is full, or if the collector does not accept them within the export timeout and a few retries. Metrics
+//! are cumulative, so the next export makes up for a lost one.
 
 use std::{sync::Arc, time::Duration};
 

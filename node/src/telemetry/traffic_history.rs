@@ -71,9 +71,9 @@ impl Default for TrafficHistory {
 }
 
 impl TrafficHistory {
-    /// Returns this node's traffic in the sampling intervals that follow interval number `after`, for the node that
-    /// aggregates the traffic of all nodes. The callback `is_visible` returns whether the API caller may see a given
-    /// config generation of an app.
+    /// Returns this node's traffic statistics for each sampling interval after interval number `after`, so that another
+    /// node can sum them across the cluster. Only the config generations that the API caller may see, according to
+    /// `is_visible`, are included.
     pub(crate) fn steps_after(
         &self,
         after: u64,
@@ -94,8 +94,8 @@ impl TrafficHistory {
         self.lock(resolution).points(selection, is_visible)
     }
 
-    /// Adds the sample of sampling interval number `step` to the traffic history. `duration` is how much of the
-    /// interval was measured.
+    /// Adds a traffic sample to the history. `step` is the sequence number of the sampling interval, and `duration` is
+    /// the part of that interval that the sample covers.
     fn push(&self, step: u64, duration: Duration, sample: &Sample) {
         for resolution in [Resolution::FiveSeconds, Resolution::Minute] {
             self.lock(resolution).record(step * u64::from(STEP_MS), duration, sample);

@@ -97,8 +97,8 @@ pub(super) mod wire {
         pub(crate) first: u64,
         #[prost(uint64, tag = "4")]
         pub(crate) second: u64,
-        /// Additional strings in the protobuf encoding of why a Raft command was rejected, for reasons that need more
-        /// than the single `text` field.
+        /// Part of the protobuf encoding of a Raft command's rejection: further strings, for rejections whose details
+        /// do not fit in the single `text` field.
         #[prost(string, repeated, tag = "5")]
         pub(crate) more: Vec<String>,
     }

@@ -1,7 +1,7 @@
-//! Stores each log entry in sled as chunks of at most 4 KiB, each with a format byte and a CRC.
+//! Stores each Raft log entry in the sled database as chunks of at most 4 KiB, each with a format byte and a CRC.
 //!
-//! sled moves large values, and the leaf pages that hold them, out of its log into blob files that it never syncs. This
-//! starts at values of 16 KiB; at 4 KiB no blob file has been observed.
+//! Larger values would not be durable: sled moves values of 16 KiB or more, and the leaf pages that hold them, into
+//! separate blob files that it never syncs. With 4 KiB values, no blob file has been observed.
 
 use std::ops::Range;
 

@@ -26,8 +26,8 @@ use crate::{codec, types::LogId};
 
 const CACHE_BYTES: u64 = 32 << 20;
 const PURGED_KEY: &[u8] = b"purged";
-/// The database key of the record that names the node that owns the Raft log. The record is wrong or missing if the log
-/// was swapped or sled lost all data.
+/// The database key under which the Raft log stores the identity of the node that it belongs to. A wrong or missing
+/// value reveals that the log was swapped for another, or that sled has lost all data.
 const OWNER_KEY: &[u8] = b"owner";
 /// Approximate number of keys deleted per batch in the sled database of the Raft log. A batch may differ from it by the
 /// keys of one log entry.
@@ -94,8 +94,8 @@ impl EngineWriter {
         self.engine.clone()
     }
 
-    /// Writes the record that names the node that owns the Raft log, and syncs the files that sled created, so that
-    /// they survive a power failure.
+    /// Stores in a new Raft log database which node owns it, and syncs the files that the storage engine (sled) has
+    /// created, so that they survive a power failure.
     pub(crate) fn sync_creation(&self, dir: &Path, owner: &[u8]) -> Result<(), EngineError> {
         self.engine.db.insert(OWNER_KEY, owner)?;
         self.sync()?;

@@ -47,8 +47,8 @@ pub struct LastKnownGood {
 pub struct LastKnownGoodFile {
     paths: [PathBuf; 2],
     sequence: u64,
-    /// The node saves its last known good cluster state to two files alternately. This is the index, in `paths`, of the
-    /// file to write next.
+    /// The index, in `paths`, of the file to write next. The node saves its last known good cluster state to two files
+    /// alternately.
     next_slot: usize,
     modules: ModuleFiles,
 }

@@ -1,7 +1,7 @@
-//! Creates and reopens a store, and checks the conditions under which a node may participate in Raft.
+//! Creates or reopens a Raft store, and checks that it is safe for the node to participate in Raft with it.
 //!
-//! The checks are in one pure function, `validate_log`. sled may panic or hang on a corrupt file, so everything runs on
-//! a thread that can be abandoned.
+//! The checks are in one pure function, `validate_log`. The store is opened on a separate thread that can be abandoned,
+//! because the sled database may panic or hang on a corrupt file.
 
 use std::{
     any::Any,
@@ -261,10 +261,11 @@ fn assemble(
     Ok(OpenedStore { identity, log, state_machine, fleet, status, reached: last_index, has_led })
 }
 
-/// Marks this node's stored Raft vote for itself as uncommitted, so that a former leader must win a new election after
-/// a restart. Otherwise openraft would resume as leader immediately; if the data directory was restored from an old
-/// copy, the node would then write log entries that conflict with those of its followers. Votes for other nodes are
-/// unchanged.
+/// If the stored Raft vote is for this node itself, marks it as uncommitted, so that a former leader must win a new
+/// election after a restart. A vote for another node is returned unchanged.
+///
+/// With a committed vote, openraft would resume as leader immediately. If the data directory was restored from an old
+/// copy, the node would then write log entries that conflict with those of its followers.
 fn uncommit_own_vote(vote: Vote, node: NodeId) -> Vote {
     match vote.leader_id.node_id == node {
         true => Vote { committed: false, ..vote },

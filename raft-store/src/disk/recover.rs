@@ -35,9 +35,9 @@ const COMMITTED_DIR: &str = "recovered";
 /// The files and directories of a Raft store, in the order in which disaster recovery moves them. The files with the
 /// node's identity (`node.a`, `node.b`) come last, because a data directory without them is treated as having no store.
 const STORE_FILES: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
-/// Number of Raft log indexes that a disaster recovery skips, so that no id is reused. Node ids and config generation
-/// ids are derived from log indexes, and the lost members may have committed entries beyond the last one that this node
-/// has.
+/// Number of Raft log indexes that a disaster recovery skips, so that no node id or config generation id is reused.
+/// These ids are derived from log indexes, and the lost members may already have used indexes beyond the end of this
+/// node's log.
 pub const RECOVERY_INDEX_GAP: u64 = 1_000_000;
 
 impl Store {
@@ -69,8 +69,8 @@ impl Store {
         Ok(identity)
     }
 
-    /// Finishes switching a data directory to the new Raft store, if a disaster recovery was committed but then
-    /// interrupted. Must be called before any other use of a data directory.
+    /// Completes an interrupted disaster recovery: if the recovery had already committed a new Raft store, replaces the
+    /// data directory's old store with it. Must be called before any other use of a data directory.
     pub fn finish_recovery(dir: &Path) -> Result<(), OpenError> {
         let committed = dir.join(COMMITTED_DIR);
         if !committed.is_dir() {

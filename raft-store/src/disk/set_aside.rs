@@ -24,8 +24,9 @@ impl Store {
         Ok(store_numbers(dir)?.into_iter().map(|number| format!("{PREFIX}{number}")).collect())
     }
 
-    /// Reads the replicated state from a Raft store that was moved to a `lost-N` directory. Entries not known to be
-    /// committed are applied too, because a leader may have acknowledged them.
+    /// Reads the cluster state from a Raft store that the node has stopped using and archived in a `lost-N` directory.
+    /// Log entries that are not known to be committed are applied too, because a leader may already have reported them
+    /// as successful.
     pub async fn read_set_aside(store: &Path) -> Result<Fleet, OpenError> {
         Ok(replay(store, StoreOptions::default()).await?.fleet)
     }

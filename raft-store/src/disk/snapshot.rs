@@ -132,15 +132,16 @@ impl Snapshots {
         self.prune_all_but(RETAINED_MAX)
     }
 
-    /// Deletes all Raft snapshots but the current one. Required after installing a snapshot from the leader, because
-    /// the log does not cover the range between an older snapshot and the installed one.
+    /// Deletes all Raft snapshots but the current one. Required after installing a snapshot from the leader. Older
+    /// snapshots are then unusable, because the log lacks the entries between them and the installed one.
     pub(crate) fn prune_all_but_current(&self) -> io::Result<()> {
         self.prune_all_but(1)
     }
 
-    /// Returns the index below which Raft log entries may be deleted. Two snapshots are retained. If the log still has
-    /// all entries between them, this is the first index after the older snapshot; otherwise it is the first index
-    /// after the newer one.
+    /// Returns the index below which Raft log entries may be deleted. Normally this is the first index after the older
+    /// of the two retained snapshots, so that the state can be rebuilt from that snapshot and the log if the newer one
+    /// is corrupt. If the log no longer has all entries between the two snapshots, it is the first index after the
+    /// newer one.
     pub(crate) fn purge_limit(&self, deleted: Option<&LogId>, last: Option<&LogId>) -> u64 {
         let next_indexes: Vec<u64> =
             self.retained().iter().map(|retained| next_index(&retained.meta)).collect();

@@ -15,8 +15,9 @@ use tokio::sync::watch;
 
 use super::StoreOptions;
 
-/// Free disk space, in bytes, below which a member accepts no Raft log entries and writes no snapshots. A write that
-/// fails halfway makes the Raft store reject further writes, whereas a delayed write is harmless.
+/// Minimum free disk space, in bytes, for a node to accept Raft log entries and write snapshots. Below it, writes are
+/// postponed, which is harmless. A write that ran out of space halfway would make the Raft store reject all further
+/// writes.
 const WRITE_SPACE_MIN_BYTES: u64 = 8 << 20;
 
 /// Callback that the writer thread invokes with the duration of each log sync. It must not block.
@@ -155,8 +156,8 @@ impl StoreStatus {
         self.shared.log_bytes.load(Ordering::Relaxed)
     }
 
-    /// Subtracts `bytes` that a new snapshot covers from the count of bytes appended to the Raft log since the last
-    /// snapshot.
+    /// Reduces the count of bytes appended to the Raft log since the last snapshot by `bytes`, the amount that a new
+    /// snapshot has covered.
     pub(crate) fn subtract_log_bytes(&self, bytes: u64) {
         self.shared.log_bytes.fetch_sub(bytes.min(self.log_bytes()), Ordering::Relaxed);
     }

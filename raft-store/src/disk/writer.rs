@@ -74,9 +74,11 @@ pub(crate) struct WriterState {
 /// possibly the purged and committed log ids.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogView {
-    /// Raft log entries up to this id are hidden from readers, but are deleted only once a snapshot on disk covers them
-    /// (`purge_limit`). openraft purges the entries that an incoming snapshot covers while that snapshot is still being
-    /// written, and a crash at that moment must not leave the entries deleted and the snapshot incomplete.
+    /// The id of the last Raft log entry that openraft has purged. Entries up to it are hidden from readers, but are
+    /// deleted only once a snapshot on disk covers them (`purge_limit`).
+    ///
+    /// Deletion is delayed because openraft purges entries while the incoming snapshot that replaces them is still
+    /// being written. A crash at that moment would otherwise lose both the entries and the snapshot.
     pub(crate) purged: Option<LogId>,
     /// Raft log entries up to this log id have been deleted from disk.
     pub(crate) deleted: Option<LogId>,
@@ -214,8 +216,9 @@ impl Writer {
         self.wake();
     }
 
-    /// Saves the Raft commit index without a separate fsync. A power failure may restore an older value, which only
-    /// means that fewer entries are replayed before a leader is found.
+    /// Saves the Raft commit index without a separate fsync. After a power failure, an older value may be read back.
+    /// That is harmless: the node replays fewer log entries at startup, and applies the rest once it has found a
+    /// leader.
     pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         self.state.view().committed = committed;
         self.state.status.set_committed_index(committed.map_or(0, |last| last.index));

@@ -36,7 +36,7 @@ pub struct Order {
     /// Whether an ACME renewal was requested even though the current certificate is still valid.
     pub is_asked_for: bool,
     /// When the first attempt to order this host's certificate failed, on the cluster's monotonic clock. From then on,
-    /// apps serve their other hosts without waiting for that certificate.
+    /// an app that needs this certificate no longer waits for it before serving its other hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_failed_at: Option<Timestamp>,
 }

@@ -76,8 +76,8 @@ pub struct Generation {
 /// Lifecycle state of a config generation. It only advances, in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GenerationState {
-    /// The config generation's rollout has not completed. If a newer generation has superseded it, it may still serve
-    /// on the nodes that had already shifted traffic to it.
+    /// The rollout of this config generation has not completed. Even if a newer generation has superseded it, this
+    /// generation may still be serving on the nodes that had already shifted traffic to it.
     Staged,
     /// This config generation is the one that serves the app's traffic.
     Serving,
@@ -266,8 +266,9 @@ impl Fleet {
         Ok(Reply::Apps { apps: apps.collect() })
     }
 
-    /// Whether the proposal repeats the app's latest spec and is therefore a no-op. Reapplying a spec whose rollout
-    /// failed starts a new attempt; a paused rollout must be resumed instead of reapplied.
+    /// Whether applying the proposed app spec would be a no-op, because it equals the app's latest spec. Returns
+    /// `false` if the rollout of that spec failed, so that applying it again starts a new attempt. Returns `true` if
+    /// the rollout is paused: it must be resumed instead.
     fn is_unchanged(&self, proposal: &Proposal) -> bool {
         let Some(app) = self.apps.get(&proposal.spec.name).filter(|app| !app.deleted) else { return false };
         let key = (proposal.spec.name.clone(), app.wanted);
@@ -420,8 +421,9 @@ impl Fleet {
         }
     }
 
-    /// Marks an app's config generations that are no longer on any node as retired, and removes unreferenced ones. A
-    /// deleted app is removed once it is no longer assigned to any node.
+    /// Cleans up an app's config generations: marks those that are no longer on any node as retired, and deletes those
+    /// that nothing refers to. If the app is marked as deleted and is no longer assigned to any node, the app itself is
+    /// removed.
     pub(super) fn collect_garbage(&mut self, at: LogPosition, app: &AppName) {
         let Some(record) = self.apps.get(app).cloned() else { return };
         let assigned: BTreeSet<GenerationId> = self
@@ -469,8 +471,8 @@ impl App {
         }
     }
 
-    /// The app's newest successfully rolled out version, not counting its latest version. If there is none, falls back
-    /// to the newest version that was superseded during its rollout, since it may also have been good.
+    /// Returns the newest version of the app, other than its latest, whose rollout completed. If there is none, returns
+    /// the newest version whose rollout was interrupted by a later version, since that version is not known to be bad.
     pub fn last_completed(&self) -> Option<&HistoryEntry> {
         let ended =
             |outcome| self.history.iter().rev().skip(1).find(move |entry| entry.outcome == Some(outcome));

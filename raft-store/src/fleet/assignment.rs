@@ -1,16 +1,19 @@
-//! Assignments: the desired state of each generation on each node.
+//! Assignments: the desired state of each version (generation) of an app's configuration on each node.
 //!
-//! Per node and generation, `Desired` only advances, and the traffic share of a serving generation only increases. That
-//! alone determines how a node splits an app's traffic: **among the generations in state `Serve`, the newest takes its
-//! share and the oldest takes the rest**. A traffic shift therefore raises the new generation's share step by step,
-//! while the old one stays in `Serve` and warm. A rollback sets the new generation to `Drain`, which takes one commit
-//! and no preparation. When the rollout completes, the old generation drains. The oldest is the one whose rollout
-//! completed last, so generations left in between by superseded rollouts get no traffic once their successor starts
-//! shifting.
+//! For a given node and generation, `Desired` only advances, and the traffic share of a serving generation only
+//! increases. The assignments alone determine how a node splits an app's traffic: **among the generations in state
+//! `Serve`, the newest takes its share and the oldest takes the rest**. The oldest is the one whose rollout completed
+//! last. Any generations in between are left over from superseded rollouts, and get no traffic once a newer one starts
+//! to receive it.
 //!
-//! There is one exception. If a node is draining the app's serving generation and is placed again before its ports have
-//! closed, the assignment returns to `Serve`: nothing has been torn down yet, so there is nothing to wait for.
-//! Likewise, a node that left an unfinished rollout may rejoin it, and then prepares its generation again.
+//! A rollout raises the new generation's share step by step, while the old one stays loaded in `Serve`. When the
+//! rollout completes, the old generation drains. A rollback only sets the new generation to `Drain`, which takes one
+//! Raft commit and no preparation.
+//!
+//! `Desired` moves backwards in two cases. If an app is placed again on a node that is still draining the app's serving
+//! generation, and the ports have not closed yet, the assignment returns to `Serve` at once, because nothing has been
+//! torn down. And a node that left an unfinished rollout may rejoin it, and then prepares that rollout's generation
+//! again.
 
 use std::sync::Arc;
 
@@ -44,7 +47,7 @@ pub struct Assignment {
     /// The percentage of the app's traffic on the node that this config generation receives once it serves, 1 to 100.
     /// It only increases.
     pub percent: u8,
-    /// The port that each listener of the app (`spec.listen`) uses on the node, in the same order as in the spec.
+    /// The node's port number for each listener of the app, in the order of `spec.listen`.
     pub ports: Vec<u16>,
     /// Raft log index at which the config generation's desired state, traffic share or ports on the node last changed.
     /// A status report that the node made before it applied this index is stale.
@@ -137,9 +140,9 @@ impl Fleet {
             .map(|(node, _)| *node)
     }
 
-    /// Sets the desired state of a config generation on a node to `Drain` or `Remove`, as the rollout coordinator
-    /// decided. Either the generation is obsolete, or the app is moving off the node, in which case the node leaves any
-    /// rollout of that app.
+    /// Applies the rollout coordinator's decision to set a config generation's desired state on a node to `Drain` or
+    /// `Remove`. This happens when the generation is obsolete, or when the app is moving off the node. In the second
+    /// case, the node is also removed from any rollout of that app.
     pub(super) fn assign(
         &mut self,
         at: LogPosition,
@@ -191,9 +194,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Deploys an app's currently serving config generation to an additional node. No canary analysis applies, so the
-    /// node serves as soon as it is ready. If the node is still draining that generation, it reuses the generation and
-    /// its ports.
+    /// Assigns an app's currently serving config generation to an additional node. This is not a rollout, so the node
+    /// starts serving as soon as it is ready, without canary analysis. If the node is still draining the same
+    /// generation, it resumes serving it on the same ports.
     pub(super) fn place(
         &mut self,
         at: LogPosition,
@@ -207,8 +210,8 @@ impl Fleet {
         self.add_assignment(at, node, app, generation, Desired::Serve)
     }
 
-    /// Assigns an app to an additional node during an unfinished rollout, using the old config generation from which
-    /// the rollout started.
+    /// Assigns an app to an additional node while a rollout of the app is unfinished. The node gets the old config
+    /// generation, which the rollout is replacing.
     pub(super) fn place_stable(
         &mut self,
         at: LogPosition,
@@ -222,8 +225,8 @@ impl Fleet {
         self.add_assignment(at, node, app, generation, Desired::Serve)
     }
 
-    /// Whether the app has an unfinished rollout. Fails unless `generation` is the config generation that the app
-    /// currently serves.
+    /// Whether the app has an unfinished rollout. Returns an error if `generation` is not the config generation that
+    /// the app currently serves.
     fn is_rolling_out_from(&self, app: &AppName, generation: GenerationId) -> Result<bool, Rejection> {
         let record = self.apps.get(app).ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })?;
         if record.deleted || record.serving != Some(generation) {
@@ -392,7 +395,8 @@ impl Fleet {
         }
     }
 
-    /// Withdraws a config generation from all nodes: it is removed where it never served, and drained elsewhere.
+    /// Takes one version (generation) of an app's configuration out of service on all nodes. Nodes that have only
+    /// prepared it are assigned to remove it, and nodes that serve it are assigned to drain it.
     pub(super) fn withdraw(&mut self, at: LogPosition, app: &AppName, generation: GenerationId) {
         let nodes: Vec<NodeId> = self.nodes_of(app, generation).collect();
         for node in nodes {

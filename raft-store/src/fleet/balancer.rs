@@ -1,7 +1,8 @@
-//! Settings of the external load balancers whose backend lists the cluster keeps in sync with the nodes that serve each
-//! app.
+//! Settings of the external load balancers that the cluster manages. The cluster keeps each balancer's backend lists in
+//! sync with the nodes that serve each app.
 //!
-//! What was pushed to a balancer, and its observed state, are soft state on the leader and are not stored here.
+//! The configuration last pushed to a balancer and the balancer's observed state are not stored here: the leader keeps
+//! them in memory.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -39,18 +40,18 @@ pub enum BalancerKind {
     /// serves the app.
     TcpCheck {
         port: u16,
-        /// Whether the port that an external load balancer health-checks closes as soon as the node starts draining,
-        /// rather than when the node stops serving the app.
+        /// Whether the node closes its health check port for the external load balancer as soon as it starts draining.
+        /// Otherwise the port closes when the node stops serving the app.
         closes_on_drain: bool,
     },
-    /// Envoy, which subscribes to endpoints over xDS, on one port of each node.
+    /// An Envoy load balancer, which subscribes to endpoints over xDS. Every node serves xDS on the port `port`.
     Envoy {
         port: u16,
         /// `host:port` of each Envoy's admin interface, from which its current endpoint state is read.
         admin: Vec<String>,
     },
-    /// An nginx load balancer that runs on the same machine as the cluster member `node`, which writes nginx's
-    /// configuration file and reloads it.
+    /// An nginx load balancer on the same machine as the cluster member `node`. That member writes the nginx
+    /// configuration file and reloads nginx.
     Nginx { node: NodeId },
 }
 

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::{ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp};
 use crate::{Rejection, Reply};
 
-/// Maximum number of certificates that [`CertificateChange::Put`] allows. Version 0.2 supports no more than this.
+/// Maximum number of certificates in a cluster when they are stored one at a time, with [`CertificateChange::Put`].
+/// Flotilla 0.2 supports no more than this.
 pub const CERTIFICATES_MAX: usize = 10_000;
 /// Maximum number of certificates in a cluster when they are stored with the bulk change `PutAll`. Every node holds all
 /// of them in memory.
@@ -71,7 +72,7 @@ pub enum CertificateChange {
     Remove {
         name: String,
     },
-    /// Changes the ACME issuer, account or orders.
+    /// A Raft command that updates the cluster's ACME state: the issuer, the account or a certificate order.
     Order(OrderChange),
     /// Creates the cluster's internal CA, which issues certificates for apps' host names. It can never be replaced,
     /// because clients trust it.
@@ -85,9 +86,9 @@ impl Fleet {
         self.certificates.get(host).or_else(|| self.certificates.get(&wildcard()?))
     }
 
-    /// Builds the cluster state change that stores one certificate. Uses the single-certificate change `Put`, which
-    /// nodes of older versions support, unless its limit on stored certificates would be exceeded; then uses the bulk
-    /// change `PutAll`.
+    /// Builds the Raft command that stores one certificate. Prefers the command `Put`, which older Flotilla versions
+    /// support too. `Put` has a lower limit on the number of stored certificates, so the bulk command `PutAll` is used
+    /// once that limit is reached.
     pub fn put_certificate(&self, name: String, certificate: Certificate) -> CertificateChange {
         match self.certificates.len() < CERTIFICATES_MAX || self.certificates.contains_key(&name) {
             true => CertificateChange::Put { name, certificate },

@@ -1,9 +1,10 @@
-//! Node drains and their phases. Load balancers are notified (lame duck), new sessions stop arriving (quiet), and the
-//! node closes its connections (draining), until none is left (empty) or the deadline passes (cut).
+//! Node drains and their phases. In order, these are: lame duck (external load balancers are notified), quiet (the node
+//! waits for new sessions to stop arriving), and draining (the node closes its connections). A drain ends as empty when
+//! no connection is left, or as cut when its deadline passes.
 //!
-//! Until the drain ends, the node keeps its apps and keeps accepting connections, so the drain can be cancelled at any
-//! time and a load balancer that reacts slowly loses no requests. The rollout coordinator on the leader decides when
-//! the next phase starts; this module only ensures that phases move forward.
+//! Until the drain ends, the node keeps its apps and keeps accepting connections. The drain can therefore be cancelled
+//! at any time, and a load balancer that reacts slowly loses no requests. The rollout coordinator on the leader decides
+//! when the next phase starts; this module only ensures that phases move forward.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -35,8 +36,8 @@ pub struct Drain {
 /// The phase of a node's drain. It only advances, unless the drain is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainPhase {
-    /// Load balancers are notified of the drain and other nodes take over, while the draining node keeps serving
-    /// normally.
+    /// The first phase of a node drain. External load balancers are notified so that they send new traffic to other
+    /// nodes, while the draining node still serves normally.
     LameDuck,
     /// The external load balancers have confirmed that they removed the draining node from their backends, and the node
     /// now waits for new sessions to stop arriving.
@@ -92,9 +93,9 @@ impl Member {
 }
 
 impl Fleet {
-    /// Starts draining a node. Repeating the command does not restart the drain, but updates `deadline` and `quiet`,
-    /// the time without new sessions after which the node closes connections. If `cut` is set, the drain ends
-    /// immediately; this is for a node that is permanently down.
+    /// Starts draining a node. `quiet` is how long no new session must arrive before the node starts closing its
+    /// connections. Repeating the command updates `deadline` and `quiet` without restarting the drain. `cut` ends the
+    /// drain immediately, which is meant for a node that is permanently down.
     pub(super) fn drain_node(
         &mut self,
         at: LogPosition,

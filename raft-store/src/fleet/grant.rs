@@ -1,5 +1,5 @@
-//! Grants: the resources that a team's apps may use. They are stored here and evaluated by the leader before it
-//! proposes a change.
+//! Grants: the resources, such as host names and secrets, that a team's apps may use. Grants are part of the replicated
+//! state. The leader checks a change against them before it proposes that change to Raft.
 
 use std::{fmt, net::IpAddr};
 

@@ -18,18 +18,18 @@ pub struct EventId {
     pub time: Timestamp,
 }
 
-/// The changes that exist in only one of two diverged copies of the cluster state.
+/// The writes, such as applied specs and deleted apps, that only one of two Raft replicas has after their histories
+/// diverged, for example because a disk was restored from a backup.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LostChanges {
     /// The specs of apps that were applied on one Raft replica after its history diverged from another's (for example
     /// after a disk restore), and that are missing or different on the other replica.
     pub specs: Vec<Arc<AppSpec>>,
-    /// The apps that this copy of the cluster state has deleted since it diverged from another copy, for example in a
-    /// disaster recovery, and that still exist in the other copy.
+    /// The apps that were deleted in this replica's history after it diverged from another replica's, for example in a
+    /// disaster recovery, and that still exist in the other replica.
     pub deleted: Vec<AppName>,
-    /// The cluster events that one Raft replica logged after its history diverged from another's, for example after a
-    /// disk was restored from a snapshot. They are ordered oldest first, and record changes other than those to app
-    /// specs.
+    /// The entries of the cluster event log that one Raft replica added after its history diverged from another's, for
+    /// example after a disk restore; oldest first. Events about app specs are not included.
     pub events: Vec<Arc<Event>>,
 }
 
@@ -66,11 +66,12 @@ impl Fleet {
         !is_too_old && !self.events.iter().rev().any(|event| event.id() == id)
     }
 
-    /// SHA-256 of the cluster state that nodes act on; equal on all Raft replicas that run the same software version
-    /// and are at the same log index.
+    /// SHA-256 of the parts of the cluster state that affect what nodes do. It is equal on all Raft replicas that run
+    /// the same software version and are at the same log index.
     ///
-    /// Unlike [`Self::digest`], it excludes human-readable text. That text depends on the version that applied a
-    /// command, so it differs between a replica that replayed its log after an upgrade and one that loaded a snapshot.
+    /// Unlike [`Self::digest`], it excludes human-readable text, whose wording depends on the software version that
+    /// applied a command. After an upgrade, a replica that replayed its log has the new wording, while one that loaded
+    /// a snapshot has the old.
     pub fn state_digest(&self) -> [u8; 32] {
         let mut state = Self {
             time: Timestamp::default(),
@@ -94,9 +95,9 @@ impl Fleet {
         state.digest()
     }
 
-    /// Returns the changes that would be lost by replacing this cluster state with `current`, when the two share a
-    /// history but have since diverged. If their event logs no longer reach back to the point of divergence, every app
-    /// that differs is listed.
+    /// Returns the changes that would be lost if this cluster state were replaced with `current`. The two states share
+    /// a history but have since diverged, and their event logs are compared to find out where. If the logs no longer
+    /// reach back to that point, every app that differs is listed.
     pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
         let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);

@@ -1,9 +1,13 @@
-//! WebAssembly filter modules, keyed by the digest of their code. Each is stored once, however many apps reference it.
+//! WebAssembly filter modules in the cluster state, keyed by the digest of their code. Each is stored once, however
+//! many apps reference it.
 //!
-//! A module is uploaded in parts, because log entries are small. It becomes usable once a leader has verified its parts
-//! against its digest. `apply` only records that result, because decompressing takes too long for applying an entry. An
-//! app is rejected unless all of its modules are present. A module that no version of any app references is removed
-//! when it has not been requested for [`MODULE_KEPT_FOR`], which leaves time between an upload and the apply.
+//! A module is uploaded in parts, because Raft log entries are small. It becomes usable once a leader has decompressed
+//! the parts and verified the digest. The state machine only records the leader's result, because decompressing would
+//! block it for too long.
+//!
+//! An app is rejected unless all of its modules are present. A module that no version of any app references is removed
+//! [`MODULE_KEPT_FOR`] after it was last uploaded or requested. This delay leaves time to deploy the app after the
+//! upload.
 
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
@@ -43,11 +47,12 @@ pub struct ModulePart {
     pub packed: Bytes,
 }
 
-/// A change to one stored WebAssembly module.
+/// An operation on one of the WebAssembly filter modules stored in the cluster state, such as adding an uploaded chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModuleChange {
-    /// Adds the chunk of a WebAssembly module that starts at `offset`; the first chunk creates the module. Adding a
-    /// chunk that is already stored has no effect, so two clients may upload the same module concurrently.
+    /// Stores the chunk of an uploaded WebAssembly module that starts at byte `offset`; the first chunk creates the
+    /// module. Adding a chunk that is already stored has no effect, so two clients may upload the same module
+    /// concurrently.
     Add { size: u64, offset: u64, part: ModulePart },
     /// Marks the WebAssembly module whose upload started at log index `begun` as complete and verified against its
     /// digest.
@@ -55,11 +60,11 @@ pub enum ModuleChange {
     /// Restarts the timer after which an unused WebAssembly module is deleted from the cluster state, because a client
     /// is about to apply an app that uses it.
     Hold,
-    /// Removes the fully uploaded WebAssembly module whose upload started at log index `begun`, because it does not
-    /// match its digest.
+    /// Deletes a WebAssembly module from the cluster state because its uploaded code does not match its digest. `begun`
+    /// identifies the upload by the Raft log index at which it started.
     Discard { begun: u64 },
-    /// Removes the WebAssembly module whose upload started at log index `begun`, because no app references it and it
-    /// has expired.
+    /// Deletes a WebAssembly module from the cluster state, because no app references it and its retention period has
+    /// expired. `begun` identifies the upload of the module by the Raft log index at which it started.
     Forget { begun: u64 },
 }
 
@@ -86,7 +91,8 @@ impl Fleet {
         digests.filter_map(move |digest| Some((digest, self.modules.get(&digest)?)))
     }
 
-    /// The unreferenced WebAssembly modules that have expired at `now`, each with the change that removes it.
+    /// Returns the WebAssembly modules that no app uses and whose retention period has expired at `now`, each with the
+    /// Raft command that removes it.
     pub fn expired_modules(&self, now: Timestamp) -> Vec<(ModuleDigest, ModuleChange)> {
         let old: Vec<_> = self.modules.iter().filter(|(_, module)| is_past_retention(module, now)).collect();
         if old.is_empty() {

@@ -7,10 +7,12 @@ use flotilla_spec::AppName;
 use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, NodeId, PortId};
 
 impl Fleet {
-    /// Returns the subset of the cluster state that `node` needs: its assigned config generations, everything needed to
-    /// serve them, and the members. Keys and secrets stay encrypted. Events, cached request results and the apps of
-    /// other nodes are omitted. Apps that serve a path prefix of a host are kept, so that the node does not route their
-    /// paths to another app.
+    /// Returns the subset of the cluster state that `node` needs: the config generations assigned to it, everything
+    /// needed to serve them, and the member list. Keys and secrets stay encrypted. Events and cached request results
+    /// are omitted.
+    ///
+    /// Apps of other nodes are omitted too, unless they serve a path prefix of a host. The node needs those so that it
+    /// does not route their paths to another app.
     pub fn node_view(&self, node: NodeId) -> Self {
         let assignments = self.assignments.get(&node).cloned().unwrap_or_default();
         let names: BTreeSet<&AppName> = assignments.keys().map(|(app, _)| app).collect();
@@ -65,10 +67,12 @@ impl Fleet {
         view
     }
 
-    /// Returns a copy of this state, which is one node's subset of the cluster state, with missing certificates and
-    /// WebAssembly modules filled in from `other`, an earlier state of the same cluster; `None` if there is nothing to
-    /// add. Certificates are missing if the subset was saved by Flotilla 0.2, whose [`Fleet::node_view`] omitted them.
-    /// A module is missing if its file was corrupt.
+    /// Fills in the certificates and WebAssembly modules that are missing from `self`, a node's saved subset of the
+    /// cluster state. They are taken from `other`, an earlier state of the same cluster. Returns the completed copy, or
+    /// `None` if there is nothing to add.
+    ///
+    /// Certificates are missing if Flotilla 0.2 saved the subset, because its [`Fleet::node_view`] omitted them. A
+    /// module is missing if its file was corrupt.
     pub fn completed_from(&self, other: &Self) -> Option<Self> {
         if self.cluster.id != other.cluster.id {
             return None;

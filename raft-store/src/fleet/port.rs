@@ -52,12 +52,12 @@ pub struct PortOwners {
     pub apps: BTreeSet<AppName>,
     /// For each host name on a shared port, the app that receives its traffic; see [`flotilla_spec::claims`].
     pub hosts: BTreeMap<String, AppName>,
-    /// The host names on this port that are being transferred from one app to another, each with all apps that list it
-    /// in one of their config generations.
+    /// The host names on this port that are being transferred between apps. Each maps to all apps that list the name in
+    /// one of their config generations.
     ///
     /// The app with the newest such generation owns the name, both in the cluster state and on the node. The previous
-    /// app keeps serving the name until that generation starts serving, and serves it again if that generation is
-    /// removed.
+    /// owner still serves the name until that newest generation starts serving, and serves it again if that generation
+    /// is removed.
     pub moving: BTreeMap<String, BTreeSet<AppName>>,
 }
 
@@ -72,8 +72,8 @@ impl PortOwners {
         self.apps.iter().find(|holder| *holder != app)
     }
 
-    /// Makes the app with the newest config generation in the list `claims` the owner of a host name on a shared port.
-    /// The list must have every generation that is configured to serve that name.
+    /// Sets the owner of a host name on a shared port to the app with the newest config generation in `claims`.
+    /// `claims` must list every generation, with its app, that is configured to serve that name.
     fn assign_host(&mut self, host: &str, mut claims: Vec<(GenerationId, AppName)>) {
         claims.sort_unstable();
         match claims.last() {
@@ -89,7 +89,8 @@ impl PortOwners {
     }
 }
 
-/// The ports that the Raft command being applied reserves for apps, collected before it changes any state.
+/// The ports that a Raft command would reserve for apps. They are collected while the command is validated, before it
+/// changes any state.
 #[derive(Default)]
 pub(super) struct PortClaims {
     /// The apps that own each port, with the listener settings (`listen` entry) of one of them; all apps on a port have
@@ -101,9 +102,9 @@ pub(super) struct PortClaims {
     changed: BTreeMap<AppName, (Arc<AppSpec>, BTreeSet<NodeId>)>,
     /// Host names that one Raft command moves from one app to another, keyed by (receiving app, previous app).
     host_moves: BTreeMap<(AppName, AppName), HostMove>,
-    /// The lowest port that may be free on each node, where automatic port allocation resumes its search; tracked
-    /// separately for UDP, HTTP/3 and other listeners. Without it, a command that adds a thousand apps would scan the
-    /// first thousand ports a thousand times.
+    /// For each node, the lowest port that may still be free; tracked separately for UDP, HTTP/3 and other listeners.
+    /// Automatic port allocation resumes its search there. Otherwise, a command that adds a thousand apps would scan
+    /// the first thousand ports a thousand times.
     lowest_free: BTreeMap<(NodeId, [bool; 2]), u16>,
     /// The apps that the Raft command being applied restores from a backup.
     pub(super) restored: BTreeSet<AppName>,
@@ -236,9 +237,11 @@ impl Fleet {
         Err(Rejection::CannotShare { port: *port, node: self.node_name(*node), app, owner, why: reason })
     }
 
-    /// Checks whether an app may share a port with the apps that already use it. Returns the host names that the app
-    /// takes over from apps that will stop serving them. The error holds the conflicting app and the reason; the reason
-    /// is `None` if both apps are configured as the port's catch-all for unmatched hosts.
+    /// Checks whether an app may share a port with the apps that already use it. On success, returns the host names
+    /// that the app takes over from apps that will stop serving them.
+    ///
+    /// On a conflict, returns the other app and the reason. The reason is `None` if the conflict is that both apps are
+    /// the port's catch-all for unmatched hosts.
     fn check_shared(
         &self,
         claims: &PortClaims,
@@ -307,9 +310,9 @@ impl Fleet {
         Ok(moves)
     }
 
-    /// The apps whose use of a listener's UDP port conflicts with that listener: those that use it for plain UDP if the
-    /// listener serves HTTP/3, and vice versa. A UDP socket can serve only one of the two, so an app's draining config
-    /// generations count until they are removed.
+    /// Returns the apps whose use of a UDP port conflicts with the listener `listen`. A UDP socket can serve either
+    /// HTTP/3 or plain UDP, so an app conflicts if it uses the port for one and the listener for the other. An app's
+    /// old config generations count too, until they have drained and are removed.
     fn udp_conflicts<'a>(
         &'a self,
         claims: &'a PortClaims,
@@ -330,8 +333,8 @@ impl Fleet {
         held.chain(for_datagrams).chain(for_http3)
     }
 
-    /// Whether an app's new spec stops serving a host name on a port. If so, the name becomes available to other apps
-    /// on that port once the new spec's config generation has taken over the app's traffic.
+    /// Whether `app` is giving up the host name `host` on a port, because its new spec no longer lists the name there.
+    /// Other apps on the port can use the name once the new spec has been rolled out.
     fn releases_host(&self, claims: &PortClaims, key: PortKey, app: &AppName, host: &str) -> bool {
         if let Some((spec, placed)) = claims.changed.get(app) {
             let entries = spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == key.1);
@@ -364,7 +367,8 @@ impl Fleet {
     /// Returns the apps that will take over host names from `app`, each with one such name. These are names that `app`
     /// still serves, but that its latest config generation no longer lists.
     ///
-    /// The rollout of `app` waits for the returned apps. Apps for which waiting could cause a deadlock are omitted.
+    /// The rollout of `app` waits until the returned apps serve those names. An app that is itself waiting to hand over
+    /// a name is omitted if the waits could otherwise form a cycle.
     pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
         let mut next_owners = self.all_next_host_owners(app);
@@ -390,8 +394,8 @@ impl Fleet {
         next_owners
     }
 
-    /// Returns the host names that another app has taken over from `app`, each mapped to its new owner. Older config
-    /// generations of `app` still list these names.
+    /// Returns the host names that other apps have taken over from `app`, each mapped to the app that took it. Older
+    /// versions of the configuration of `app` still list these names.
     pub(super) fn lost_hosts(&self, app: &AppName) -> BTreeMap<String, AppName> {
         let lost = self.moving_hosts_of(app).flat_map(|(key, owners, host)| {
             let others = owners.claimants(host).filter(move |other| *other != app);
@@ -610,8 +614,8 @@ impl Fleet {
         }
     }
 
-    /// Recomputes which app receives the traffic for each of the host names `hosts` on a port that several apps share.
-    /// `app` is considered as an owner even if it is not yet recorded as using those names.
+    /// Recomputes which app receives the traffic for each of `hosts` on a port that several apps share. The candidates
+    /// for a host name are the apps already recorded as using it, plus `app`.
     fn reassign_hosts(&mut self, key: PortKey, app: &AppName, hosts: &BTreeSet<String>) {
         if hosts.is_empty() {
             return;

@@ -36,8 +36,9 @@ pub struct CachePurges {
 }
 
 impl CachePurges {
-    /// Returns the HTTP cache purges whose sequence numbers are above `applied`; `None` if some of them are no longer
-    /// retained, or if `applied` is above the latest sequence number.
+    /// Returns the HTTP cache purges that a node has yet to apply, given the sequence number `applied` of the last one
+    /// that it has applied. Returns `None` if some of those purges are no longer retained, or if `applied` is above the
+    /// latest sequence number.
     pub fn after(&self, applied: u64) -> Option<impl Iterator<Item = &CachePurge>> {
         let missed = usize::try_from(self.count.checked_sub(applied)?).ok()?;
         Some(self.recent.iter().skip(self.recent.len().checked_sub(missed)?).map(Arc::as_ref))

@@ -1,5 +1,5 @@
-//! Converts the replicated state of a cluster into the state of a new cluster, when `cluster recover` runs on one of
-//! its members.
+//! Disaster recovery: derives the state of a new cluster from the replicated state of an old one, when `flotilla
+//! cluster recover` is run on a member of the old cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -107,9 +107,9 @@ impl Fleet {
         }
     }
 
-    /// During a disaster recovery, pauses the rollouts that still need a manual promotion. The recovered cluster starts
-    /// with a single node, so updating the canary node would otherwise update all nodes and complete the rollout
-    /// without that promotion.
+    /// During a disaster recovery, pauses the rollouts that need an operator's approval to go beyond their canary
+    /// nodes. The recovered cluster starts with a single node. Without the pause, updating that node as the canary
+    /// would complete the rollout with no approval.
     fn pause_unpromoted_rollouts(&mut self, at: LogPosition) {
         for ((app, generation), rollout) in self.rollouts.clone() {
             let is_manual = self.generation(&app, generation).is_ok_and(|new| !new.spec.rollout.auto_promote);
@@ -123,8 +123,9 @@ impl Fleet {
         }
     }
 
-    /// Creates two invitations for a former member to rejoin the cluster: one that matches its public key, and one that
-    /// matches its address in case the key was lost with its disk.
+    /// Creates two invitations (records that authorize joining the cluster) for a former member. One accepts a node
+    /// with the member's public key. The other accepts a node at the member's address, in case the key was lost with
+    /// the disk.
     fn invite_to_rejoin(&mut self, at: LogPosition, node: NodeId) {
         let member = self.members[&node].clone();
         let Some(trust) = &mut self.trust else { return };

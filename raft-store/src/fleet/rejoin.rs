@@ -1,7 +1,7 @@
-//! Cluster members that rejoin under a new id, and alarms about the old Raft stores that they archived.
+//! Cluster members that rejoin under a new node id, and alarms about the old Raft stores that they archived.
 //!
-//! A node whose store is stale, corrupt or diverged must never vote under its old id again. To the operator it is still
-//! the same machine, so its new id inherits all settings and assignments of the old one.
+//! A node whose Raft store is stale, corrupt or diverged must never vote under its old id again. It is still the same
+//! machine, so its new id inherits all settings and app assignments of the old one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,8 +40,8 @@ pub struct Recovery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryPoint {
-    /// The last Raft log index of the original cluster that is included in the cluster created from it by disaster
-    /// recovery.
+    /// The index of the last Raft log entry that disaster recovery carried over from the original cluster into the new
+    /// one.
     pub index: u64,
     /// Wall-clock time of the cluster's disaster recovery.
     pub time: Timestamp,
@@ -64,27 +64,29 @@ pub struct ExpectedMember {
 pub struct Alarm {
     /// Name of the node whose Raft store diverged from the cluster.
     pub node: String,
-    /// Name of the subdirectory of the node's data directory to which the diverged Raft store was moved, such as
-    /// `lost-1`.
+    /// Name of the subdirectory, such as `lost-1`, to which the node moved its Raft store after the store had diverged
+    /// from the cluster's log. It is inside the node's data directory.
     pub store: String,
-    /// Wall-clock time at which the alarm about a node's diverged Raft store was raised.
+    /// Wall-clock time at which the cluster raised the alarm that a node's Raft log had diverged from the cluster's
+    /// log.
     pub time: Timestamp,
 }
 
 /// A Raft command with which a node rejoins the cluster under a new id that replaces its former id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplaceMember {
-    /// The node id being replaced: that of a current member, or of one that is [expected](Recovery::expected) to rejoin
-    /// after a disaster recovery.
+    /// The previous id of the node that rejoins the cluster under a new one. It is the id of a current member, or of
+    /// one that a disaster recovery has removed and that is [expected](Recovery::expected) to rejoin.
     pub former: NodeId,
     pub member: Member,
-    /// The key record of the node that is rejoining the cluster; `None` in a cluster without mTLS.
+    /// The public keys of the node that is rejoining the cluster, with the cluster's data encryption key wrapped for
+    /// that node; `None` in a cluster without mTLS.
     pub key: Option<NodeKey>,
     /// Name of the invitation (a stored permission to join, such as a join token) that authorized the node to rejoin
     /// the cluster; `None` if the node needs no invitation.
     pub invitation: Option<String>,
-    /// Name of the directory in which the rejoining node archived its old Raft store, if the history in that store
-    /// conflicted with the cluster's; otherwise `None`. If set, the cluster raises an alarm for the operator.
+    /// Name of the directory in which the rejoining node archived its old Raft store. It is set only if that store's
+    /// log had diverged from the cluster's, in which case the cluster raises an alarm for the operator.
     pub diverged_store: Option<String>,
 }
 
@@ -144,9 +146,9 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// When a node rejoins under a new id, marks its old id, `former`, as having left the cluster. Returns the settings
-    /// that operators had made for the old member, such as a drain. The app configurations assigned to the old id are
-    /// not removed.
+    /// Marks the old id, `former`, of a node that rejoins under a new id as having left the cluster. Returns the
+    /// operator's settings for the old member, such as a drain, so that the new member can inherit them. The apps
+    /// assigned to the old id are not unassigned.
     fn retire_member(&mut self, at: LogPosition, former: NodeId) -> Result<MemberSettings, crate::Rejection> {
         if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
             let drain = (expected.availability == Availability::Draining).then_some(Drain {

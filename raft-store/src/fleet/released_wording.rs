@@ -9,9 +9,9 @@ use super::Fleet;
 use crate::{Rejection, SchemaVersion};
 
 const RULES: &str = include_str!("released_wording.txt");
-/// Maximum recursion depth when the text of an event or audit entry is rewritten. In a cluster that has members of an
-/// older Flotilla version, the text and any messages nested in it are rewritten to the wording that those members
-/// store. The limit bounds the work for user-supplied text.
+/// Maximum recursion depth when an event or audit message, which may contain other messages, is translated to the
+/// wording of an older release. The translation makes all replicas of a mixed-version cluster store identical text. The
+/// limit bounds the work for user-supplied text.
 const DEPTH_MAX: u8 = 6;
 
 impl Fleet {
@@ -25,9 +25,9 @@ impl Fleet {
         }
     }
 
-    /// Rewrites the error message of a rejected cluster state change to the wording of the oldest Flotilla version
-    /// among the members. The results of recent requests are part of the replicated state, so replicas of all versions
-    /// must store identical text.
+    /// Rewrites the error message of a rejected Raft command to the wording used by the oldest Flotilla version in the
+    /// cluster. The results of recent commands, including their error messages, are part of the replicated state, so
+    /// nodes of all versions must store identical text.
     pub(super) fn rejection_for_members(&self, mut rejection: Rejection) -> Rejection {
         if let Rejection::CannotShare { why, .. }
         | Rejection::NoPlacement { why, .. }

@@ -1,8 +1,8 @@
-//! State from a backup that takes effect only after the restore: port reservations, and external load balancers that
-//! are managed through a node that has not joined yet.
+//! State from a backup that cannot take effect until the nodes that it refers to have joined the restored cluster. This
+//! covers the ports reserved for apps on each node, and external load balancers that a specific node updates.
 //!
-//! Both refer to nodes by name, because a new cluster gives its nodes new ids, and a restore may run while only the
-//! first node is a member.
+//! Nodes are identified by name, because they get new ids in a new cluster, and a restore may run while only the first
+//! node is a member.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,23 +19,24 @@ use crate::{Rejection, Reply};
 /// the app spec's `listen`, and 0 where the spec sets a fixed port.
 pub type PortsByNode = BTreeMap<String, Vec<u16>>;
 
-/// A cluster state change that is needed only when restoring a backup. It either reserves the ports that apps had
-/// before, or stores an external load balancer's settings until the node that updates that load balancer has joined.
+/// A Raft command that is used only when restoring a backup. It either reserves the ports that apps had in the backup,
+/// or stores an external load balancer's settings until the node that manages that balancer has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreChange {
     /// Reserves the ports that apps in a backup had been allocated dynamically (`port = 0`), so that they get them back
     /// after the restore. Replaces those apps' earlier reservations.
     ReservePorts { apps: BTreeMap<AppName, PortsByNode> },
-    /// Stores the settings of an external load balancer that are restored from a backup but refer to a node that has
-    /// not joined the cluster yet. They take effect when that node joins.
+    /// Stores the settings of an external load balancer, restored from a backup, that refer to a node that has not
+    /// joined the cluster yet. The settings take effect when that node joins.
     DeferBalancer { name: String, deferred: DeferredBalancer },
 }
 
-/// The settings of an external load balancer, restored from a backup, that refer to a node which has not joined the
-/// cluster yet.
+/// The settings of an external load balancer that was restored from a backup. They refer to a node that has not joined
+/// the cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredBalancer {
-    /// Name of the node that must join the cluster before an external load balancer restored from a backup is added.
+    /// Name of the node that an external load balancer in a restored backup depends on. The load balancer is added to
+    /// the restored cluster only once this node has joined.
     pub node: String,
     /// The settings of an external load balancer, restored from a backup. They refer to a cluster node by its old id,
     /// which is replaced with the new id when that node joins the restored cluster.
@@ -73,9 +74,9 @@ impl PortReservations {
         }
     }
 
-    /// Returns the port that a restore from backup has reserved on `node` for the app's listener at index `entry`. If
-    /// the app did not run on `node` before, returns the port that it used on another node, unless another app has
-    /// reserved that port on `node`.
+    /// Returns the port that the app's listener at index `entry` should get on `node` after a restore from backup: the
+    /// port that it had there before. If the app did not run on `node` before, returns the port that it had on another
+    /// node, unless that port is reserved for another app on `node`.
     pub(super) fn preferred(&self, app: &AppName, node: &str, entry: usize) -> Option<u16> {
         let by_node = self.get(app)?;
         if let Some(ports) = by_node.get(node) {
@@ -90,8 +91,8 @@ impl PortReservations {
         !self.by_port.is_empty() && self.first_node_from(port, "").is_some()
     }
 
-    /// Returns the name of the first node on which `port` is reserved for an app restored from a backup. Names are
-    /// searched in sort order, starting at `node`.
+    /// Returns the name of the first node, in alphabetical order starting at `node`, on which `port` is reserved for an
+    /// app restored from a backup.
     fn first_node_from(&self, port: u16, node: &str) -> Option<&str> {
         let next = self.by_port.range((port, node.to_owned(), String::new())..).next();
         next.filter(|(found, ..)| *found == port).map(|(_, node, _)| node.as_str())
@@ -180,8 +181,8 @@ impl Fleet {
         named.find(|(node, _)| self.member(**node).is_ok()).map(|(node, _)| *node)
     }
 
-    /// Restores the deferred external load balancers from a backup. Each is bound to a node that was not a member at
-    /// the time of the restore, and is added once that node has joined the cluster.
+    /// Adds the external load balancers that a restore from a backup had to postpone. Each refers to a node that was
+    /// not a cluster member at the time of the restore, and is added once that node has joined.
     pub(super) fn add_deferred_balancers(&mut self, at: LogPosition) {
         for (name, deferred) in std::mem::take(&mut self.deferred_balancers) {
             let Some(node) = self.member_named(&deferred.node) else {

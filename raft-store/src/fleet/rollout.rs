@@ -1,7 +1,7 @@
-//! Rollouts: the progress of each node from one generation of an app to the next.
+//! The replicated state of rollouts: how far each node has moved from one config generation of an app to the next.
 //!
-//! This module only applies the coordinator's decisions, such as when a node counts as ready and when to roll back. A
-//! command that no longer matches the state is rejected as stale.
+//! The rollout coordinator on the leader decides when a node counts as ready and when to roll back. This module only
+//! applies those decisions as Raft commands, and rejects a command as stale if it no longer matches the cluster state.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,9 +18,9 @@ const ABORTED_BY_USER: &str = "aborted by a user";
 /// The transition of an app from one config generation to the next, node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
-    /// The app's last config generation whose rollout completed; `None` if there is none. It serves traffic until the
-    /// new generation does, and is the target of a rollback. Nodes keep it as a warm standby until the current rollout
-    /// has finished.
+    /// The config generation that this rollout replaces: the app's last one whose rollout completed, or `None` if there
+    /// is none. It serves traffic until the new generation takes over. Nodes keep it loaded until this rollout has
+    /// finished, because a rollback returns to it.
     pub from: Option<GenerationId>,
     pub state: RolloutState,
     pub steps: BTreeMap<NodeId, Step>,
@@ -76,8 +76,8 @@ pub enum RolloutState {
     RollingBack,
     RolledBack,
     Completed,
-    /// The rollout failed: either there was no earlier config generation to roll back to, so the new one is withdrawn,
-    /// or a node missed the rollback deadline and is still expected to finish rolling back.
+    /// The rollout failed and was not fully rolled back. Either the app has no earlier config generation, in which case
+    /// the new one is simply removed; or a node missed the rollback deadline, and is still expected to roll back later.
     Failed,
     /// A later change to the app replaced this rollout.
     Superseded,
@@ -93,8 +93,8 @@ impl RolloutState {
     }
 }
 
-/// The progress of one node in a rollout. It only moves forward, through each traffic percentage of the new config
-/// generation in turn; after a failure, the node is retried only when the rollout is resumed.
+/// The progress of one node in a rollout. A node only moves forward, through each of the new config generation's
+/// traffic percentages in turn. After a failure, the node is retried only when the rollout is resumed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     Preparing {
@@ -108,9 +108,9 @@ pub enum Step {
         /// 100.
         percent: u8,
     },
-    /// The rollout phase in which the new config generation receives its percentage of the node's traffic, and is
-    /// monitored until the minimum healthy time (`min_healthy`) has elapsed and canary analysis passes. If monitoring
-    /// is interrupted, it restarts with a later start time (`since`).
+    /// The rollout step in which the new config generation receives `percent` of the node's traffic and is monitored.
+    /// The step ends when the spec's `min_healthy` time has elapsed from `since` and canary analysis passes. If
+    /// monitoring is interrupted, it restarts with a later `since`.
     Monitoring {
         since: Timestamp,
         percent: u8,
@@ -179,8 +179,8 @@ impl Step {
         }
     }
 
-    /// Resets the start of a node's current rollout phase to `time` when a paused rollout resumes, because observations
-    /// from before the pause no longer apply. A node that had failed goes back to preparing.
+    /// Restarts the timer of a node's current rollout phase at `time`, when a paused rollout resumes. Observations from
+    /// before the pause then no longer count. A node on which the rollout had failed returns to the `Preparing` phase.
     fn restart(&mut self, time: Timestamp) {
         match self {
             Self::Preparing { since } | Self::Shifting { since, .. } | Self::Monitoring { since, .. } => {
@@ -488,9 +488,9 @@ impl Fleet {
         self.record_event(at, Some(app), None, format!("rollout of generation {generation} resumed"));
     }
 
-    /// Ends an app's unfinished rollout because the app is being changed again or deleted. The config generation of
-    /// that rollout keeps serving on the nodes where it already does, until its successor takes over. It is removed
-    /// immediately from nodes where it was only prepared.
+    /// Ends an app's unfinished rollout because the app is being updated again or deleted. On nodes where the rollout's
+    /// config generation already serves traffic, it keeps serving until a newer generation replaces it. From nodes
+    /// where it was only prepared, it is removed immediately.
     pub(super) fn supersede(&mut self, at: LogPosition, app: &AppName) {
         let Some((generation, rollout)) = self.newest_rollout(app) else { return };
         if !rollout.state.is_finished() {

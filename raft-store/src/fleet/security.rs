@@ -21,14 +21,15 @@ pub const INVITATIONS_MAX: usize = 256;
 pub const SECRETS_MAX: usize = 1_024;
 /// Maximum number of cluster CAs: the old and the new one during a rotation.
 const CAS_MAX: usize = 2;
-/// Maximum number of extra certificate chains that a node sends in every TLS handshake; the oldest are dropped. These
-/// chains are for clients that still trust a retired CA, or the CA of a cluster whose backup was restored.
+/// Maximum number of extra certificate chains that a node sends in every TLS handshake; the oldest are dropped. The
+/// chains let a client verify the node if that client still trusts only an earlier CA: a retired one, or that of the
+/// cluster from whose backup this cluster was restored.
 const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
 /// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
-/// Prefix of the error text with which the removal of an unknown secret is rejected. Rejections are replicated state,
-/// so the text must not change.
+/// Prefix of the error message for an attempt to remove a secret that does not exist. The text must not change, because
+/// the errors of rejected commands are stored in the replicated state.
 const NO_SUCH_SECRET: &str = "there is no secret";
 
 /// The replicated CAs, keys, users, invitations and secrets of a cluster with mTLS.
@@ -44,16 +45,17 @@ pub struct Trust {
     pub is_certified: bool,
     /// The cluster CAs. The last one signs new certificates; those issued by earlier ones are still trusted.
     pub authorities: Vec<ClusterCa>,
-    /// The key records of the cluster's nodes, by node id. Those of nodes that have left are retained, so that such a
-    /// node can be notified of its removal.
+    /// Each node's key digest, public key and encrypted copy of the cluster's data encryption key, by node id. The
+    /// entry of a node that has left the cluster is retained, so that the node can still be recognized and notified of
+    /// its removal.
     pub nodes: BTreeMap<NodeId, NodeKey>,
     pub users: BTreeMap<String, User>,
     pub invitations: BTreeMap<String, Invitation>,
     /// Secrets by name, each encrypted with a data key of the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Blob>,
-    /// The cluster's previous data encryption keys, oldest first, each encrypted with its successor. Members can
-    /// therefore still decrypt data that was encrypted with them.
+    /// The cluster's previous data encryption keys, oldest first. Each is encrypted with the next newer key, so a
+    /// member that has the current key can recover all of them and decrypt older data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_keys: Vec<Blob>,
     /// The public key of the recovery key pair, in the recipient format of the age encryption tool. Backups contain the
@@ -70,8 +72,9 @@ pub struct Trust {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Predecessor {
-    /// Identifies the origin of this former CA: the id of the earlier cluster whose users were restored from a backup
-    /// or, for a retired CA of this cluster, `CLUSTER_ID/retired-LOG_INDEX`.
+    /// Identifies a former CA of the cluster. If the CA belonged to an earlier cluster whose backup was restored, this
+    /// is that cluster's id. If it was retired by a CA rotation in this cluster, this is
+    /// `CLUSTER_ID/retired-LOG_INDEX`.
     pub cluster: String,
     /// The Raft log index at which the restored backup was taken.
     pub index: u64,
@@ -105,7 +108,8 @@ pub struct NodeKey {
     /// The cluster's data encryption key, wrapped with this node's public key; empty once the node has left the
     /// cluster.
     pub data_key: Blob,
-    /// The version of this node's copy of the data encryption key: how many data keys the cluster had before it.
+    /// The version of the cluster's data encryption key that this node holds. The first key has version 0, and each key
+    /// rotation adds 1.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub data_key_number: usize,
 }
@@ -173,8 +177,8 @@ pub struct Invitation {
 pub enum Invitee {
     /// The invited node must connect from one of these hosts, given as host names or IP addresses.
     Hosts(Vec<String>),
-    /// The node that is invited to join the cluster must present the key with this digest: it is a former member that
-    /// rejoins under a new id.
+    /// An invitation to join the cluster that is valid only for the node whose public key has this digest. It is used
+    /// for a former member that rejoins under a new node id.
     Key(KeyDigest),
     /// The invited node authenticates with a join token, whose secret must have this SHA-256 hash.
     Secret(KeyDigest),
@@ -213,7 +217,7 @@ pub enum TrustChange {
     RemoveSecret {
         name: String,
     },
-    /// Adds a CA that signs all new certificates. Earlier CAs are trusted until they are dropped.
+    /// Adds a cluster CA that signs all certificates from now on. Earlier CAs stay trusted until they are removed.
     AddAuthority {
         authority: ClusterCa,
         /// The new key for encrypting the cluster's secrets from now on; `None` keeps the current key.
@@ -221,10 +225,12 @@ pub enum TrustChange {
         data_key: Option<NewDataKey>,
     },
     DropAuthorities,
-    /// Stops trusting the old cluster CA, but keeps it as a [`Predecessor`] instead of deleting it as `DropAuthorities`
-    /// does, so that clients whose access tokens pin the old CA can still verify the nodes.
+    /// Ends a CA rotation: the cluster stops trusting its old CA. Unlike `DropAuthorities`, which deletes the old CA,
+    /// this keeps it as a [`Predecessor`]. Clients whose access tokens contain the old CA's fingerprint can then still
+    /// verify the nodes' certificates.
     RetireAuthority,
-    /// The first step of enabling mTLS on a running cluster.
+    /// The first step of enabling mTLS on a running cluster: stores the initial security state (`trust`), such as the
+    /// CA, keys and users.
     Secure {
         trust: Box<Trust>,
     },
@@ -245,15 +251,16 @@ pub enum TrustChange {
     SetRecoveryKey {
         recipient: String,
     },
-    /// Restores the users in a backup, and their tokens. A user who already exists must have the same permissions as in
-    /// the backup, and gains the public keys stored there.
+    /// Restores the users and tokens from a backup. If a user already exists, the permissions must equal those in the
+    /// backup, and the user's public keys from the backup are added to the current ones.
     RestoreUsers {
         predecessors: Vec<Predecessor>,
         users: BTreeMap<String, User>,
         tokens: BTreeMap<String, Invitation>,
     },
-    /// Records in the audit log that a change was denied, for the reason `why`, before it was proposed to Raft. With an
-    /// empty reason, records a change that was made outside the Raft log, such as a client ban. Changes no other state.
+    /// Adds an audit log entry for the user action `what`, and changes no other state. A non-empty `why` is the reason
+    /// why the action was denied before it was proposed to Raft. An empty `why` marks an action that was carried out
+    /// without going through Raft, such as a client ban.
     Refused {
         what: String,
         why: String,
@@ -312,7 +319,7 @@ impl Trust {
     }
 
     /// Registers the public key of a user who was invited to the cluster. If the user already has the maximum number of
-    /// keys, it replaces the oldest.
+    /// keys, the new key replaces the oldest one.
     fn add_key(
         &mut self,
         user: &str,
@@ -555,8 +562,8 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    /// Removes a departed node's wrapped copy of the cluster's data encryption key, so that the node cannot decrypt new
-    /// data. The record of its public key is retained so that the node can still be identified.
+    /// Deletes the copy of the cluster's data encryption key that was encrypted for a removed node, so that the node
+    /// cannot decrypt new data. The node's public key stays on record, so that the node can still be identified.
     pub(super) fn revoke_data_key(&mut self, node: NodeId) {
         let Some(trust) = &mut self.trust else { return };
         if let Some(key) = Arc::make_mut(trust).nodes.get_mut(&node) {
@@ -589,7 +596,8 @@ fn security_rejection(reason: &str) -> Rejection {
 
 impl Rejection {
     /// Whether the Raft command was rejected because it names a secret that does not exist. This case has no enum
-    /// variant of its own, because released versions store it as [`Rejection::Untrusted`].
+    /// variant of its own: it must stay a [`Rejection::Untrusted`], because that is how released Flotilla versions
+    /// store it in the replicated state.
     pub fn is_no_such_secret(&self) -> bool {
         matches!(self, Self::Untrusted { why } if why.starts_with(NO_SUCH_SECRET))
     }

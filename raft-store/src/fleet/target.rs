@@ -1,7 +1,8 @@
-//! Manual overrides of targets: drains, and weights that replace the one in the app's spec.
+//! Manual overrides of an app's upstream targets: draining a target, or replacing the weight that the app's spec gives
+//! it.
 //!
-//! An override does not create a new version of the app. It applies to all generations, including later ones, until it
-//! is removed.
+//! An override does not create a new version of the app. It applies to all versions, including later ones, until it is
+//! removed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,9 +55,9 @@ impl TargetSetting {
 }
 
 impl App {
-    /// Whether an operator may drain `target` or change its weight. This is allowed if the target is in the app's spec,
-    /// already has an override, or is an address that a host name in the spec may resolve to. The pattern `HOST:*` is
-    /// also allowed: it selects the targets on that host that use the same port as their listener.
+    /// Whether an operator may drain `target` or change its weight. The target must be listed in the app's spec,
+    /// already have an override, or be an IP address that a host name in the spec may resolve to. The pattern `HOST:*`
+    /// is also allowed. It selects the targets on that host whose port is the same as their listener's.
     pub fn may_set_target(&self, target: &str) -> bool {
         let is_host_name = |entry: &Target| {
             entry.address.parse::<SocketAddr>().is_err() && !entry.address.starts_with("unix:")
@@ -69,11 +70,11 @@ impl App {
                 .any(|(_, entry)| entry.address == target || may_resolve_to_target(entry))
     }
 
-    /// Returns the operator's overrides of upstream targets (drained or not, and weight) that apply once the app's spec
-    /// is replaced by `next`. All current overrides are kept.
+    /// Returns the operator's overrides of upstream targets (drain state and weight) that apply once the app's spec is
+    /// replaced by `next`. All current overrides are kept.
     ///
-    /// A target written as `HOST:*` stands for one address per listening port of the app. If `next` adds a port, the
-    /// new address inherits the overrides that all current addresses of that host have in common.
+    /// A target written as `HOST:*` expands to one address per listening port of the app, so a new port in `next` adds
+    /// an address. That address inherits any override that all current addresses of the same host share.
     pub(super) fn overrides_for(&self, next: &AppSpec) -> BTreeMap<String, TargetSetting> {
         let current: BTreeSet<_> = same_port_hosts(&self.spec).collect();
         let mut by_host = BTreeMap::new();
@@ -106,8 +107,8 @@ pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
     spec.targets.iter().map(|target| ("", target)).chain(named)
 }
 
-/// Expands the pattern `HOST:*` to those of an app's upstream targets on `HOST` whose port number equals that of the
-/// listener that forwards to them. Returns an empty set for any other text.
+/// Expands the pattern `HOST:*` to a set of an app's upstream targets. A target matches if it is on `HOST` and has the
+/// same port number as the listener that forwards to it. Returns an empty set if `pattern` has any other form.
 fn same_port_targets<'a>(spec: &'a AppSpec, pattern: &str) -> BTreeSet<&'a str> {
     let Some(host) = pattern.strip_suffix(":*") else { return BTreeSet::new() };
     same_port_hosts(spec).filter(|(other, _)| *other == host).map(|(_, target)| target).collect()

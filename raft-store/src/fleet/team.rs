@@ -77,16 +77,16 @@ pub enum Object {
 #[serde(deny_unknown_fields)]
 pub struct Owner {
     pub team: String,
-    /// Raft log index from which the team owns this app, secret or certificate. Events and config generations with a
-    /// lower index belong to a deleted object of the same name.
+    /// Index of the Raft log entry that made the team the owner of this app, secret or certificate. Events and config
+    /// generations with a lower index belong to an earlier, deleted object of the same name.
     pub since: u64,
 }
 
 /// The Raft log indexes at which a team last applied an app spec, and last removed a secret or certificate.
 ///
-/// Each change is authorized against the cluster state before it is committed, so an apply and a removal can race;
-/// these indexes detect that. Otherwise an app could reference a deleted secret, and then receive another team's secret
-/// that is later created under the same name.
+/// They detect a race: a command is authorized before it is committed, so a concurrent apply and removal can both pass.
+/// An app could then reference a deleted secret, and would receive the secret of another team that later creates one
+/// with the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fence {
@@ -279,8 +279,9 @@ impl Fleet {
             .try_for_each(|team| check_quotas(team, self, |quota| self.usage_with(team, quota, &changed)))
     }
 
-    /// Returns how much of a quota a team would use if the app specs in `changed` were applied. For each app, the
-    /// latest or the currently serving spec counts, whichever uses more, because a rollout can be paused.
+    /// Returns how much of a quota a team would use if the app specs in `changed` were applied. An app's latest spec
+    /// can differ from its serving one for a long time, because a rollout can be paused. Whichever of the two uses more
+    /// is counted.
     fn usage_with(&self, team: &str, quota: Quota, changed: &BTreeMap<&AppName, &AppSpec>) -> Option<u64> {
         let spec_usage: fn(&AppSpec) -> u64 = match quota {
             Quota::Apps => |_| 1,
@@ -304,8 +305,9 @@ impl Fleet {
         Some(self.teams.objects_of(team).filter_map(app_usage).fold(0, u64::saturating_add))
     }
 
-    /// Whether an app, secret or certificate already exists, so that a team must not create it. ACME and internal
-    /// certificates do not count, because an import may replace them.
+    /// Whether an app, secret or certificate already exists, in which case a team must not create one of that name.
+    /// Certificates from ACME or the cluster's internal CA do not count as existing, because an imported certificate
+    /// may replace them.
     fn object_exists(&self, object: &Object) -> bool {
         match object {
             Object::App(name) => self.apps.contains_key(name),
@@ -372,8 +374,8 @@ impl Fleet {
     }
 }
 
-/// Which apps, secrets or certificates a team member's change to the cluster state applies, stores or removes. Teams
-/// can own these resources.
+/// The resources (apps, secrets or certificates) that a team member's Raft command applies, stores or removes. It is
+/// used to track which team owns them.
 enum Effect {
     Apply(Vec<Object>),
     Put(Vec<Object>),

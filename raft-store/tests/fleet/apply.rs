@@ -1329,13 +1329,14 @@ fn a_restored_app_keeps_its_history_unless_it_already_exists() {
     scenario.assert_rejects(invalid, "stale: the history of an app is inconsistent");
 }
 
-/// Builds a change to the WebAssembly module with the given digest.
+/// Test helper that builds a Raft command which applies `change`, such as the upload of a chunk, to a stored
+/// WebAssembly module. The module's digest is the byte `digest` repeated 32 times.
 fn module(digest: u8, change: ModuleChange) -> Change {
     Change::Module { module: flotilla_spec::ModuleDigest([digest; 32]), change }
 }
 
-/// Builds a test change that uploads `packed` as one chunk of a WebAssembly module. `size` is the size of the whole
-/// module in bytes.
+/// Builds a test Raft command that uploads the data `packed` as one chunk of a WebAssembly module. `size` is the size
+/// of the whole module in bytes.
 fn part(digest: u8, size: u64, offset: u64, packed: &'static str) -> Change {
     let part = ModulePart { size: packed.len() as u64, packed: packed.into() };
     module(digest, ModuleChange::Add { size, offset, part })

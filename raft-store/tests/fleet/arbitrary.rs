@@ -465,7 +465,7 @@ fn adapt_transition(fleet: &Fleet, transition: &Transition, second: usize, third
     }
 }
 
-/// Builds the cluster state that results from applying these random changes at consecutive log indexes.
+/// Builds a test cluster state by applying these randomly generated Raft commands at consecutive log indexes.
 pub(crate) fn build_fleet(intents: &[Intent]) -> Fleet {
     let mut fleet = Fleet::default();
     for (index, intent) in (1..).zip(intents) {

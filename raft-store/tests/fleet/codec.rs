@@ -7,8 +7,9 @@ use proptest::{collection::vec, prelude::*};
 
 use crate::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet, history_of, member, name, spec};
 
-/// Compares `bytes` with a golden file of an encoding that deployed stores contain. `UPDATE=1` writes the file; never
-/// overwrite a released one.
+/// Compares `bytes` with a golden file that records an on-disk encoding of the Raft store. Running the test with
+/// `UPDATE=1` writes the file. Never overwrite the file of a released version, because deployed stores contain that
+/// encoding.
 fn check_golden(file: &str, bytes: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata").join(file);
     let mut hex = String::new();
@@ -195,8 +196,8 @@ fn the_encoding_of_a_fleet_is_stable() {
     assert_eq!(decode_fleet(&check_golden("fleet.hex", &encode_fleet(&fleet))), Ok(fleet));
 }
 
-/// Checks that a snapshot from the first release (commit 2eaca63), which did not store the cluster's clock, resumes
-/// from its newest timestamp.
+/// Tests decoding a snapshot from the first release (commit 2eaca63), which did not store the cluster's clock. The
+/// clock must resume from the newest timestamp in the snapshot.
 #[test]
 fn a_fleet_of_the_first_release_resumes_from_its_newest_timestamp() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/fleet-2eaca63.hex");

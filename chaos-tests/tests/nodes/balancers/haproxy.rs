@@ -336,8 +336,9 @@ async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it(
     Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 }
 
-/// Tests that an HAProxy backend with a static balancing algorithm is synced and reports too few server slots. With
-/// such an algorithm, HAProxy rejects weights other than the configured one, and servers added at run time.
+/// Tests an HAProxy backend with a static balancing algorithm, for which HAProxy rejects weight changes and servers
+/// added at run time. The cluster must still update the backend's servers, and must report a problem if the backend has
+/// fewer server slots than there are nodes.
 #[tokio::test]
 async fn a_backend_with_a_static_algorithm_syncs_and_reports_too_few_slots() {
     let Some(haproxy) = peers::program("haproxy") else { return };

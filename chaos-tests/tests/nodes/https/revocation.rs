@@ -1,4 +1,5 @@
-//! Tests that a change to client CAs or CRLs closes the affected connections even in a process that is draining.
+//! Tests that updating the trusted client CAs or CRLs closes the connections whose certificates are no longer valid,
+//! even in a node process that is only draining its connections.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 

@@ -255,7 +255,8 @@ async fn check_path_prefix(site: &Site) {
     assert_eq!(agent.open(notes).await.status, 200);
 }
 
-/// Checks a provider with HTTPS, and the errors for a missing `ca`, a wrong issuer and a wrong client secret.
+/// Tests login with an OpenID provider that is served over HTTPS, and the errors for a missing `ca` setting, a wrong
+/// issuer and a wrong client secret.
 async fn check_provider_settings(site: &Site) {
     let address = SocketAddr::from((site.fleet.spare_address(1), 9443));
     let ((ca, pem), issuer) = (issue_certificate(&address.ip().to_string()), format!("https://{address}"));

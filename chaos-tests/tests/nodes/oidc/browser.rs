@@ -12,7 +12,8 @@ use super::{
 use crate::{balancers::support::Process, dashboard::browser::Browser};
 
 const ORIGIN: &str = "https://wiki.example:8443";
-/// A script that sends 12 concurrent requests from the page, and returns their distinct status codes.
+/// JavaScript that the test runs in the browser: it sends 12 concurrent requests, and returns their distinct status
+/// codes.
 const FETCH_ALL: &str = "Promise.all(Array.from({ length: 12 }, (_, index) => fetch(`/data/${index}`)))
     .then((responses) => [...new Set(responses.map((response) => response.status))])";
 

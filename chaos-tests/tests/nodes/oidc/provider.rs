@@ -165,7 +165,8 @@ impl Provider {
         self.call(json!(["deleteAccount", name])).await;
     }
 
-    /// Returns a signed logout token that ends all sessions of an account at one client. The provider does not send it.
+    /// Returns a signed OpenID Connect back-channel logout token that ends all sessions of `account` at the client
+    /// `client_id`. The test provider only creates the token, and does not send it to the client.
     pub(crate) async fn logout_token(&self, client_id: &str, account: &str) -> String {
         self.call(json!(["logoutToken", client_id, account])).await.as_str().unwrap().to_owned()
     }
@@ -205,7 +206,7 @@ impl Provider {
         Some(provider)
     }
 
-    /// Sends a command to the provider's script, and returns its reply.
+    /// Sends a JSON command to the script that runs the test OpenID provider, and returns the script's reply.
     async fn call(&self, command: Value) -> Value {
         let (stdin, stdout) = &mut *self.pipes.lock().await;
         stdin.write_all(format!("{command}\n").as_bytes()).await.unwrap();

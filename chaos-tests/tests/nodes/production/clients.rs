@@ -1,9 +1,9 @@
 //! The test clients, one for each app and protocol. Each client checks everything that it receives.
 //!
-//! A client runs in two modes. Through the load balancer it generates background traffic, with sessions of a few
-//! seconds, so that every test step interrupts some of them. Connected directly to a node, it runs a short probe for
-//! the test oracle, which validates the fleet after every step. That probe also checks that requests without the right
-//! credentials are rejected.
+//! A client has two modes. In the first, it sends background traffic through the load balancer. Its sessions last a few
+//! seconds, so that some are open during every test step. In the second, it connects directly to a node and runs a
+//! short probe, which is used to validate the fleet after every step. The probe also checks that requests without the
+//! right credentials are rejected.
 
 mod http;
 mod session;

@@ -235,8 +235,8 @@ pub(super) async fn try_flotilla(arguments: &str) -> Output {
     .await
 }
 
-/// Polls a test condition until it holds. Most attempts spawn processes, so polling faster would slow down the cluster
-/// under test.
+/// Polls a test condition until it holds. The poll interval is long on purpose: most attempts spawn processes, so
+/// frequent polling would slow down the cluster under test.
 pub(super) async fn wait_until<T, E: Display>(
     what: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,

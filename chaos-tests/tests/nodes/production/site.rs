@@ -36,8 +36,8 @@ const PROGRAMS: [&str; 12] = [
     "pebble",
 ];
 
-/// A script that sets up the test's network and mounts. `/etc` gets an overlay and `/run` and `/var/lib` a tmpfs, so
-/// that the shipped paths work and the host is not modified.
+/// A shell script that sets up the test's network and mounts. It mounts an overlay on `/etc` and a tmpfs on `/run` and
+/// `/var/lib`, so that the project's deployment files can use their real paths without modifying the host.
 const NETWORK: &str = "
     mount -t tmpfs -o mode=755 none /run
     mount -t tmpfs -o mode=755 none /var/lib

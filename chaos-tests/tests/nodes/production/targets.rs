@@ -39,7 +39,8 @@ use crate::{
 /// The last octets of the backend IP addresses of the test app `help`. Between test steps, only the first backend is
 /// registered in Consul.
 pub(super) const HELP_HOSTS: [u8; 2] = [85, 86];
-/// The last octets of the pod IP addresses of the test app `help`. Between test steps, only the first pod is listed.
+/// The last octets of the IP addresses of the two Kubernetes pods of the test app `help`. Between test steps, service
+/// discovery lists only the first pod.
 pub(super) const HELP_PODS: [u8; 2] = [87, 88];
 /// The kubeconfig that is installed on every test machine.
 pub(super) const KUBECONFIG: &str = "/run/site/kubeconfig";

@@ -1,6 +1,7 @@
-//! Runs current nodes on the data directories of a released version, and checks what they report and serve.
+//! Starts nodes of the current build on data directories written by an earlier release, and checks what they report and
+//! serve.
 //!
-//! The data contains the addresses of its nodes, so the test runs in its own network namespace.
+//! The data contains fixed node addresses. The test runs in its own network namespace so that it can use them.
 
 use std::{net::Ipv4Addr, path::Path, process::Command};
 

@@ -10,9 +10,9 @@ use regex::Regex;
 
 use super::{from_hex, public_interface, read_fixture};
 
-/// The fields added to Raft log messages since release 0.1, each with the reason why it is safe in a cluster that still
-/// has 0.1 nodes. Those nodes ignore unknown fields, so their replicated state could otherwise diverge from that of the
-/// others.
+/// The protobuf fields that were added to Raft log messages after release 0.1, each with the reason why it is safe in a
+/// cluster that still has 0.1 nodes. Each field needs a reason because those nodes ignore unknown fields, which could
+/// make their replicated state diverge from that of newer nodes.
 const ADDED_FIELDS: [(&str, &str); 45] = [
     ("App 120", "set by a `Change` that is rejected until all members support it"),
     ("Change 40", "rejected until all members support it (`schema_version.rs`)"),

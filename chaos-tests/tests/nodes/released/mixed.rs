@@ -73,8 +73,8 @@ async fn stop_load(loads: [RunningLoad; 2], what: &str) {
 /// current version.
 struct Writer {
     stop: Arc<AtomicBool>,
-    /// The background task that changes apps. It returns the last acknowledged change of each app, and the total number
-    /// of changes.
+    /// The test's background task that keeps updating apps. It returns the number of the last acknowledged update of
+    /// each app, and the total number of updates.
     task: JoinSet<(BTreeMap<String, usize>, usize)>,
 }
 

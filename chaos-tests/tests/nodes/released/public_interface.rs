@@ -154,8 +154,9 @@ fn no_released_interface_has_been_removed() {
     assert!(removed.is_empty(), "released interfaces were removed:\n{}", removed.join("\n"));
 }
 
-/// Checks that every spec field added since 0.1 is marked with its version. A member of an older version fails on a
-/// spec with an unknown field, if the spec is written before that member is upgraded.
+/// Checks that every spec field added since version 0.1 is marked with the version that introduced it. The marks keep a
+/// spec that uses a new field out of the Raft log until all members are upgraded, because an older member would fail on
+/// the unknown field.
 #[test]
 fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
     let released = read_fixture("0.1/surface.txt");

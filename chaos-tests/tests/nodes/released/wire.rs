@@ -114,8 +114,8 @@ impl OldMember {
     }
 }
 
-/// Returns the member record with which the upgraded node has updated its own entry in the cluster membership, taken
-/// from the Raft commands that the test has received from that node.
+/// Returns the member record from the first `UpdateMember` command in `received`, the Raft commands that the test has
+/// received from the upgraded node. A node sends this command to update its own entry in the cluster membership.
 fn announced_member(received: &[Command]) -> Option<&Member> {
     received.iter().find_map(|command| match &command.change {
         Change::UpdateMember { member, .. } => Some(member),
@@ -134,8 +134,9 @@ fn fleet_of_0_1(received: &[Command]) -> Fleet {
     fleet
 }
 
-/// Tests that cluster members running version 0.1 elect a node running the current version as leader, and receive no
-/// log entries that they do not support. That node starts on data written by version 0.1.
+/// Tests that cluster members running version 0.1 elect a node running the current version as leader, and that this
+/// leader sends them only log entries that version 0.1 supports. The new leader starts on a data directory written by
+/// version 0.1.
 #[tokio::test]
 async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries() {
     if !network::enter_namespace("ip link set lo up") {

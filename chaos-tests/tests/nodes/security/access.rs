@@ -1,5 +1,5 @@
-//! Tests which connections are authenticated as the node's local user, and when access is revoked. All nodes run on one
-//! host.
+//! Tests which API connections are trusted because they come from the OS user that runs the node, and when their access
+//! is revoked. All nodes run on one host.
 
 use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, process::Stdio, time::Duration};
 

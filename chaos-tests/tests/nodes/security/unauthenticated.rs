@@ -17,7 +17,8 @@ use crate::machines::{
 /// The maximum number of unauthenticated connections that a node keeps per source address. Half of them are for clients
 /// that have sent nothing yet.
 const PREAUTH_CONNECTIONS_MAX: usize = 64;
-/// The DER `SubjectPublicKeyInfo` of an ECDSA P-256 key, up to the coordinates of its point.
+/// The fixed prefix of the DER `SubjectPublicKeyInfo` of an ECDSA P-256 key: all bytes before the coordinates of the
+/// public point.
 const P256_SPKI_PREFIX: [u8; 27] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86,
     0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00, 0x04,

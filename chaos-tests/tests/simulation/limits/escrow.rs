@@ -1,6 +1,6 @@
-//! Tests that small fleet-wide rate limits stay within their bounds while the nodes see so many new keys that they hold
-//! escrows. An escrow lets a node take one token from each bucket without contacting the node that coordinates the
-//! limit.
+//! Tests that small fleet-wide rate limits are not exceeded when nodes lease tokens in advance. A node that sees many
+//! new keys takes such a lease (an escrow). It may then take one token from each bucket without contacting the node
+//! that coordinates the limit.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -36,7 +36,7 @@ struct NewClients {
 
 impl NewClients {
     /// Starts sending requests from new clients to all simulated nodes. Then waits one second, so that each node can
-    /// obtain its escrow: reserved tokens of the fleet-wide rate limit, which it may use without a round trip.
+    /// reserve tokens of the fleet-wide rate limit, which it may then use without contacting another node.
     async fn start(fleet: &LimitFleet) -> Self {
         let mut clients = Self::default();
         fleet.running().into_iter().for_each(|id| clients.add(fleet.node(id)));

@@ -94,8 +94,8 @@ impl<'a> Table<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// Returns the alternative values that a field's comment in the reference app spec lists, as TOML text. For
-    /// example, the comment `or "v1", "v2": why` gives `"v1"` and `"v2"`.
+    /// Returns the alternative values of an app spec field, as TOML text. They are parsed from the field's comment in
+    /// the annotated reference spec. For example, the comment `or "v1", "v2": explanation` gives `"v1"` and `"v2"`.
     pub(crate) fn alternatives(&self) -> Vec<&'a str> {
         let list = self.comment.strip_prefix("or ").or_else(|| Some(self.comment.split_once("; or ")?.1));
         let (mut rest, mut values) = (list, Vec::new());

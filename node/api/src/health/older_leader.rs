@@ -73,8 +73,8 @@ fn node_problem(NodeHealth { name, state, reason }: &NodeHealth) -> Option<Healt
     })
 }
 
-/// Derives an app's health, ignoring the errors of nodes that are `down`. Each error in `App.troubles` starts with the
-/// name of its node.
+/// Derives an app's health from its status, ignoring the errors reported for the nodes in `down`. An error is matched
+/// to a node by its prefix: each entry of `App.troubles` starts with a node name.
 fn app_health(app: &App, down: &[&str], has_failing_target: bool) -> AppHealth {
     let by_node = app.troubles.iter().filter_map(|trouble| Some((trouble.split_once(": ")?.0, trouble)));
     let (silent, own): (Vec<_>, Vec<_>) = by_node.partition(|(node, _)| down.contains(node));

@@ -35,8 +35,9 @@ pub(super) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtim
     Ok(())
 }
 
-/// Finds the upstream pool for the Envoy cluster name in a WebAssembly filter's HTTP call. Characters that are invalid
-/// in a pool name match `-`, because WebAssembly modules have names such as `web_service` compiled in.
+/// Finds the upstream pool that a WebAssembly filter's HTTP call names as its Envoy cluster. Filters often have a
+/// cluster name such as `web_service` compiled in, which is not a valid pool name. Invalid characters therefore match
+/// `-`, so that this example selects the pool `web-service`.
 fn find_pool<S>(state: &HostState<S>, cluster: &[u8]) -> Option<String> {
     let pools = &state.setup.pools;
     let as_pool_name = || {

@@ -49,8 +49,8 @@ pub struct ClientStreams {
     requests: Vec<RequestState>,
     head_pool: Rc<ObjectPool<Head>>,
     next_stream_id: u32,
-    /// Number of PING and SETTINGS frames received from the upstream HTTP/2 server since it stopped reading from the
-    /// connection.
+    /// Number of PING and SETTINGS frames that the upstream HTTP/2 server has sent while not reading the proxy's
+    /// output. Each needs a reply that must be buffered, so the count is limited.
     backlogged_frames: u32,
     /// Positions in the connection's outgoing byte stream of the latest PING sent and of the latest PING acknowledged,
     /// in bytes.
@@ -178,9 +178,9 @@ impl ClientStreams {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns `Ready` once the upstream HTTP/2 server has read the first `offset` bytes of the connection, as proven
-    /// by a PING ACK, or the stream at index `slot` was reset. Streams share one PING at a time, because servers rate
-    /// limit PINGs.
+    /// Returns `Ready` once the upstream HTTP/2 server has read the first `offset` bytes sent on the connection, or
+    /// once the stream at index `slot` is reset. The ACK of a PING sent after those bytes proves that they were read.
+    /// All streams share one outstanding PING, because servers rate limit PINGs.
     #[inline]
     pub fn poll_acked(&mut self, slot: usize, cx: &Context<'_>, offset: u64) -> Poll<()> {
         if self.acked_offset >= offset || self.mux.poll_reset(slot, cx).is_ready() {
@@ -348,8 +348,8 @@ pub enum HeadError {
     Unprocessed,
     /// The endpoint sent REFUSED_STREAM, so it has not processed the request.
     Refused,
-    /// The endpoint sent REFUSED_STREAM on a connection where it has served other requests, so that connection may just
-    /// be at its stream limit.
+    /// The upstream endpoint refused the stream (REFUSED_STREAM) on a connection where it has served other requests.
+    /// The likely cause is that the connection has reached the endpoint's limit on concurrent streams.
     TooManyStreams,
     /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed` means that the endpoint cannot
     /// have processed the request.

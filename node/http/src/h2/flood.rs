@@ -12,9 +12,9 @@ use crate::h2::Http2Limits;
 pub(crate) const WINDOW_MILLIS: u64 = 10_000;
 /// Length of the HTTP/2 client connection preface, in bytes.
 pub(crate) const PREFACE_BYTES: usize = 24;
-/// Each time this many DATA bytes are sent to an HTTP/2 client, one more of its PINGs is exempt from the PING rate
-/// limit. That is in addition to one exempt PING per non-empty DATA frame: a client reads a large frame in several
-/// chunks, and may send a PING for each.
+/// Number of DATA bytes sent to an HTTP/2 client that exempt one of its PINGs from the PING rate limit. Each non-empty
+/// DATA frame also exempts one PING. The exemption per byte count is needed because a client reads a large frame in
+/// several chunks, and may send a PING for each.
 const BYTES_PER_PING: usize = 1024;
 
 /// The HTTP/2 flood limit or framing rule that a client has violated. A violation closes the connection.
@@ -95,9 +95,9 @@ pub struct FloodGuard {
     /// Maximum numbers of RST_STREAM, PING and SETTINGS frames that a client may send in one rate limit window of
     /// [`WINDOW_MILLIS`].
     max: [u32; 3],
-    /// How many more RST_STREAM, PING and SETTINGS frames a client may send without counting against the HTTP/2 flood
-    /// limit, and the cap on each number. A client earns this allowance through legitimate traffic, such as responses
-    /// and DATA frames sent to it.
+    /// How many more RST_STREAM, PING and SETTINGS frames a client may send that do not count against the HTTP/2 flood
+    /// limit, one number per frame type. A client earns these credits, up to `credits_max`, through legitimate traffic
+    /// such as the responses and DATA frames sent to it.
     credits: [u32; 3],
     credits_max: [u32; 3],
 }
@@ -118,8 +118,9 @@ impl FloodGuard {
         }
     }
 
-    /// Exempts `credit` more HTTP/2 control frames of one type from the flood protection limit. Used because legitimate
-    /// traffic, such as responses and DATA frames sent to the client, causes the client to send such frames.
+    /// Allows the client to send `credit` more HTTP/2 control frames of one type without counting them against the
+    /// flood limit. A well-behaved client sends such frames in reaction to the responses and DATA frames that it
+    /// receives.
     #[inline]
     pub fn add_credit(&mut self, counter: FloodCounter, credit: u32) {
         let index = counter as usize;

@@ -10,15 +10,16 @@ pub struct Http2Limits {
     /// it. Windows grow with the bandwidth-delay product, all together by at most an eighth of the process's memory
     /// budget.
     pub stream_window_bytes: u32,
-    /// Initial HTTP/2 connection flow-control window, in bytes, shared by all request bodies. Buffered data does not
-    /// count against it: the limit on concurrent streams and the per-stream window bound that data.
+    /// Initial HTTP/2 connection flow-control window, in bytes, shared by all request bodies. Data that has been
+    /// received and buffered no longer uses up this window; its size is bounded instead by the per-stream window and
+    /// the limit on concurrent streams.
     pub connection_window_bytes: u32,
     /// Maximum size of a request's header list, in bytes as RFC 9113 §6.5.2 counts them, including CONTINUATION frames.
     pub header_list_bytes: u32,
     /// Size of the header compression table (HPACK), in bytes.
     pub header_table_bytes: u32,
     /// Maximum number of HTTP/2 streams that the client may reset within ten seconds; one more closes the connection.
-    /// Each request whose response has started, or that the client has waited for, allows one more reset.
+    /// The limit grows by one for each request whose response has started, or for which the client has waited.
     pub resets: u32,
     /// Maximum number of PING frames within ten seconds; one more closes the connection. PINGs that accompany data are
     /// not counted, because clients use them to estimate bandwidth.

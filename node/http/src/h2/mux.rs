@@ -296,8 +296,8 @@ impl Mux {
         self.unsent().len() > BACKLOG_BYTES_MAX
     }
 
-    /// Returns how many additional PINGs the HTTP/2 peer may send without counting against the PING rate limit. This
-    /// allowance grows with the frames queued for the peer since the last call.
+    /// Returns how many more PINGs the HTTP/2 peer may send without counting against the PING rate limit, and resets
+    /// that number to zero. The number grows as frames are queued for sending to the peer.
     #[inline]
     pub fn take_ping_credit(&mut self) -> u32 {
         std::mem::take(&mut self.ping_credit)

@@ -55,8 +55,8 @@ impl<'a> Reader<'a> {
         if is_huffman { Some(huffman::decode(string)?.into()) } else { Some(string.into()) }
     }
 
-    /// Reads a table index with a prefix of `bits` bits, and returns the static table entry. The bit before the prefix
-    /// must be set, which selects the static table.
+    /// Reads a QPACK table index, encoded as an integer with a prefix of `bits` bits, and returns that entry of the
+    /// static table. Returns `None` unless the bit before the prefix, which selects the static table, is set.
     fn read_static_entry(&mut self, bits: u32) -> Option<(&'static str, &'static str)> {
         let is_static = self.0.first()? >> bits & 1 == 1;
         let entry = self.read_int(bits)?;

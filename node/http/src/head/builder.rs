@@ -1,6 +1,7 @@
-//! Builds a head from headers that are decoded one at a time, as in HTTP/2 (RFC 9113 §8) and HTTP/3 (RFC 9114 §4). Pure.
+//! Builds an HTTP message head from headers that are decoded one at a time, as in HTTP/2 (RFC 9113 §8) and HTTP/3 (RFC
+//! 9114 §4). Performs no I/O.
 //!
-//! A request is stored directly as HTTP/1.1 lines, because most requests are forwarded in HTTP/1.1.
+//! A request's headers are stored directly as HTTP/1.1 lines, because most requests are forwarded in HTTP/1.1.
 
 use http::{
     Method, StatusCode,
@@ -67,9 +68,9 @@ impl<'a> HeadBuilder<'a> {
         }
     }
 
-    /// Starts building the head of an HTTP/3 request. Unlike the HTTP/2 constructor [`HeadBuilder::new`], it accepts
-    /// the `:protocol` pseudo-header, so that a WebTransport client gets a response, and does not relax validation for
-    /// old clients.
+    /// Starts building the head of an HTTP/3 request. It differs from the HTTP/2 constructor [`HeadBuilder::new`] in
+    /// two ways. The `:protocol` pseudo-header is accepted, so that a WebTransport client gets an HTTP response. And
+    /// validation is not relaxed for old clients.
     pub(crate) fn for_http3(head: &'a mut Head, cookies: &'a mut Vec<u8>, max: usize) -> HeadBuilder<'a> {
         HeadBuilder { is_http3: true, ..HeadBuilder::new(head, cookies, max) }
     }
@@ -212,7 +213,8 @@ impl<'a> HeadBuilder<'a> {
 }
 
 impl Head {
-    /// Records that a request has no body, if that was not known when its head was built.
+    /// Marks this HTTP request as having no body. Used when the end of the stream becomes known only after the request
+    /// head was built.
     #[inline]
     pub fn set_end_stream(&mut self) {
         self.framing.has_framed_body = false;

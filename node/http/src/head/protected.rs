@@ -56,8 +56,8 @@ impl Head {
         }
     }
 
-    /// Removes request headers that are alternative spellings, such as `X_Forwarded_For`, of a header that a client may
-    /// never spoof.
+    /// Removes request headers whose names are alternative spellings of a protected header that clients must not spoof,
+    /// such as `X_Forwarded_For` for `X-Forwarded-For`.
     #[inline(never)]
     fn remove_candidate_aliases(&mut self) {
         let Head { bytes, slots, .. } = self;
@@ -94,9 +94,9 @@ impl Head {
         self.protect(name);
     }
 
-    /// Prevents the client from forging the request headers that were set or removed since the snapshot `before`:
-    /// removes their alternative spellings (such as `X_User` for `X-User`), and prevents their names from being
-    /// forwarded in the trailers. Intended for callers that replace all headers at once.
+    /// Prevents the client from forging any request header that the proxy has set or removed since the copy `before`
+    /// was taken. Removes the alternative spellings of those headers (such as `X_User` for `X-User`), and blocks their
+    /// names in the trailers. Intended for callers that replace all headers at once.
     pub fn protect_changes(&mut self, before: &Head) {
         let names = self.iter().chain(before.iter()).map(|header| header.name);
         let changed = names.filter(|name| self.get_all_named(name).ne(before.get_all_named(name)));

@@ -83,8 +83,8 @@ impl Head {
     }
 }
 
-/// Overwrites harmless syntax errors in a response head in place. The head may be incomplete, and all byte offsets stay
-/// the same.
+/// Repairs harmless syntax errors in an HTTP response head by overwriting bytes in place, so that no byte offset
+/// changes. The head may be incomplete.
 fn repair(message: &mut [u8]) {
     let is_empty = |line: &&mut [u8]| matches!(**line, [b'\n'] | [b'\r', b'\n']);
     let mut lines = message.split_inclusive_mut(|&byte| byte == b'\n').skip_while(is_empty);

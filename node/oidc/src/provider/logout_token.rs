@@ -65,8 +65,9 @@ fn is_signed(token: &str, metadata: &Metadata, client_secret: &str) -> bool {
         }
 }
 
-/// Checks the claims of a logout token. `exp` is optional, because providers sent none before the specification's first
-/// errata. A replay is harmless, since a token ends only the sessions that began before it was issued.
+/// Checks the claims of an OpenID Connect back-channel logout token. `exp` is optional, because providers did not send
+/// it before the specification's first errata. Replaying a token is harmless, since it ends only the sessions that
+/// began before it was issued.
 fn check_claims(claims: &Claims, settings: &Settings, now: u64) -> Result<(LoggedOut, u64), &'static str> {
     let text = |name: &str| claims.get(name).and_then(Value::as_str).map(str::to_owned);
     let audiences = match claims.get("aud") {

@@ -15,7 +15,8 @@ use tokio::{
 
 use crate::{HttpClient, session::Claims};
 
-/// Timeout for fetching a document from the OpenID provider, including the wait for a free slot.
+/// Timeout for a GET request to the OpenID provider. It includes any wait caused by the limit on concurrent requests to
+/// the provider.
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request to the OpenID provider's token endpoint. It is longer than for other requests, because the new
 /// refresh token is lost if the response is not received.
@@ -34,7 +35,8 @@ pub(crate) struct Transport {
     failed_at: Mutex<Option<Instant>>,
 }
 
-/// The message of an HTTP call to the OpenID provider that got no response, or a server error.
+/// The error of an HTTP request to the OpenID provider that got no response or a server error. It holds the error
+/// message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct CallError(String);
@@ -49,7 +51,8 @@ impl Transport {
         self.failed_at().is_some_and(|failed_at| failed_at.elapsed() < FAILURE_MEMORY)
     }
 
-    /// Sends a request to the OpenID provider, without recording whether the provider is failing.
+    /// Sends an HTTP request to the OpenID provider, with a timeout. Does not update the state that tracks whether the
+    /// provider is failing.
     pub(super) async fn send(&self, request: HttpRequest) -> Result<HttpResponse, CallError> {
         let limit = if request.method() == Method::POST { POST_TIMEOUT } else { GET_TIMEOUT };
         let call = async {

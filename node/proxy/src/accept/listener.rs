@@ -207,7 +207,8 @@ async fn back_off_after_socket_error(port: &LocalPort, error: &io::Error) {
 
 #[cfg(target_os = "linux")]
 impl Listeners {
-    /// Whether the port proxies plain UDP rather than HTTP/3. An app cannot change that while the port is open.
+    /// Whether the port proxies plain UDP rather than HTTP/3. An app cannot switch between the two while the port is
+    /// open.
     fn is_udp(&self, listener_id: u64) -> bool {
         let port = self.ports.get(&listener_id).map(|accept_loop| &accept_loop.port);
         // Check the transport first: the lookup creates this worker's state for the app, which on a TCP port is

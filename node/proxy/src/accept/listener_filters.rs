@@ -1,8 +1,8 @@
-//! Listener filters: the steps between accept and the application protocol. They are the PROXY header, admission
+//! Listener filters: the steps between accept and the application protocol. They are PROXY header parsing, admission
 //! control, and TLS termination or SNI inspection.
 //!
-//! A listener that needs none of these steps pays one comparison per connection. Every wait here has a deadline, and a
-//! waiting connection holds its permit like any other.
+//! On a listener that needs none of these steps, their cost is one comparison per connection. Every step has a
+//! deadline, and a connection counts towards the connection limits while it waits in a step.
 
 use std::{net::SocketAddr, pin::Pin, rc::Rc};
 
@@ -146,8 +146,9 @@ async fn establish(
     ))
 }
 
-/// Runs the listener filters like [`establish`], but for a port that several apps share, where the host name or SNI
-/// selects the app. `worker_config` is the configuration of any one of those apps.
+/// Runs the listener filters (PROXY header, admission control and TLS) for a connection on a port that several apps
+/// share, where the host name or SNI selects the app. `worker_config` is the configuration of any one of those apps.
+/// See [`establish`] for a port with one app.
 #[allow(clippy::too_many_arguments, reason = "the arguments of serve, plus the permit")]
 async fn establish_shared(
     worker: Rc<Worker>,
@@ -263,11 +264,12 @@ async fn establish_tls(
     ))
 }
 
-/// Selects the config generation for a connection again once its PROXY header has supplied the client address, so that
-/// a rollout's traffic split hashes the client's address rather than the load balancer's.
+/// Selects a connection's config generation again after the PROXY protocol header has supplied the client address. A
+/// rollout splits traffic between generations by address hash, and must hash the client's address rather than the load
+/// balancer's.
 ///
-/// It never switches to a generation that has no listener filters (PROXY header parsing or TLS) on this port: such a
-/// generation would forward all bytes as session data, and the PROXY header has already been consumed.
+/// Never selects a generation that uses neither the PROXY protocol nor TLS on this port. Such a generation must forward
+/// every byte that the client sent, but the PROXY header has already been consumed.
 fn rechoose_generation(
     worker: &Worker,
     binding: &LocalBinding,

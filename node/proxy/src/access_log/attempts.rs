@@ -13,8 +13,8 @@ use crate::{metrics::Outcome, net::address::Address};
 pub(crate) struct AttemptLog {
     tries: Cell<u32>,
     last_target: RefCell<Option<Address>>,
-    /// When the proxy started selecting the upstream target for the next attempt; `None` if a target is selected
-    /// immediately or the request is not traced.
+    /// When the proxy started selecting the target for the request's next upstream attempt. `None` if the request is
+    /// not traced, or if no start was recorded, in which case the selection counts as instantaneous.
     selection_started_at: Cell<Option<Instant>>,
     /// The details of each upstream attempt of a request; `None` if the request is not traced.
     attempts: RefCell<Option<Vec<AttemptRecord>>>,
@@ -28,8 +28,8 @@ pub(super) struct AttemptRecord {
     pub(super) target: Address,
     pub(super) selection_started_at: Instant,
     pub(super) selected_at: Instant,
-    /// When the upstream attempt ended with a response or a failure, and its outcome; `None` if the attempt was
-    /// abandoned.
+    /// The end time and outcome (a response or a failure) of this attempt to reach an upstream; `None` if the attempt
+    /// was abandoned.
     pub(super) ended: Option<(Instant, Outcome)>,
     /// The status code of the target's response; `None` if there was no response.
     pub(super) status: Option<u16>,

@@ -248,7 +248,8 @@ pub(super) struct Entry {
     pub(super) span: Option<Box<Span>>,
     /// Length of each text field of the access log record, in bytes.
     pub(super) text_lengths: [u16; TEXT_FIELDS],
-    /// The byte range of this access log record in the text buffer that its batch shares.
+    /// The byte range of this access log record's text fields, within the buffer that holds the text of all records in
+    /// its batch.
     pub(super) text: Range<u32>,
 }
 
@@ -260,7 +261,7 @@ pub struct Batch {
     pub(super) first_sequence: u64,
     /// Number of access log records that were lost before this batch.
     pub(super) lost: u64,
-    /// How many of the access log records lost before this batch belonged to traced requests.
+    /// Number of access log records of traced requests that were lost before this batch of records.
     pub(super) traces_lost: u64,
     pub(super) sources: Vec<Arc<LogSource>>,
     pub(super) entries: Vec<Entry>,
@@ -480,8 +481,8 @@ impl<'a> Record<'a> {
         &self.record_text()[self.entry.text_lengths.iter().copied().map(usize::from).sum::<usize>()..]
     }
 
-    /// Returns the text fields of this access log record as one slice. The batch's text buffer holds the records of all
-    /// apps, and is read only through this method.
+    /// Returns the text fields of this access log record as one slice. A batch of records, which may belong to
+    /// different apps, stores all their text in one buffer. That buffer is read only through this method.
     fn record_text(&self) -> &'a [u8] {
         &self.batch.text[self.entry.text.start as usize..self.entry.text.end as usize]
     }

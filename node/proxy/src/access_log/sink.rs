@@ -228,8 +228,8 @@ async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Runs an operation on a log file on a blocking thread. A file whose I/O hangs occupies only one thread, however often
-/// the operation is retried.
+/// Runs an I/O operation on an access log file on a blocking thread. It fails immediately while an earlier operation on
+/// the same file is hanging, so retries do not tie up more threads.
 async fn run_file_operation<T: Send + 'static>(
     path: PathBuf,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,

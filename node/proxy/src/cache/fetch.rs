@@ -71,7 +71,8 @@ pub(crate) enum Collapse {
 
 /// How a request that has missed the cache gets its response.
 pub(crate) enum Start {
-    /// A fresh response has been stored in the cache since the request's lookup missed.
+    /// No upstream request is needed: another request has stored this fresh response in the cache since this request's
+    /// cache miss.
     Stored(Arc<CachedResponse>),
     Join(watch::Receiver<Outcome>),
     Fetch(Fetch),
@@ -83,11 +84,12 @@ pub(super) struct Registration {
     outcome: watch::Receiver<Outcome>,
     selector: Arc<[u8]>,
     requested_at: u64,
-    /// The `Vary` header values that another request must match to wait for this upstream fetch instead of starting its
-    /// own (request collapsing); `None` = no request may wait for it.
+    /// Decides which other requests may wait for this upstream fetch instead of starting their own (request
+    /// collapsing). They must have these values for the request headers named in `Vary`. `None` means that no request
+    /// may wait.
     joinable_by: Option<Vary>,
-    /// The cache tags that were purged since this upstream request began; `None` if its response must not be cached at
-    /// all.
+    /// The cache tags that have been purged since this upstream request began, so that a response with one of them is
+    /// not stored; `None` if the response must not be stored at all.
     purged_tags: Option<Vec<String>>,
 }
 
@@ -144,8 +146,8 @@ impl Registration {
 }
 
 impl Lookup<'_> {
-    /// Returns for how many milliseconds a stored response has been stale, `None` while it is fresh, and `u64::MAX` if
-    /// it may have been purged without this proxy's knowledge.
+    /// Returns for how many milliseconds a cached response has been stale, or `None` while it is fresh. Returns
+    /// `u64::MAX` if this proxy may have missed a cache purge that covers the response.
     pub(crate) fn staleness(&self, response: &CachedResponse) -> Option<u64> {
         match self.policy.app.is_within_lease(response.metadata.requested_at, self.now) {
             true => response.staleness(self.now),
@@ -153,8 +155,9 @@ impl Lookup<'_> {
         }
     }
 
-    /// Joins an in-progress upstream fetch for the request, or starts a new one. Updates `known` to the response that
-    /// is currently cached for the request, because the one that an earlier lookup found may have been purged since.
+    /// Handles a cache miss: joins an upstream fetch that is already in progress for the same response, or starts a new
+    /// one. `known` holds the cached response that an earlier lookup found, if any. It is replaced with the one that is
+    /// cached now, because the earlier one may have been purged since.
     pub(crate) fn start(&self, collapse: Collapse, known: &mut Option<Arc<CachedResponse>>) -> Start {
         let partition = self.policy.app.partition.load_full();
         let mut fetches = partition.fetches();

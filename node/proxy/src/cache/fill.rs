@@ -143,9 +143,9 @@ impl FillWriter {
         self.0.state().bytes_max.is_some()
     }
 
-    /// Returns the demand for the rest of a response body that is being read from the upstream into the cache: clients
-    /// need it, only the cache needs it, nothing needs it, or buffering is blocked by a slow client. The calling task
-    /// is woken when the result may have changed.
+    /// Returns whether more of a response body should be read from the upstream into the cache. The cases are: clients
+    /// are waiting for it, only the cache needs it, it is no longer needed, or reading must pause for a slow client.
+    /// The calling task is woken when the result may have changed.
     pub(crate) fn demand(&self, cx: &Context<'_>) -> Demand {
         let mut state = self.0.state();
         state.writer = Some(cx.waker().clone());
@@ -160,9 +160,9 @@ impl FillWriter {
         }
     }
 
-    /// When several clients read one upstream response through a shared buffer that is full, fails the responses of the
-    /// slowest clients if another client is waiting for more data. A slow client that delays no other is left to its
-    /// own timeout.
+    /// Fails the responses of the slowest clients that read a shared upstream response, if they block a faster client.
+    /// Called when the shared buffer is full, and acts only if another client is waiting for more data. A slow client
+    /// that blocks no other is subject only to its own timeout.
     pub(crate) fn detach_stalled_readers(&self) {
         let state = &mut *self.0.state();
         let Some(first_end) = state.chunks.front().map(|(offset, bytes)| offset + bytes.len() as u64) else {
@@ -188,9 +188,11 @@ impl FillWriter {
         state.wake_readers();
     }
 
-    /// Concatenates the chunks of a fully received response body, ending with `last`, and returns the body if it can be
-    /// stored in the cache. Clients reading the body see its end only after [`FillWriter::finish`], so that their next
-    /// request finds the response in the cache.
+    /// Concatenates the chunks of a fully received response body, of which `last` is the final one. Returns `None` if
+    /// the body cannot be stored in the cache.
+    ///
+    /// Clients that are reading the body do not see its end until [`FillWriter::finish`] is called. This lets the
+    /// caller store the response first, so that their next request is a cache hit.
     pub(crate) fn join(&self, last: &[u8]) -> Option<CompleteBody> {
         let state = &mut *self.0.state();
         let length = state.received + last.len() as u64;
@@ -219,9 +221,11 @@ impl Drop for FillWriter {
 }
 
 impl BodyCursor {
-    /// Creates a cursor over `range` of a cached response `body`, which may still be arriving from the upstream. The
-    /// range may extend beyond the body's end. Returns `None` if receiving the body has failed, or if the body turned
-    /// out not to be storable, because its first bytes may then have been discarded.
+    /// Creates a cursor that reads the byte `range` of a cached response `body`. The body may still be arriving from
+    /// the upstream, and the range may extend beyond its end.
+    ///
+    /// Returns `None` if receiving the body has failed. Also returns `None` if the body turned out not to be cacheable,
+    /// because the start of such a body may already have been discarded.
     pub(crate) fn new(body: &Body, range: Range<u64>) -> Option<BodyCursor> {
         match body {
             _ if range.is_empty() => Some(BodyCursor::default()),
@@ -295,7 +299,7 @@ impl BodyCursor {
         self.bytes.advance(n);
     }
 
-    /// Whether the cached body ends with the bytes that [`BodyCursor::bytes`] currently returns.
+    /// Whether the chunk that [`BodyCursor::bytes`] currently returns is the last chunk of the cached body.
     pub(crate) fn is_end(&self) -> bool {
         self.rest.is_none()
     }

@@ -27,8 +27,9 @@ pub(crate) enum Credentials {
     Cookie,
     /// The request has an `Authorization` header, or has passed an access check that may have identified its client.
     Authenticated,
-    /// The request is authenticated, and the proxy has removed or changed its `Authorization`, `Client-Cert` or `Cookie`
-    /// header. A `Vary` on these headers therefore no longer separates its client from others.
+    /// The request is authenticated, and the proxy has removed or changed its `Authorization`, `Client-Cert` or
+    /// `Cookie` header. A response that lists these headers in `Vary` is therefore no longer guaranteed to be cached
+    /// separately for each client.
     Rewritten,
 }
 
@@ -60,9 +61,9 @@ pub(crate) struct Freshness {
     /// How long the cached response may be served stale if no upstream target responds, in milliseconds (RFC 9111
     /// §4.2.4).
     pub(crate) if_unreachable: u64,
-    /// The most identifying kind of client credentials (none, a cookie, or authentication) for which this response may
-    /// be cached. If a request carries a more identifying kind, the response is neither stored for it nor served to it
-    /// from the cache.
+    /// The highest level of client credentials for which this response may be cached. The levels, from lowest to
+    /// highest, are no credentials, a cookie, and authentication. For a request with a higher level, the response is
+    /// neither stored nor served from the cache.
     pub(crate) credentials_max: Credentials,
 }
 

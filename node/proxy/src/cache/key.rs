@@ -1,6 +1,8 @@
-//! Cache keys. All responses for one URL are stored under one key, so that a purge or a request with an unsafe method
-//! finds them all. They are told apart by `Vary` and by a selector: the other properties, such as the route and the
-//! upstream pool, that two requests must share to get the same response.
+//! Keys of the HTTP cache. All responses for one URL are stored under one key, so that a purge or a request with an
+//! unsafe method can invalidate them all.
+//!
+//! Responses under the same key are distinguished by `Vary` and by a selector. The selector holds the other properties
+//! that two requests must share to get the same response, such as the route and the upstream pool.
 
 use std::{borrow::Cow, fmt::Write as _};
 

@@ -1,9 +1,9 @@
 //! A cache partition: the cached responses of one group of apps, and the in-progress upstream fetches that may add to
 //! them.
 //!
-//! A lookup takes only a read lock inside the library that implements eviction. Every change holds the lock on the
-//! in-progress fetches, which orders the change relative to purges: a response that was requested before a purge is not
-//! stored after it.
+//! A lookup takes only a read lock, inside the library that implements eviction. Storing and purging responses both
+//! hold the lock on the list of in-progress fetches. This orders the two, so that a response that was requested before
+//! a purge is not stored after it.
 
 use std::{
     collections::HashMap,
@@ -31,11 +31,11 @@ const VARIANTS_MAX: usize = 32;
 /// `1 / HEADROOM_DIVISOR` of a cache partition's memory is reserved for responses that are still being received, and
 /// for evicted ones that are still being sent. No single response may exceed that amount.
 const HEADROOM_DIVISOR: u64 = 8;
-/// Bytes of memory per shard of a cache partition: a larger partition gets more shards, each with its own lock. All
-/// responses for one URL must fit into a single shard.
+/// Cache memory per shard, in bytes, which determines how many shards a partition of the HTTP cache gets. Each shard
+/// has its own lock. All responses for one URL must fit into a single shard.
 const SHARD_BYTES: u64 = 64 << 20;
-/// Maximum number of shards in one partition of the HTTP cache. A cached response may fill at most half a shard, so
-/// with more shards the largest cacheable response would be less than a tenth of the partition's size.
+/// Maximum number of shards in one partition of the HTTP cache. It is small because a cached response may fill at most
+/// half a shard: with more shards, the largest cacheable response would be less than a tenth of the partition's size.
 const SHARDS_MAX: usize = 4;
 /// Maximum number of attempts to evict responses for one memory reservation. Each attempt evicts from one shard. If the
 /// memory is still short afterwards, the new response is not stored.
@@ -59,7 +59,8 @@ pub(crate) struct Partition {
     resources: Cache<Key, Arc<Resource>, ByMemory, RandomState>,
     pub(super) budget: Arc<Budget>,
     fetches: Mutex<Fetches>,
-    /// The hard purges that are scanning this partition, each with the id of its app.
+    /// The cache purges that are currently scanning this cache partition for responses to delete, each with the id of
+    /// its app. Soft purges, which only mark responses as stale, are not included.
     running_purges: Mutex<Vec<(u64, Purge)>>,
 }
 
@@ -68,14 +69,15 @@ pub(crate) struct Partition {
 pub(crate) struct Resource {
     /// The cached responses (variants) for this URL, oldest first.
     pub(super) variants: Vec<Arc<CachedResponse>>,
-    /// For each kind of [`Credentials`], the time until which responses for this URL are expected to be uncacheable.
-    /// Until then, concurrent requests with such credentials are not collapsed into one upstream request.
+    /// Until when responses for this URL are expected to be uncacheable, separately for each kind of [`Credentials`]
+    /// that a request may carry. Until that time, concurrent requests are sent upstream individually instead of waiting
+    /// for one shared response.
     pub(super) uncacheable_until: [u64; Credentials::COUNT],
     /// The cache memory reserved for this URL's entry and its cache key; `None` until the entry is inserted into the
     /// cache.
     reservation: Option<Arc<Reservation>>,
-    /// If this cache entry is a placeholder that [`Partition::make_room`] inserts to force evictions, the number of
-    /// bytes that it counts as; zero for an ordinary entry, which holds the responses of a URL.
+    /// Size in bytes of a placeholder cache entry, which [`Partition::make_room`] inserts to force the eviction of
+    /// other entries. Zero for an ordinary entry, which holds the responses for a URL.
     placeholder_bytes: u64,
 }
 
@@ -99,8 +101,8 @@ impl Resource {
         self.variants.iter().rev().find(|response| response.is_for(selector, request, credentials))
     }
 
-    /// Returns the most recently cached response with the given `selector`, ignoring `Vary`. The selector is a
-    /// secondary cache key that includes the cache policy, route, pool and the exact URL sent to the target.
+    /// Returns the most recently cached response for this URL whose secondary cache key is `selector`, ignoring `Vary`.
+    /// The secondary key covers the cache policy, the route, the upstream pool and the exact URL sent upstream.
     pub(crate) fn any_variant(&self, selector: &[u8]) -> Option<&Arc<CachedResponse>> {
         self.variants.iter().rev().find(|response| *response.metadata.selector == *selector)
     }
@@ -154,9 +156,10 @@ impl Partition {
         (self.budget.limit() / HEADROOM_DIVISOR).min(self.resources.shard_capacity() / 2)
     }
 
-    /// Evicts cached responses until `bytes` more fit into the cache's memory budget. Bodies that are still being
-    /// received from upstream or sent to clients also count against the budget. At most half of each cache shard is
-    /// evicted, so that slow clients that hold such bodies cannot flush the whole cache.
+    /// Evicts cached responses until another `bytes` bytes fit into the cache's memory budget. The budget also covers
+    /// bodies that are still being received from upstream or sent to clients, and eviction cannot free those. An
+    /// eviction attempt removes at most half of a cache shard, so that slow clients that hold such bodies cannot cause
+    /// the whole cache to be evicted.
     pub(super) fn make_room(&self, bytes: u64) {
         for attempt in 0..EVICTION_ATTEMPTS_MAX {
             let shortfall = self.budget.shortfall(bytes + EVICTION_SLACK_BYTES);
@@ -208,8 +211,8 @@ impl Partition {
         }
     }
 
-    /// Whether the cached `response` under `key` matches a cache purge that is still scanning the cache for responses
-    /// to remove. Only hard purges count, not soft ones, which merely mark responses as stale.
+    /// Whether a cache purge that is still in progress will remove the `response` cached under `key`. Soft purges,
+    /// which only mark responses as stale, do not count.
     pub(super) fn is_being_purged(&self, key: &[u8], response: &CachedResponse) -> bool {
         self.running_purges().iter().any(|(app, purge)| {
             split_key(key, *app)
@@ -256,8 +259,8 @@ impl Partition {
         }
     }
 
-    /// Modifies the cached responses of one URL. `_lock` proves that the caller holds the lock on the in-progress
-    /// upstream fetches.
+    /// Modifies the cached responses of one URL. The unused argument `_lock` proves that the caller has locked the
+    /// table of upstream fetches that are in progress.
     pub(super) fn update(&self, _lock: &Fetches, key: &Key, change: impl FnOnce(&mut Resource)) {
         let mut resource = self.peek(key).map(Arc::unwrap_or_clone).unwrap_or_default();
         change(&mut resource);

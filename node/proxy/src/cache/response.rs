@@ -80,8 +80,10 @@ impl CachedResponse {
     }
 
     /// Whether this cached response may be served for `request`. `selector` is the request's secondary cache key, which
-    /// covers its route, pool and forwarded URL. A request with credentials matches only responses that could have been
-    /// stored for such a request, because its client may be entitled to a different response.
+    /// covers its route, pool and forwarded URL.
+    ///
+    /// A request with credentials may be entitled to a different response than an anonymous one. It therefore matches
+    /// only responses that would also be cacheable for a request with such credentials.
     pub(crate) fn is_for(&self, selector: &[u8], request: &Head, credentials: Credentials) -> bool {
         let Metadata { selector: own, vary, freshness, .. } = &self.metadata;
         **own == *selector && credentials <= freshness.credentials_max && vary.matches(request)
@@ -124,8 +126,8 @@ impl CachedResponse {
         validators.iter().any(Option::is_some)
     }
 
-    /// Whether this cached response and the upstream response `newer` both have an entity tag, and the tags differ.
-    /// Weakness is ignored, because a server that compresses a response often weakens its tag, but not that of a 304.
+    /// Whether this cached response and the upstream response `newer` both have an `ETag`, and the two differ. The weak
+    /// prefix `W/` is ignored: a server that compresses responses often adds it to the full response, but not to a 304.
     pub(crate) fn has_other_etag(&self, newer: &Head) -> bool {
         let [own, other] = [&self.head, newer].map(|head| head.get_all_named(b"etag").next().map(opaque));
         own.zip(other).is_some_and(|(own, other)| own != other)

@@ -5,7 +5,7 @@ use flotilla_http::head::Head;
 
 use super::directives;
 
-/// The request headers that identify a client.
+/// The request headers that carry a client's credentials, and so can make a cached response specific to one user.
 const CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
 
 /// The request headers named in a response's `Vary` header, each with its value in the request that produced the

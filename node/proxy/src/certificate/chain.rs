@@ -113,7 +113,8 @@ impl ParsedCertificate {
         Ok(ParsedCertificate { subject, issuer, public_key, not_before, not_after, der })
     }
 
-    /// Warns if the certificate is not valid now. It is still used for hosts that have no better one.
+    /// Logs a warning if the certificate has expired or is not valid yet. Such a certificate is still served for hosts
+    /// that have no better one.
     pub(crate) fn warn_if_not_valid_now(&self, certificate: &str) {
         let now = ASN1Time::now();
         if now > self.not_after {

@@ -23,8 +23,8 @@ const END: &[u8] = b"-----END ";
 /// The dashes at either end of a PEM BEGIN or END line.
 const DASHES: &[u8] = b"-----";
 
-/// A base64 decoder that accepts PEM without padding, as some programs write it. Truncation is detected by the DER
-/// length instead.
+/// A base64 decoder for PEM that also accepts input without padding, as some programs write it. Missing padding then no
+/// longer reveals a truncated file, so truncation is detected from the length encoded in the DER data.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new()

@@ -46,9 +46,9 @@ pub struct Candidate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fit {
     Requested,
-    /// A publicly trusted certificate that is served as a fallback for a host configured to use the internal CA, until
-    /// the leader has issued one from that CA. A leader running Flotilla 0.2 never does, so the fallback keeps the host
-    /// reachable during a rolling upgrade.
+    /// A publicly trusted certificate, served as a fallback for a host that is configured to use the cluster's internal
+    /// CA. It is used until the leader has issued a certificate from that CA. A leader that runs Flotilla 0.2 never
+    /// issues one, so the fallback keeps the host reachable during a rolling upgrade.
     OtherKind,
     Removed,
 }
@@ -63,8 +63,8 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Returns the selection priority of a certificate that an app lists explicitly. It ranks like an imported
-    /// certificate, regardless of its origin.
+    /// Returns the priority, for certificate selection in a TLS handshake, of a certificate that an app's spec lists
+    /// explicitly. Regardless of how it was obtained, it has the same priority as a certificate that a user imported.
     pub fn listed(validity: Validity, is_wildcard: bool) -> Rank {
         Rank { fit: Fit::Requested, validity, kind: Kind::Imported, is_wildcard }
     }

@@ -54,8 +54,9 @@ struct Index {
 pub type Ranked = Vec<(Rank, Arc<Entry>)>;
 
 impl Entry {
-    /// Creates a certificate store entry from PEM. An entry without a private key takes part in choosing the
-    /// certificate for a host, but cannot be presented to clients. Returns `None` if the chain cannot be parsed.
+    /// Creates a certificate store entry from a PEM chain and key. Returns `None` if the chain cannot be parsed. `key`
+    /// may be empty: such an entry can be used to determine which certificate a host would get, but not for TLS
+    /// handshakes.
     pub fn new(name: &str, kind: Kind, chain: &str, key: &[u8]) -> Option<Entry> {
         let pem = Secret::new(if key.is_empty() { Vec::new() } else { [chain.as_bytes(), key].concat() });
         Some(Entry {
@@ -185,7 +186,8 @@ impl Index {
     }
 }
 
-/// The wildcard that covers a host: `*` stands for one whole label (RFC 6125 §6.4.3). `None` for wildcards and IP addresses.
+/// Returns the wildcard name that covers `host`, such as `*.example.com` for `www.example.com`: `*` stands for one
+/// whole label (RFC 6125 §6.4.3). Returns `None` if `host` is itself a wildcard or an IP address.
 pub fn wildcard_of(host: &str) -> Option<String> {
     let (label, parent) = host.split_once('.')?;
     (label != "*" && host.parse::<IpAddr>().is_err()).then(|| format!("*.{parent}"))

@@ -47,7 +47,8 @@ impl AccessConfig {
     }
 }
 
-/// Single sign-on with OpenID Connect: the client that signs users in, and the rules for those users.
+/// Single sign-on with OpenID Connect: the settings of the OIDC client (relying party), and the access rules for
+/// signed-in users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OidcConfig {
     pub client: OidcClientConfig,
@@ -58,7 +59,8 @@ pub struct OidcConfig {
     pub headers: BTreeMap<String, String>,
 }
 
-/// An OpenID Connect client. Within one app, clients with the same `path` must be equal, and share their sessions.
+/// The configuration of an OpenID Connect client (relying party). Within one app, all clients with the same `path` must
+/// have identical settings, and they share their login sessions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OidcClientConfig {
     /// The OpenID provider's issuer URL, exactly as it appears in the provider's discovery document.
@@ -76,7 +78,8 @@ pub struct OidcClientConfig {
     pub path: String,
     /// Maximum lifetime of an OpenID Connect session, counted from the login. Token refreshes do not extend it.
     pub session_lifetime: Duration,
-    /// The URL path to which the browser returns after an OIDC logout; `None` leaves it on the OpenID provider's page.
+    /// The URL path to which the browser is redirected after an OIDC logout. With `None`, the browser stays on the
+    /// OpenID provider's page.
     pub logout_redirect: Option<String>,
     /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
     pub uses_userinfo: bool,

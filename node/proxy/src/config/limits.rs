@@ -58,9 +58,9 @@ impl Default for Timeouts {
 /// Connection, request size, concurrency and rate limits of an app.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Whether the limits on concurrent requests per app (`max_in_flight`) and per endpoint (`target_hard`), and on
-    /// connections per client address (`max_connections_per_source`), apply to this proxy alone or are [shared with
-    /// other proxies](crate::shared_limits).
+    /// Whether three limits apply to this proxy alone or are [shared with other proxies](crate::shared_limits):
+    /// concurrent requests per app (`max_in_flight`), concurrent requests per endpoint (`target_hard`), and connections
+    /// per client address (`max_connections_per_source`).
     pub scope: LimitScope,
     /// Maximum number of open connections of the app; 0 = no limit.
     pub max_connections: usize,
@@ -103,9 +103,11 @@ impl Limits {
     }
 }
 
-/// The default of [`Limits::max_requests_per_connection`]. This value limits only HTTP/1 connections, because some
-/// HTTP/2 and HTTP/3 clients fail requests after a GOAWAY. Setting the same value explicitly has the same effect,
-/// because stored app specs do not distinguish it from the default.
+/// The default of [`Limits::max_requests_per_connection`].
+///
+/// With this value, only HTTP/1 connections are limited, because some HTTP/2 and HTTP/3 clients fail requests after a
+/// GOAWAY. This also holds if a spec sets the same value explicitly, because a stored spec does not record whether a
+/// value is the default.
 pub(crate) const HTTP1_REQUESTS_PER_CONNECTION: u32 = 10_000;
 
 impl Default for Limits {

@@ -197,9 +197,9 @@ pub enum CertificateSource {
     FirstOf(Vec<CertificateSource>),
     /// The certificate with the given name in a certificate store.
     Stored { store: Store, name: String },
-    /// During the TLS handshake, selects the best certificate of the configured kind (ACME, internal CA or any) from a
-    /// certificate store for each host. `hosts` are in lower case and may be wildcards; with [`Request::Any`], server
-    /// names outside that list are looked up as well.
+    /// A certificate that is selected from `store` by server name during the TLS handshake. `request` is the required
+    /// kind of certificate: ACME, internal CA or any. `hosts` are the server names to look up, in lower case and
+    /// possibly wildcards; with [`Request::Any`], other server names are looked up as well.
     ByHost { store: Store, request: Request, hosts: Arc<[String]> },
 }
 

@@ -9,17 +9,18 @@ pub use flotilla_http::h2::Http2Limits;
 pub struct ProxyConfig {
     /// Number of worker threads. Each runs a single-threaded runtime and owns one socket of every port.
     pub workers: usize,
-    /// How long a port keeps accepting connections once no config generation needs it, before it closes. `None` means
-    /// the kernel's timeout for an incomplete TCP handshake, derived from `net.ipv4.tcp_synack_retries` (63 s + 1 s
-    /// with the default of 5).
+    /// How long a port keeps accepting connections after the last config generation has stopped using it; the port then
+    /// closes. `None` selects the kernel's timeout for an incomplete TCP handshake, which is derived from
+    /// `net.ipv4.tcp_synack_retries` (63 s + 1 s for the default of 5 retries).
     pub close_horizon: Option<Duration>,
     /// Maximum number of open connections across all ports. Connections over the limit are closed immediately and counted.
     pub max_connections: usize,
     /// Maximum number of open connections from one client address across all ports. The limit does not apply to load
     /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::proxy::Proxy::set_balancer_addresses`].
     pub max_connections_per_source: usize,
-    /// Total number of open connections above which the per-client connection limit applies; 0 = always. Below this
-    /// threshold, a load balancer that is not configured as trusted, and so looks like a single client, is not limited.
+    /// Total number of open connections above which the per-client connection limit applies; 0 = always. The threshold
+    /// avoids throttling a load balancer that is not configured as trusted, since all its connections appear to come
+    /// from one client.
     pub source_bound_from: usize,
     /// Memory that connections may use, in bytes. New connections are rejected once usage reaches 95 % of it, until
     /// usage falls below 90 %. `None`: whatever the machine and the cgroups of this process allow; 0 = no limit.
@@ -70,9 +71,9 @@ impl Default for ProxyConfig {
 }
 
 impl ProxyConfig {
-    /// Returns the per-client connection limit, and the total number of open connections above which it is enforced.
-    /// `set` is the explicitly configured limit, if any, and is always enforced. The default limit is enforced only
-    /// once half of `max_connections` are open.
+    /// Returns two numbers: the connection limit per client address, and the total number of open connections above
+    /// which that limit is enforced. An explicitly configured limit (`set`) is always enforced. The default limit is
+    /// enforced only once half of `max_connections` are open.
     pub fn source_bound(max_connections: usize, set: Option<usize>) -> (usize, usize) {
         let defaults = ProxyConfig::default();
         let total_limit = if max_connections == 0 { defaults.max_connections } else { max_connections };
@@ -84,12 +85,12 @@ impl ProxyConfig {
 /// [`ProxyConfig::names`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NamesPolicy {
-    /// If two apps configure the same host name on a port, the app that had the name first keeps it until it no longer
-    /// uses it. Until then, the other app's new configuration is rejected when it is prepared.
+    /// If two apps configure the same host name on a port, the app that configured it first keeps the name for as long
+    /// as it uses it. Meanwhile, preparing the second app's configuration fails.
     #[default]
     FirstHolder,
-    /// If two apps configure the same host name on a port, both configurations are accepted, and the name's traffic
-    /// goes to the serving one with the highest config generation number. Use this policy only if generation numbers
-    /// increase across all apps and such conflicts are temporary.
+    /// Two apps may configure the same host name on a port. Of those that are serving, the app with the highest config
+    /// generation number gets the traffic for the name. Use this policy only if generation numbers increase across all
+    /// apps, and if such overlaps are temporary.
     NewestGeneration,
 }

@@ -68,8 +68,8 @@ pub struct RoutePolicy {
     /// The names of the app's WebAssembly filters that apply to the route, in any order; `None` =
     /// [`super::AppConfig::default_filters`].
     pub filters: Option<Vec<String>>,
-    /// Timeouts that replace the app's once the route is matched. The timeout for the whole request is an exception:
-    /// [`RouteConfig::timeout`] overrides it.
+    /// Timeouts for requests that match this route, which replace the app's timeouts. The timeout for the whole request
+    /// is not taken from here: a route overrides that one with [`RouteConfig::timeout`].
     pub timeouts: Option<Timeouts>,
     /// The route's retry policy; `None` = the app's policy applies.
     pub retry: Option<RetryConfig>,

@@ -59,10 +59,11 @@ impl ControlState {
             .collect()
     }
 
-    /// Detects and corrects differences between the actual and the desired state of ports. `expected` holds the ids of
-    /// the listeners that were active before the workers were queried. `accepting` holds, for each worker, the ids of
-    /// the listeners on which it reported accepting connections. Ports that changed in between are left to the next
-    /// check.
+    /// Detects and corrects differences between the actual and the desired state of ports.
+    ///
+    /// `expected` holds the ids of the listeners that were active just before the workers were queried. `accepting`
+    /// holds each worker's response: the ids of the listeners on which it accepts connections. A port that was
+    /// reconfigured during the query is skipped until the next check.
     pub(crate) fn repair_drift(
         &mut self,
         expected: &BTreeSet<u64>,
@@ -103,9 +104,9 @@ impl ControlState {
         (drifts, effects)
     }
 
-    /// Returns the digest of the configuration that an app actually serves, for detecting config drift. This is the
-    /// digest of the config generation `entry` if all of its ports route traffic to it, and otherwise a digest of the
-    /// configuration that those ports use instead.
+    /// Returns the digest of the configuration that an app actually serves, for detecting config drift. If all ports of
+    /// the config generation `entry` route traffic to that generation, this is the generation's own digest. Otherwise
+    /// it is a digest of the configuration that those ports use instead.
     pub(super) fn served_digest(&self, entry: &GenerationEntry) -> [u8; 32] {
         let own = entry.generation.digest;
         let config = &entry.generation.config;

@@ -31,8 +31,9 @@ pub(super) struct Port {
     /// For each host name on a shared port, the app that has the exclusive right to it, because one of that app's
     /// prepared or serving config generations uses the name.
     held: HashMap<HostClaim, Arc<str>>,
-    /// For each host name on a shared port, the apps whose new configuration is prepared and is waiting for another app
-    /// to stop using that name. Only one app can own a name at a time.
+    /// For each host name on a shared port, the apps that are waiting to take the name over. Only one app can own a
+    /// name at a time, so their new configuration is prepared but cannot use the name until the current owner releases
+    /// it.
     waiting_holders: BTreeMap<HostClaim, BTreeSet<Arc<str>>>,
     /// Maps host names to the apps that serve the port, including apps that are being removed from the port but still
     /// receive its traffic.
@@ -46,7 +47,8 @@ pub(super) struct Port {
     closing_count: usize,
     /// The socket options currently set on the port's listening sockets.
     options: Option<SocketOptions>,
-    /// The app that most recently switched its config generation on the port, and so has the newest port-wide settings.
+    /// Of the apps that share the port, the one that most recently activated a config generation. It has the newest
+    /// values of the settings that apply to the whole port.
     last_switched: Option<Arc<str>>,
 }
 
@@ -63,8 +65,9 @@ pub(super) enum PortStage {
 pub(super) struct PortOwner {
     pub(super) binding: Arc<PortBinding>,
     pub(super) stage: OwnerStage,
-    /// Host names on the port that no other app may use, because this app's prepared or serving config generations use
-    /// them. They are recorded in [`Port::held`] and keep the port open.
+    /// The host names that this app has reserved on the port, because one of its prepared or serving config generations
+    /// uses them. No other app may use them, and the port stays open while any is reserved. They are also recorded in
+    /// [`Port::held`].
     holds: HashSet<HostClaim>,
     /// The host names on this port that the app's serving config generations are configured to receive traffic for.
     claims: HashMap<HostClaim, ClaimRank>,
@@ -138,8 +141,8 @@ impl PortOwner {
         !self.holds.is_empty()
     }
 
-    /// Whether this app's port-wide settings, on which all apps that share a port must agree, differ from those in the
-    /// configuration `other`.
+    /// Whether this app's settings for a shared port conflict with those in the configuration `other`. Only the
+    /// settings on which all apps on the port must agree are compared.
     fn differs_from(&self, other: &ActiveConfig, key: PortKey) -> bool {
         let own = self.binding.active.load();
         let own = own.as_ref().and_then(|own| port_config(own.port_generation(), key));
@@ -148,8 +151,8 @@ impl PortOwner {
         })
     }
 
-    /// Applies the current request handling settings to a listener that was removed from an app's spec but still
-    /// accepts clients. The settings come from `serving`, the config generation that now serves the app's other ports.
+    /// Updates a listener that was removed from an app's spec but still accepts clients, so that it handles requests
+    /// with the settings of `serving`. That is the config generation that now serves the app's other ports.
     pub(super) fn follow(&self, serving: &Arc<Generation>, key: PortKey) {
         let active = self.binding.active.load_full();
         let Some(active) = active.filter(|active| !active.follows(serving)) else { return };
@@ -220,8 +223,8 @@ impl Port {
         Some(format!("port {port} belongs to app `{other_app}` for {claim}{help}"))
     }
 
-    /// Updates the set of host names that an app's config generations use on a shared port. No other app can take a
-    /// name while it is in use.
+    /// Records the host names that an app uses, in any version of its configuration, on a port shared with other apps.
+    /// No other app can claim these names until they are released.
     pub(super) fn set_held_hosts(&mut self, app: &Arc<str>, holds: HashSet<HostClaim>) {
         let port_owner = self.owners.entry(Arc::clone(app)).or_insert_with(|| Box::new(PortOwner::new(app)));
         let before = std::mem::replace(&mut port_owner.holds, holds.clone());
@@ -257,8 +260,8 @@ impl Port {
         }
     }
 
-    /// Assigns to this app the host names on a shared port for which no other serving app takes precedence, and returns
-    /// them. The apps that served these names until now lose them.
+    /// Makes `app` the owner of the host names that it claims on a shared port, except names for which another serving
+    /// app takes precedence. Returns the names that `app` gets; their previous owners stop serving them.
     fn acquire_hosts(
         &mut self,
         app: &Arc<str>,
@@ -311,9 +314,10 @@ impl Port {
         }
     }
 
-    /// Atomically routes an app's traffic on this shared port to the given configuration. Other apps that were already
-    /// being removed from the port are removed at once if they have no host names left or conflict with the new port
-    /// settings. Returns the names of those apps.
+    /// Atomically routes an app's traffic on this shared port to the configuration `active`.
+    ///
+    /// This also completes the pending removal of other apps from the port, if they have no host names left or conflict
+    /// with the new port settings. Returns the names of the removed apps.
     pub(super) fn route_to(
         &mut self,
         active: ActiveConfig,

@@ -13,7 +13,8 @@ pub enum Phase {
     Prepared,
     /// The config generation receives the new sessions and requests of its ports.
     Serving,
-    /// The config generation receives no new sessions or requests, except on ports that are still closing.
+    /// This version (generation) of the app's configuration is draining: it receives no new sessions or requests,
+    /// except on its ports that have not finished closing.
     Draining,
     /// The config generation is removed as soon as its ports are closed.
     Removing,

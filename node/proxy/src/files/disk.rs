@@ -94,8 +94,8 @@ pub(crate) fn open_regular(path: &Path, options: &mut OpenOptions) -> io::Result
     if file.metadata()?.is_file() { Ok(file) } else { Err(not_regular()) }
 }
 
-/// Runs a file system operation on this thread, unless an earlier one on the same path still hangs. For callers that
-/// can afford to block a thread and have their own timeout.
+/// Runs a file system operation on the calling thread, but fails immediately if an earlier operation on the same path
+/// is still hanging. It has no timeout of its own, so the caller must be able to block and must enforce one itself.
 pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     {
         let mut pending = pending();
@@ -111,9 +111,9 @@ pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Resul
     operation(path)
 }
 
-/// Runs `work`, a closure with many file operations, on a dedicated thread, which avoids one thread switch per
-/// operation. Returns when `work` has finished or one of its operations hangs. After a hang, the next call skips the
-/// affected file.
+/// Runs `work`, a closure that performs many file operations, on a dedicated thread. This avoids a thread switch for
+/// each operation. Returns when `work` has finished, or when one of its operations hangs. The next call then skips the
+/// file on which the operation hung.
 pub(crate) async fn batch(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let (running, mut finished) = tokio::sync::oneshot::channel::<()>();
     let run = move || {

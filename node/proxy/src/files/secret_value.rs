@@ -1,7 +1,8 @@
 //! Header values that come from secrets.
 //!
-//! A configured value that starts with [`PREFIX`] is the path of a file in a [`super::MemoryDirectory`], and is
-//! replaced by its content. It is never looked up on disk, so a route cannot leak a local file to its target.
+//! A configured value that starts with [`PREFIX`] names a file in a [`super::MemoryDirectory`], and the file's content
+//! becomes the header value. The file is never looked up on disk, so a route cannot leak a local file to an upstream
+//! server.
 
 use std::{fmt, path::Path, sync::Arc};
 

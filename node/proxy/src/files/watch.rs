@@ -112,8 +112,8 @@ pub(crate) fn is_file(path: &Path) -> bool {
     )
 }
 
-/// Whether a path exists on disk and satisfies `predicate`. A path whose stat times out counts as present, so that
-/// reading it fails and its certificates are not silently dropped.
+/// Whether a path exists on disk and its metadata satisfies `predicate`. Returns true if `stat` times out. The caller
+/// then fails to read the path and reports an error, instead of treating the path's certificates as deleted.
 fn exists_on_disk(path: &Path, predicate: fn(&std::fs::Metadata) -> bool) -> bool {
     disk::metadata(path)
         .map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |found| predicate(&found))

@@ -27,7 +27,8 @@ pub(crate) struct Filter {
     program: Program<FilterContext>,
     setup: Arc<Setup>,
     spares: Mutex<Spares>,
-    /// The outcome of the latest attempt to start a spare instance of the WebAssembly filter.
+    /// The outcome of the latest attempt to start a spare instance of the WebAssembly filter: one that is started in
+    /// advance, for a worker thread to take when needed.
     started: watch::Sender<StartOutcome>,
 }
 

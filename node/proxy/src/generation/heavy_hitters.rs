@@ -1,17 +1,18 @@
 //! Detects heavy hitters: addresses and connections that carry too much of the traffic to be a single client.
 //!
-//! Used only while a rollout splits a port's traffic between two config generations. The split normally hashes the
-//! client address, but a heavy hitter is split per connection or per request instead. All worker threads share one
-//! table of counts, because each alone may have too small a sample. A worker skips its update if the table is locked,
-//! so it never blocks.
+//! Used only while a rollout splits a port's traffic between two versions of an app's configuration. The split normally
+//! assigns each client address to one version, but the traffic of a heavy hitter is assigned per connection or per
+//! request. All worker threads share one table of counts, because one worker may see too few requests. A worker skips
+//! its update if the table is locked, so it never blocks.
 
 use std::sync::{
     Mutex,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// Number of client keys that heavy-hitter detection tracks at the same time. Every key with more than 1/33 of the
-/// traffic is guaranteed to be tracked (Misra and Gries 1982).
+/// Number of client addresses or connections whose traffic is counted at the same time, to detect those with a very
+/// large share of it (heavy hitters). Every one with more than 1/33 of the traffic is guaranteed to be tracked (Misra
+/// and Gries 1982).
 const TRACKED_KEYS: usize = 32;
 /// Maximum number of heavy hitters (client addresses or connections that dominate the traffic). Also sets the
 /// threshold: a heavy hitter has more than 1/8 of the traffic.
@@ -19,8 +20,8 @@ const HEAVY_HITTERS_MAX: usize = 8;
 /// Minimum number of connections or requests before a client address or connection can be classified as a heavy hitter,
 /// one that dominates the traffic.
 const COUNT_MIN: u64 = 32;
-/// Total count at which the heavy-hitter detector halves all its counters, so that a client that used to dominate the
-/// traffic can be treated as an ordinary one again.
+/// The total request or connection count at which the heavy-hitter detector halves all its counters. The detector finds
+/// clients that carry a large share of an app's traffic. Halving lets a client lose that status once its traffic drops.
 const DECAY_THRESHOLD: u64 = 4096;
 
 /// Detects heavy hitters on one port of an app: client addresses and connections that carry too much of the traffic to
@@ -47,8 +48,8 @@ struct Counts {
 }
 
 impl HeavyHitterSketch {
-    /// Counts one connection or request for a client key, and returns whether that key is a heavy hitter, one that
-    /// dominates the traffic.
+    /// Counts one connection or request for `key`, which identifies a client. Returns whether that client is a heavy
+    /// hitter, that is, accounts for a large share of the traffic.
     pub(crate) fn observe(&self, key: u64) -> bool {
         if let Ok(mut counts) = self.counts.try_lock() {
             counts.add(key);

@@ -1,6 +1,7 @@
-//! The policy in effect for a request: the app's settings, refined by those of the matched route.
+//! The policy in effect for a request: the app's settings, overridden by those of the matched route.
 //!
-//! Inheritance is resolved when a generation is prepared, so a request only looks its policy up by the route's index.
+//! The settings are merged for each route when the app's configuration is compiled. A request only looks up the result
+//! by route index.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -33,9 +34,9 @@ pub(crate) struct Policy {
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
     /// The auth providers that check a request: first the app's, then the route's.
     pub(crate) auth: Vec<(Arc<Auth>, AuthPools)>,
-    /// Whether the request must pass through the pipeline's access control phase. That is the case if it has auth
-    /// providers or WebAssembly filters, or if any route of the app uses an OpenID Connect login, because the login's
-    /// endpoints and cookies are handled on all routes.
+    /// Whether the request must pass through the access control phase of request processing. True if authentication or
+    /// WebAssembly filters apply to the request. Also true if any route of the app uses OpenID Connect, because its
+    /// login endpoints and cookies are handled on all routes.
     pub(crate) needs_access_phase: bool,
     /// Maximum size of a request body, in bytes; 0 = no limit.
     pub(crate) max_body_bytes: u64,
@@ -71,8 +72,8 @@ pub(crate) struct Policies {
     pub(crate) app_cache: Option<Arc<AppCache>>,
 }
 
-/// The rate limiters and auth providers of an app's latest generation. The next generation reuses those whose settings
-/// are equal, so a rollout neither refills rate limits nor empties caches.
+/// The rate limiters and auth providers of the latest version of an app's configuration. The next version reuses those
+/// whose settings have not changed, so that a rollout does not refill rate limit buckets or empty the auth caches.
 #[derive(Default)]
 pub(crate) struct PolicyState {
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
@@ -84,9 +85,9 @@ pub(crate) fn has_cache(config: &AppSettings) -> bool {
     config.cache.is_some() || config.policies().any(|policy| matches!(policy.cache, Override::Set(_)))
 }
 
-/// Whether the app's client IP allow and deny rules can be enforced per connection rather than per request. They cannot
-/// if a route is exempt from them, or if the app serves only a path prefix of a host, whose connections also carry the
-/// requests of other apps.
+/// Whether the app's IP allow and deny rules can be enforced once per connection, rather than for each request. This is
+/// not possible if a route is exempt from the rules. Nor is it possible if the app serves only a path prefix of a host,
+/// because one connection may then carry requests for several apps.
 pub(crate) fn has_connection_wide_access(config: &AppSettings) -> bool {
     !config.policies().any(|policy| policy.skips_app_access)
         && config
@@ -97,8 +98,8 @@ pub(crate) fn has_connection_wide_access(config: &AppSettings) -> bool {
 }
 
 impl Policies {
-    /// Compiles the request policies of an app and its routes. Also returns their rate limiters and auth providers,
-    /// which replace those of the previous config generation in `previous`. If `context` is `None`, no auth providers
+    /// Compiles the request policies of an app and its routes. `previous` holds the rate limiters and auth providers of
+    /// the app's previous configuration, and the returned state replaces it. If `context` is `None`, no auth providers
     /// are built, and the policies must not be used to serve traffic.
     pub(crate) fn compile(
         config: &AppSettings,
@@ -270,8 +271,8 @@ impl Builder<'_> {
         Ok(auth.map(|auth| (auth, pools)))
     }
 
-    /// Returns the names of the request headers that forward auth sets (from the authorization service's response) on
-    /// other routes of the app, but does not set on the route whose policy is `own`.
+    /// Returns the names of the request headers that forward auth copies from the authorization service's response on
+    /// other routes of the app, but not on this route. `own` is this route's policy.
     fn foreign_auth_headers(&self, own: Option<&RoutePolicy>) -> Vec<String> {
         let set_here = access_in_effect(self.config, own).flat_map(copied_headers).collect();
         self.auth_headers.difference(&set_here).map(|name| (*name).to_owned()).collect()

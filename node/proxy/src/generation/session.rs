@@ -53,8 +53,8 @@ impl AdmittedConnection {
         }
     }
 
-    /// Resets the accept time of a TCP session that was queued while its app was paused, and attributes the session's
-    /// statistics to the config generation `config`, as if that generation had just accepted it.
+    /// Restarts the statistics of a TCP session that was queued while its app was paused. The accept time is reset to
+    /// now, and the session is attributed to the config generation `config`.
     pub(crate) fn restart_stats(&mut self, config: &WorkerConfig) {
         (self.stats, self.accepted_at) = (config.stats.clone(), Instant::now());
     }

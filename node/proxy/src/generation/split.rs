@@ -1,8 +1,9 @@
-//! Decides which of two generations serves a client during a traffic split.
+//! Decides whether an app's old or new config generation serves a client while a rollout splits traffic between them by
+//! percentage.
 //!
-//! A client that is identified by its own address stays on its generation while the percentage is unchanged. As the
-//! percentage grows, clients only ever move to the newer generation. The hash is seeded with the generation number, so
-//! each rollout selects different clients, and all nodes select the same ones.
+//! The decision is based on a hash of the client's address, so a client stays on one generation while the percentage is
+//! unchanged. As the percentage grows, clients only move to the new generation. The hash is seeded with the generation
+//! number, so each rollout selects different clients, and all nodes select the same ones.
 //!
 //! Behind a load balancer that does not forward client addresses, all clients have the same address. Traffic is then
 //! split per connection, or per request where one connection carries most of the requests.
@@ -24,8 +25,8 @@ pub(crate) struct SplitKey {
     pub(crate) is_request: bool,
 }
 
-/// Where the client address used for a traffic split comes from: forwarded by a trusted proxy, the direct peer's own
-/// address, or a known load balancer's address.
+/// The source of the address that assigns a client to a config generation in a traffic split: an address forwarded by a
+/// trusted proxy, the connection's peer address, or the address of a known load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressKind {
     /// The client is identified for a traffic split by the address that a trusted proxy has forwarded.
@@ -43,9 +44,11 @@ impl SplitKey {
     }
 
     /// Returns the key that is hashed to split traffic between two config generations during a rollout. It is normally
-    /// the client's IP address. If that address sends a large share of all traffic, the key is the address and source
-    /// port, so that its connections are split. If a single connection sends a large share, the key is `random`, so
-    /// that its requests are split.
+    /// the client's IP address.
+    ///
+    /// If one address sends a large share of all traffic, the key also includes the source port, so that each
+    /// connection is assigned separately. If one connection sends a large share, the key is the argument `random`, so
+    /// that each request is assigned separately.
     fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
         let address = address_bits(self.address.ip());
         if self.kind == AddressKind::Forwarded {
@@ -76,9 +79,9 @@ pub(crate) fn selects_newer(
     is_in_share(newer, percent, split_key.hash_key(heavy_hitters, random))
 }
 
-/// Whether a client, identified by `key`, is in the percentage of traffic that goes to the newer of two config
-/// generations. Compares `percent` with the upper half of the key's hash, scaled to 0..100 without the bias and the
-/// cost of a division.
+/// Whether the client identified by `key` is among the `percent` percent of clients that a traffic split sends to the
+/// newer of two app configurations. The upper 32 bits of the key's hash are scaled to 0..100 by a multiplication, which
+/// avoids the bias and the cost of a modulo, and compared with `percent`.
 fn is_in_share(newer: u64, percent: u8, key: u64) -> bool {
     ((mix(key ^ mix(newer)) >> 32) * 100) >> 32 < u64::from(percent)
 }

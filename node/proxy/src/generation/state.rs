@@ -1,9 +1,8 @@
 //! A config generation (one immutable, compiled version of an app's configuration), and the state that each worker
 //! derives from it.
 //!
-//! [`Generation`] is shared and never changes. [`LocalGeneration`] is built once per worker, when the first connection
-//! or request on that worker needs it, and holds only `Rc`s and cells. Sessions hold neither of them, only a
-//! [`GenerationGuard`], which is two words in size and is counted as a user of the generation.
+//! All workers share one [`Generation`]. Each worker builds its own [`LocalGeneration`] on first use, which holds only
+//! `Rc`s and cells. A session holds only a [`GenerationGuard`]: a two-word handle that marks the generation as in use.
 
 use std::{
     cell::OnceCell,
@@ -54,8 +53,8 @@ use crate::{
 
 /// The immutable, compiled configuration of one generation of an app.
 pub(crate) struct Generation {
-    /// A process-wide unique id of the config generation, which differs even between generations with the same app and
-    /// generation number.
+    /// An id of this compiled version (generation) of an app's configuration, unique within the process. Two instances
+    /// differ in this id even if they have the same app name and generation number.
     pub(crate) uid: u64,
     /// The app's settings without its pools, which are stored separately in compiled form. Removing
     /// them saves memory, because an empty `BTreeMap` allocates nothing, while one with a single entry allocates space
@@ -261,26 +260,27 @@ pub(crate) struct ActiveConfig {
     pub(crate) session_pool: Option<usize>,
 }
 
-/// State of a listener that was removed from an app while its port still accepts clients. The last config generation
-/// that had the listener supplies the port settings, and a newer one decides how requests are handled.
+/// A listener that a config update has removed from its app, but whose port is still open. Until the port closes, it
+/// keeps the port settings of the last config generation that had the listener, and handles requests according to the
+/// generation that removed it.
 #[derive(Clone)]
 pub(crate) struct RemovedListener {
-    /// The app's last config generation that still had this listener. That generation's settings for the port stay in
-    /// effect until the port closes.
+    /// The app's last config generation that had the listener which has since been removed. That generation's port
+    /// settings stay in effect until the port closes.
     last: Arc<Generation>,
-    /// The id of the newer config generation that removed this listener from the app. That generation's request policy
-    /// applies to the listener's traffic until the port closes.
+    /// The id of the config generation that removed this listener from the app. Until the port closes, the listener
+    /// still handles requests, and applies that newer generation's request policy to them.
     successor: u64,
 }
 
 /// The split of clients between an app's old and new config generation while traffic moves from one to the other.
 #[derive(Clone)]
 pub(crate) struct TrafficSplit {
-    /// Percentage of the clients that go to the newer config generation in a traffic split. The split is stored in that
-    /// generation's port configuration.
+    /// Percentage of the clients that are sent to the newer of the two config generations between which a rollout
+    /// splits traffic. This struct is part of the newer generation's configuration for the port.
     pub(crate) percent: u8,
-    /// The older of the two config generations between which a rollout splits traffic. It serves all clients not sent
-    /// to the newer one, and does not split its traffic further.
+    /// The older of the two config generations between which a rollout splits traffic. It serves all clients that are
+    /// not sent to the newer one. It never has a traffic split of its own.
     pub(crate) older: Arc<ActiveConfig>,
 }
 
@@ -294,23 +294,24 @@ impl ActiveConfig {
         ActiveConfig { closing, split, ..self.clone() }
     }
 
-    /// Returns the config generation that supplies this port's settings, such as its TLS and socket options.
+    /// Returns the version (generation) of the app's configuration that supplies this port's settings, such as its TLS
+    /// and socket options. If the port was removed from the app, this is the last version that had the port.
     pub(crate) fn port_generation(&self) -> &Arc<Generation> {
         self.removed.as_ref().map_or(&self.generation, |removed| &removed.last)
     }
 
-    /// Whether this listener is still open after its removal from the app's configuration, and applies the request
-    /// policies of the newer config generation `successor`.
+    /// Whether the config generation `successor` removed this listener from the app. Until its port closes, such a
+    /// listener keeps serving with the request policies of `successor`.
     pub(crate) fn follows(&self, successor: &Generation) -> bool {
         self.removed.as_ref().is_some_and(|removed| removed.successor == successor.uid)
     }
 
-    /// Returns the configuration for the still open listener `key` after the app switches to `successor`, a config
-    /// generation that no longer has this listener.
+    /// Returns the configuration for the listener `key`, which is still open although the app has switched to
+    /// `successor`, a config generation without this listener.
     ///
-    /// HTTP requests are served by the new generation. TCP and UDP sessions keep their targets, but use the new
-    /// generation's IP allow and deny lists. If that generation requires credentials that this listener cannot check,
-    /// all clients are rejected.
+    /// HTTP requests are served by `successor`. TCP and UDP sessions keep their upstream targets, but use the IP allow
+    /// and deny lists of `successor`. If `successor` requires credentials that this listener cannot check, all clients
+    /// are rejected.
     pub(crate) fn following(&self, successor: &Arc<Generation>, key: PortKey) -> ActiveConfig {
         let (last, ports) = (self.port_generation(), &successor.config.ports);
         let takes_requests = self.protocol.is_http() && ports.iter().any(|port| port.protocol.is_http());

@@ -85,9 +85,8 @@ pub(crate) struct AuthPools {
     grpc: Option<usize>,
 }
 
-/// The inputs for building an app's request authentication: the app's name, the group of apps that it belongs to (which
-/// restricts the networks it may connect to), the registered hooks that sign upstream requests, and a task tracker and
-/// runtime.
+/// The inputs for building an app's request authentication. They include the app's name, its app group (which restricts
+/// the networks that it may connect to), and the registered hooks that sign upstream requests.
 pub(crate) struct AuthContext<'a> {
     pub(crate) app: &'a Arc<str>,
     pub(crate) membership: &'a Arc<Membership>,
@@ -349,8 +348,9 @@ fn without_address_rules(config: &AccessConfig) -> AccessConfig {
     AccessConfig { allow: Vec::new(), deny: Vec::new(), ..config.clone() }
 }
 
-/// Returns the JWT in the request header `name`. Rejects a repeated header and protects the name from spoofing, so that
-/// the upstream cannot receive an unverified value.
+/// Returns the JWT in the request header `name`, and rejects the request if that header is repeated. Also protects the
+/// header against spoofing by an alternative spelling or a trailer, so that the upstream cannot receive an unverified
+/// value.
 fn bearer_token(request: &mut Head, name: &str) -> Result<Option<String>, ProxyError> {
     if request.is_repeated(name.as_bytes()) {
         return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));

@@ -29,9 +29,9 @@ use crate::{
     tcp::socket::LazySocket,
 };
 
-/// Maximum size, in bytes, of a piece of an HTTP body that is appended to the buffered headers or chunk-size line, so
-/// that both are sent in one plain write. A larger piece is sent without copying, in a vectored write, whose overhead
-/// in the kernel is about that of copying this many bytes.
+/// Maximum size, in bytes, of a piece of an HTTP body that is copied behind the buffered headers or chunk-size line, so
+/// that both are sent in one plain write. A larger piece is sent with a vectored write instead, without copying. At
+/// this size, the copy costs about as much as the kernel's overhead for a vectored write.
 const COPY_MAX: usize = 4 * 1024;
 
 impl BodyIo for LazySocket {
@@ -379,8 +379,9 @@ impl MessageWriter {
         self.written += n;
     }
 
-    /// Returns the unwritten rest of the message head if the caller may write it and the body directly to the socket;
-    /// `None` if the body needs framing, or if this writer has already queued a part of it.
+    /// Returns the unwritten rest of the HTTP message head, so that the caller can write the head and the body directly
+    /// to the socket. Returns `None` if that is not possible: the body needs framing, or this writer has already queued
+    /// part of the body.
     pub(super) fn head_before_raw_body(&self) -> Option<&[u8]> {
         (self.is_head_only && self.encoding == BodyEncoding::Plain).then(|| &self.prefix[self.prefix_sent..])
     }

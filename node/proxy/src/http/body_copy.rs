@@ -26,8 +26,9 @@ use crate::{
     worker::Worker,
 };
 
-/// Forwards the request and response bodies between the client and the upstream once the response head has been
-/// received. Each message head has either been sent already, or is buffered in the writer for its direction.
+/// Forwards the request and response bodies between the client and the upstream, once the response head has been
+/// received. By then, the request head and the response head have each either been sent or been queued in the
+/// corresponding writer.
 pub(super) struct BodyCopy<'a, C> {
     pub(super) io: &'a mut C,
     pub(super) read_buf: &'a mut ReadBuffer,
@@ -55,8 +56,8 @@ pub(super) struct CopyState {
     pub(super) is_truncated: bool,
     /// Whether copying the request and response bodies had to wait for I/O at least once.
     pub(super) has_waited: bool,
-    /// Whether sending the rest of the request body is blocked because the upstream endpoint is not accepting more
-    /// data; `None` until the response is complete.
+    /// Whether the rest of the request body cannot be sent because the upstream endpoint is not accepting more data.
+    /// This is tracked only after the response is complete; until then it is `None`.
     is_upload_blocked: Option<bool>,
 }
 
@@ -98,8 +99,9 @@ impl<C: Downstream> BodyCopy<'_, C> {
         })
     }
 
-    /// Forwards the rest of the request body after a complete response. A failure here does not reset the client's
-    /// connection, because that could destroy the response.
+    /// Forwards the rest of the request body upstream after the complete response has been sent to the client. If
+    /// forwarding fails, the client's connection is not reset, because a TCP reset could discard response data that the
+    /// client has not read yet.
     #[cold]
     fn poll_rest_of_upload(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
         self.state.has_waited = true;

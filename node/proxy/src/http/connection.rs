@@ -74,8 +74,8 @@ pub(crate) trait Downstream: BodyIo {
     fn send_raw_response(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Lets an implementation box the large future that processes a request until its response head is available. By
-    /// default the future is stored inline in the client connection's task.
+    /// A hook for moving `future`, the large future that processes a request until the response head is available, to
+    /// the heap. The default implementation does not box it, so it is stored inline in the client connection's task.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         future
     }

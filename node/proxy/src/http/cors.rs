@@ -118,9 +118,9 @@ impl Cors {
             || !self.expose.is_empty() && name.eq_ignore_ascii_case(b"access-control-expose-headers")
     }
 
-    /// Returns the CORS headers for a response. Unless all origins are allowed, they include `Vary: Origin` even if the
-    /// request has no origin or one that is not allowed: a cache would otherwise serve the response to an allowed
-    /// origin (Fetch standard, "CORS protocol and HTTP caches").
+    /// Returns the CORS headers for a response. Unless all origins are allowed, these include `Vary: Origin`, even if
+    /// the request's origin is missing or not allowed. Without `Vary`, a cache could serve such a response, which has
+    /// no `Access-Control-Allow-Origin`, to an allowed origin (Fetch standard, "CORS protocol and HTTP caches").
     fn headers<'a>(&'a self, origin: Option<&'a [u8]>) -> impl Iterator<Item = (&'static str, &'a [u8])> {
         let origin = self.allowed_origin(origin);
         let is_allowed = origin.is_some();

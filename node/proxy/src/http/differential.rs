@@ -1,7 +1,7 @@
 //! Differential test of our HTTP/1 parser against hyper's: a message that both accept must parse identically.
 //!
-//! Both get random messages, valid and nearly valid. A message that our parser rejects proves nothing, because it is
-//! the stricter one. The exceptions, where hyper rejects what ours accepts, are in [`is_known_difference`].
+//! Both parsers get random messages, valid and nearly valid. Our parser is meant to be the stricter one, so it may
+//! reject messages that hyper accepts. The few known cases of the opposite are listed in [`is_known_difference`].
 
 use std::{cell::RefCell, convert::Infallible, rc::Rc};
 

@@ -1,9 +1,8 @@
 //! Detects that a client has disconnected while it waits for its response.
 //!
-//! A client that has sent its request may half-close the connection and continue reading: `shutdown(SHUT_WR)`, as `nc
-//! -N` and many scripts do. From then on, only a reset shows that it has disconnected. A client that has fully closed
-//! its socket looks the same at first, and resets the connection as soon as data is sent to it. If nothing is sent, TCP
-//! keep-alive probes detect it.
+//! A FIN does not prove a disconnect: a client may half-close with `shutdown(SHUT_WR)` after its request and keep
+//! reading, as `nc -N` and many scripts do. After a FIN, only a reset counts as a disconnect. A client that has fully
+//! closed its socket sends that reset as soon as it receives data or a TCP keep-alive probe.
 
 use std::{
     io,

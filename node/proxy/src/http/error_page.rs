@@ -62,7 +62,8 @@ pub(crate) fn for_proxy_error(
     pages.iter().find(|page| matches_status(page, status)).map(|page| build_response(page, status, headers))
 }
 
-/// Returns the error page that replaces an upstream response. Headers that do not describe the replaced body are kept.
+/// Returns the custom error page that replaces an upstream response, if one is configured for its status. The
+/// upstream's headers are kept, except those that describe its body.
 pub(super) fn for_upstream_response(
     pages: &[ErrorPageConfig],
     request: &Head,

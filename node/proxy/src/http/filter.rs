@@ -495,8 +495,8 @@ impl FilterChain {
         Ok(())
     }
 
-    /// Ready once body bytes have passed through all WebAssembly filters, like [`BodySource::poll_bytes`]. `source` is
-    /// the unfiltered body.
+    /// Polls until some body bytes have passed through all WebAssembly filters and can be read. This is the filtered
+    /// equivalent of [`BodySource::poll_bytes`]; `source` is the unfiltered body.
     pub(super) fn poll_body<S: BodySource + ?Sized>(
         &mut self,
         direction: Direction,

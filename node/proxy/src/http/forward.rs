@@ -162,7 +162,8 @@ struct Exchange {
     is_head: bool,
     /// Whether the client requests a protocol upgrade.
     is_upgrade: bool,
-    /// Whether the request is a CONNECT that a route may accept.
+    /// Whether this is a CONNECT request that was not rejected during parsing. A route may accept such a request to
+    /// open a tunnel.
     is_connect: bool,
     /// The content coding that the client prefers, if the app has compression enabled.
     accept_encoding: Option<ContentCoding>,
@@ -535,8 +536,8 @@ fn write_request(request: &Head, writer: &mut MessageWriter, body: Framing) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Starts mirroring a request. Returns the mirror request if its body still has to be copied; a request without a body
-/// is mirrored immediately.
+/// Starts sending a copy of a request to its route's mirror pool. A request without a body is sent immediately.
+/// Otherwise the copy is returned, so that the caller can add the body as it arrives.
 fn start_mirror(
     exchange: &Exchange,
     worker: &Rc<Worker>,

@@ -1,10 +1,12 @@
 //! The HTTP/2 server: one task per connection, and one per stream on the same thread.
 //!
-//! Framing, HPACK and flow control come from `flotilla-http` instead of the `h2` crate, which needs as many
-//! instructions per request as the rest of the proxy together. The streams of a connection share a [`Mux`]. Each stream
-//! selects its own generation and is handled by the same code as an HTTP/1.1 request, see [`downstream`]. This file
-//! contains the handshake, the enforcement of limits and the graceful shutdown. The client for upstream connections is
-//! in `upstream::h2`.
+//! Framing, HPACK and flow control come from `flotilla-http` instead of the `h2` crate, which needs as many CPU
+//! instructions per request as the rest of the proxy together. The streams of a connection share a [`Mux`]. The app's
+//! config generation is selected per stream, and the request is then handled by the same code as an HTTP/1.1 request;
+//! see [`downstream`].
+//!
+//! This file contains the handshake, the enforcement of limits and the graceful shutdown. The client for upstream
+//! connections is in `upstream::h2`.
 
 use std::{
     cell::RefCell,
@@ -54,8 +56,9 @@ mod downstream;
 
 /// Timeout from accepting an HTTP/2 connection until the client preface has been received.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// An HTTP/2 connection that has sent more than this many bytes closes only after the client has acknowledged a final
-/// PING. A smaller amount fits into the initial flow-control window (RFC 9113 §6.9.2) and is sent immediately.
+/// If an HTTP/2 connection has sent more than this many bytes, it is closed only after the client has acknowledged a
+/// final PING, which confirms that the client has read the data. Less data needs no confirmation: it fits into the
+/// initial flow-control window (RFC 9113 §6.9.2) and is sent immediately.
 const UNCONFIRMED_BYTES_MAX: u64 = 65_535;
 /// Total number of bytes by which the stream receive windows of one HTTP/2 connection may grow. Once that is used up,
 /// further streams keep their initial window.
@@ -145,9 +148,8 @@ enum CloseMode {
     Immediate(CloseReason),
     /// Close the HTTP/2 connection with a lingering close: all frames were written, but the client may still send some.
     Lingering(CloseReason),
-    /// The HTTP/2 connection is to be closed after its remaining input has been read. A write to the client has failed,
-    /// but the socket's receive buffer may still hold the end of a request body that the client sent before it
-    /// disconnected.
+    /// A write to the client has failed, and the HTTP/2 connection closes once its remaining input has been read. The
+    /// input is still read because it may hold the end of a request body that the client sent before it disconnected.
     AfterReading(CloseReason),
 }
 
@@ -160,9 +162,12 @@ enum GoAwayState {
     /// The HTTP/2 connection is draining: it starts no new streams, and closes with the given reason after its last
     /// stream ends.
     Draining(CloseReason),
-    /// All streams have ended, and the HTTP/2 connection closes when the client acknowledges the final PING
-    /// ([`LAST_PING`]). A TCP ACK is not enough: it may come from a load balancer, which drops its buffered data when a
-    /// WINDOW_UPDATE from the client hits a closed socket.
+    /// All streams have ended, and the HTTP/2 connection closes once the client has acknowledged the final PING
+    /// ([`LAST_PING`]).
+    ///
+    /// A TCP ACK does not prove that the client has all data, because the ACK may come from a load balancer. If the
+    /// proxy closed its socket then, a WINDOW_UPDATE from the client would trigger a TCP reset, and the load balancer
+    /// would drop the data that it still buffers.
     AwaitingPingAck(CloseReason),
 }
 
@@ -238,8 +243,9 @@ impl Session {
         }
     }
 
-    /// Returns how to close a connection after an I/O error. A client that has its last response may close without
-    /// reading the frames that follow it. That resets the connection but is not an error.
+    /// Returns how to close an HTTP/2 client connection after an I/O error. Not every such error counts as a failure: a
+    /// client that has received its last response may close the socket without reading later frames, which causes a TCP
+    /// reset.
     fn close_after_io_error(&self) -> CloseMode {
         let mut mux = self.mux.borrow_mut();
         match self.goaway {

@@ -1,8 +1,9 @@
 //! The HTTP/3 server: one task per connection, and one per request on the same thread.
 //!
 //! quinn provides the QUIC streams. Framing and QPACK are implemented here, because the `h3` crate neither reports when
-//! a client cancels a request nor supports waiting for send capacity without a future per chunk. Each request selects
-//! its own generation and is handled by the same code as an HTTP/1.1 request, see [`stream`].
+//! a client cancels a request nor supports waiting for send capacity without a future per chunk. The app's config
+//! generation is selected per request, and the request is then handled by the same code as an HTTP/1.1 request; see
+//! [`stream`].
 
 use std::{
     cell::Cell,
@@ -211,8 +212,9 @@ impl Session {
         .await
     }
 
-    /// Spawns a task that handles a new HTTP/3 request. Returns `None` if the connection is still below its request
-    /// limit, and otherwise the number of requests beyond that limit (see [`ConnectionState::count_request`]).
+    /// Spawns a task that handles a new HTTP/3 request. Returns `None` while the connection is below its limit on the
+    /// total number of requests. Once the limit is reached, returns by how many requests it has been exceeded (see
+    /// [`ConnectionState::count_request`]).
     fn spawn_request(&mut self, send: SendStream, recv: RecvStream) -> Option<u32> {
         let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
         let header_list_max = usize::try_from(self.limits.header_list_bytes).unwrap_or(usize::MAX);
@@ -256,8 +258,8 @@ struct CancelCounter {
 
 impl CancelCounter {
     /// Counts an HTTP/3 request that the client has cancelled, and returns whether there were more than `max`
-    /// cancellations within [`CANCEL_WINDOW_MILLIS`]. `credit` is the number of requests that ended normally; each
-    /// offsets one cancellation.
+    /// cancellations within [`CANCEL_WINDOW_MILLIS`]. `credit` is a count of requests that ended normally. While it is
+    /// above zero, a cancellation decrements it and is not counted.
     fn is_flood(&self, now: u64, max: u32, credit: &Cell<u32>) -> bool {
         let free = credit.get().min(max);
         if free > 0 {

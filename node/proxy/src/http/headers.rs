@@ -1,10 +1,11 @@
-//! Validates forwarded messages, and removes and adds the headers that a proxy is responsible for.
+//! Validates the HTTP messages that the proxy forwards, and removes and adds the headers that a proxy is responsible
+//! for. Performs no I/O.
 //!
-//! The rules are those of RFC 9110 and RFC 9112 for a gateway; each one names its section. Message syntax is checked in
-//! `head`. Pure.
+//! The rules are those of RFC 9110 and RFC 9112 for a gateway; the comment on each rule cites its section. Message
+//! syntax is checked in the `head` module.
 //!
-//! The forwarding headers of a request are replaced with what this proxy observed, unless the request came from a
-//! trusted proxy: see [`forwarded`].
+//! The forwarding headers of a request, such as `X-Forwarded-For`, are replaced with what this proxy observed, unless
+//! the request came from a trusted proxy: see [`forwarded`].
 
 use flotilla_http::{
     h1::Framing,
@@ -209,8 +210,8 @@ fn is_bracketed(host: &str) -> bool {
 
 /// Whether the message requests a protocol upgrade or, with status 101, accepts one.
 ///
-/// An upgrade to `h2c` does not count: it would smuggle requests past all checks. In HTTP/1.0 the `Upgrade` header is
-/// ignored (RFC 9110 §7.8).
+/// An upgrade to `h2c` does not count, because the client could then send HTTP/2 requests through the tunnel and bypass
+/// all of the proxy's checks. In HTTP/1.0 the `Upgrade` header is ignored (RFC 9110 §7.8).
 pub(crate) fn is_upgrade(head: &Head) -> bool {
     head.has(KnownHeader::Upgrade)
         && head.framing().options.upgrade
@@ -399,10 +400,11 @@ pub(crate) fn advertise_http3(head: &mut Head, port: u16) {
     }
 }
 
-/// Returns the header names listed in `Connection`, if any of them is not already removed as a standard hop-by-hop
-/// header. Nearly always empty, in which case it does not allocate.
+/// Returns the header names that `Connection` lists, which the proxy must remove as hop-by-hop headers. The result is
+/// empty, and does not allocate, in the usual case that only standard hop-by-hop headers are listed.
 ///
-/// `Connection` must not be able to remove a response's framing headers, so callers never look those up in this list.
+/// Callers never look up a response's framing headers in this list, because `Connection` must not be able to remove
+/// them.
 fn listed_in_connection(head: &Head) -> Vec<Vec<u8>> {
     if !head.framing().options.lists_headers {
         return Vec::new();

@@ -10,7 +10,7 @@ pub(crate) fn from_ip(address: IpAddr) -> String {
     }
 }
 
-/// Returns an IPv6 address in brackets in its canonical form, and any other host in lower case.
+/// Normalizes a host: a bracketed IPv6 address is converted to its canonical form, and any other host to lower case.
 pub(crate) fn normalize(host: &str) -> String {
     let literal = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     match literal.and_then(|literal| literal.parse::<Ipv6Addr>().ok()) {

@@ -1,9 +1,10 @@
 //! Closes client connections without losing the end of the last response (RFC 9112 §9.6).
 //!
-//! A socket that is closed while its client is still sending is reset, and the reset discards everything that the
-//! client has not read. Clients do send at that point: the rest of a rejected upload, a pipelined request, or a
-//! WINDOW_UPDATE for each part of a download. So a connection lingers: it discards its input until the client closes
-//! too, for as long as the client makes progress. It still counts as open meanwhile, so a shutdown waits for it.
+//! If a socket is closed while the client is still sending, the kernel resets the connection, and the client loses
+//! whatever it has not read yet. Clients do send that late: the rest of a rejected upload, a pipelined request, or
+//! WINDOW_UPDATE frames during a download. The proxy therefore performs a lingering close: it reads and discards input
+//! until the client closes too or stops making progress. The connection counts as open meanwhile, so a shutdown waits
+//! for it.
 
 use std::{
     cell::Cell,
@@ -26,16 +27,17 @@ use crate::{
 /// How often a socket's send queue is polled during a lingering close. The kernel sends no event when the queue becomes
 /// empty.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// During a lingering close, how long a client that has received everything may send nothing before its connection is
-/// closed.
+/// During a lingering close, the connection is closed after this long without data from a client that has received all
+/// response data.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-/// During a lingering close, how long a client that has received everything may continue to send.
+/// During a lingering close, the maximum time for which the proxy keeps reading from a client that has already received
+/// all response data.
 pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Rate, in bytes per millisecond, at which a slow client is assumed to read response data that TCP has already
 /// acknowledged. Such data may still be in the client's own buffers or in those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
-/// During a lingering close, the maximum time that a client gets to read response data that it has already acknowledged
-/// at the TCP level.
+/// Maximum time for which a closing connection stays open so that the client can read response data that it has
+/// acknowledged at the TCP level, but that may still be in its buffers.
 const READ_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Decides when a closing connection has lingered long enough. Times are milliseconds of the worker's clock.
@@ -60,7 +62,8 @@ impl Linger {
     }
 
     /// Whether a client connection in a lingering close may now be closed. `queued` is the number of sent bytes that
-    /// the client has not acknowledged, and `read_time` is how long the client may take to read the acknowledged ones.
+    /// the client's TCP stack has not acknowledged. `read_time` is the time that the client application is given to
+    /// read the bytes that were acknowledged.
     pub(super) fn may_close(&mut self, now: u64, queued: u64, read_time: Duration) -> bool {
         // Only a new minimum is progress, so a client cannot extend the wait by provoking more output.
         let previous_min = self.queued_min.unwrap_or(queued);
@@ -87,7 +90,8 @@ pub(super) fn read_time_max(worker: &Worker) -> Duration {
     worker.shutdown_idle_timeout().map_or(READ_TIME_MAX, |idle| idle.min(READ_TIME_MAX))
 }
 
-/// Estimates when a slow client will have read all responses on its connection, where the protocol cannot confirm it.
+/// An estimate of when a slow client will have read all responses sent on its connection. It is used where the HTTP
+/// version has no way to confirm that.
 #[derive(Default)]
 pub(super) struct ReadEstimate(Cell<u64>);
 
@@ -178,8 +182,9 @@ fn poll_expired(
     Poll::Ready(())
 }
 
-/// During a shutdown, waits until a client socket's send queue is empty. The kernel normally delivers the remaining
-/// data of a closed socket, but a container's network is removed when its process exits.
+/// During a shutdown, waits until a client socket's send queue is empty. The kernel normally keeps sending queued data
+/// after the process has exited. In a container, however, the network is removed when the process exits, and the queued
+/// data would be lost.
 async fn deliver_before_exit<C: Downstream>(io: &mut C, worker: &Worker, timer: &Timer) {
     if worker.is_stopping() {
         Box::pin(io.wait_delivered(worker, timer)).await;

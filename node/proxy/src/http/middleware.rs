@@ -156,7 +156,7 @@ fn to_http_request(head: &Head) -> Option<Request<()>> {
     Some(request)
 }
 
-/// Copies the headers that tower middleware layers may read and change from a message head into a `HeaderMap`.
+/// Copies from `head` into `headers` those HTTP headers that tower middleware layers are allowed to read and change.
 fn copy_editable_headers(head: &Head, headers: &mut HeaderMap) {
     for header in head.iter() {
         let name = HeaderName::from_bytes(header.name).ok().filter(is_editable);

@@ -22,18 +22,19 @@ use crate::{
 
 /// How long an idle connection stays open after GOAWAY was sent.
 pub(super) const GOAWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Age in milliseconds above which a client may cancel an HTTP/2 or HTTP/3 request without it counting towards rapid
-/// reset detection. Such late cancellations cannot cause a flood, because the number of concurrent requests is limited.
-/// Ages are approximate: the exemption is only guaranteed after twice this time.
+/// A client may cancel an HTTP/2 or HTTP/3 request that is older than this, in milliseconds, without it counting
+/// towards rapid reset detection. Such late cancellations cannot cause a flood, because the number of concurrent
+/// requests is limited. Request ages are measured coarsely, so only a request that is twice as old is guaranteed to be
+/// exempt.
 const RAPID_RESET_MILLIS: u64 = 500;
 
 /// State shared by all streams of one HTTP/2 or HTTP/3 client connection.
 pub(super) struct SharedStreamState {
     /// How many streams are open on the HTTP/2 or HTTP/3 client connection.
     open: Cell<usize>,
-    /// Number of additional HTTP/2 or HTTP/3 stream resets that the client may send without counting towards the limit
-    /// that stops rapid reset attacks. Since the client last sent data, one is added for each request that got a
-    /// response or was cancelled too late to be part of an attack.
+    /// Number of HTTP/2 or HTTP/3 stream resets that the client may still send without counting towards the limit
+    /// against rapid reset attacks. The client earns one for each request that got a response, or that was cancelled
+    /// too late to be part of an attack. Only requests that ended since the client last sent data count.
     pub(super) reset_credits: Cell<u32>,
     /// Two checkpoints for estimating the age of the streams of an HTTP/2 or HTTP/3 connection, the older one first.
     /// Each holds a time in milliseconds and the id of the stream that started at that time, so any stream with a lower
@@ -65,9 +66,10 @@ impl SharedStreamState {
         self.open.get() == 0
     }
 
-    /// Records that the HTTP/2 or HTTP/3 stream `stream` started at `now`, at most once every [`RAPID_RESET_MILLIS`].
-    /// Stream ids only increase, so these samples give the approximate age of any stream, which rapid reset detection
-    /// needs.
+    /// Records that the HTTP/2 or HTTP/3 stream `stream` started at `now`, unless another start was recorded within the
+    /// last [`RAPID_RESET_MILLIS`]. Stream ids only increase, so comparing a stream's id with these samples gives its
+    /// approximate age. Rapid reset detection uses the age to recognize streams that are cancelled right after they
+    /// start.
     pub(super) fn record_start(&self, stream: u32, now: u64) {
         let [_, last] = self.checkpoints.get();
         if now >= last.0 + RAPID_RESET_MILLIS {
@@ -75,9 +77,9 @@ impl SharedStreamState {
         }
     }
 
-    /// Whether a stream started more than [`RAPID_RESET_MILLIS`] ago, so that cancelling it does not count as a rapid
-    /// reset attack. Stream ages are approximate, so this is only guaranteed to return `true` once the stream is twice
-    /// that old.
+    /// Whether a stream started more than [`RAPID_RESET_MILLIS`] ago, in which case cancelling it does not count
+    /// towards a rapid reset attack. Stream ages are approximate: the result may remain `false` until the stream is
+    /// twice that old.
     pub(super) fn is_old(&self, stream: u32, now: u64) -> bool {
         let covers_stream = |(since, id): &(u64, u32)| now >= since + RAPID_RESET_MILLIS && stream <= *id;
         self.checkpoints.get().iter().any(covers_stream)
@@ -121,7 +123,8 @@ pub(super) struct ConnectionState {
     pub(super) listener: ListenerRef,
     pub(super) client_info: ClientInfo,
     pub(super) streams: Rc<SharedStreamState>,
-    /// The connection's random position in the order in which connections are closed when the node drains.
+    /// A random number that determines when, relative to other client connections, this connection is closed while the
+    /// node drains.
     drain_order: u16,
     /// Number of requests that this HTTP/2 or HTTP/3 client connection has carried.
     requests: u32,
@@ -181,7 +184,8 @@ impl ConnectionState {
         (self.is_draining, self.is_idle) = (true, false);
     }
 
-    /// Updates the connection's idle timer, which runs only while no stream is open. Returns whether the timer was reset.
+    /// Starts or stops the idle timeout of an HTTP/2 or HTTP/3 client connection, which runs only while no stream is
+    /// open. Returns whether the timer was reset.
     pub(super) fn update_idle_timer(&mut self) -> bool {
         let is_idle = self.streams.is_idle();
         if is_idle == self.is_idle && is_idle {

@@ -71,8 +71,9 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     Cow::Owned(Interpretation::NORMAL.apply(&normalize_escapes(path)).path)
 }
 
-/// The paths that upstream servers may resolve `path` to, with escapes in normal form. The first is the normalised
-/// path. Returns `None` if there are too many to check.
+/// Returns all paths that an upstream server might resolve the request path `path` to, since servers differ in how they
+/// decode and normalise paths. The first is the normalised path, and all have normalised percent-encoding. Returns
+/// `None` if there are too many to check.
 pub(crate) fn interpretations(path: &str) -> Option<impl Iterator<Item = String> + use<>> {
     Some(resolve_all(path)?.map(|resolved| resolved.path))
 }
@@ -109,8 +110,8 @@ pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
         .then_some(path)
 }
 
-/// Whether the request path as sent differs from its normalised form only in percent-encoding. If so, the two forms
-/// have the same set of possible interpretations by upstream servers.
+/// Whether the request path that the client sent differs from its normalised form at most in percent-encoding. If so,
+/// the set of paths that upstream servers might resolve it to is the same for both forms.
 pub(crate) fn has_same_interpretations(sent: &str, normalized: &str) -> bool {
     sent == normalized || normalize_escapes(sent) == normalized
 }
@@ -129,17 +130,18 @@ pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     path.get(path.len() - rest.len()..)
 }
 
-/// Whether a route's configured path or pattern contains something, such as `%2f`, that normalisation or an upstream
-/// server's path decoding would change. Such a pattern might never match the normalised request path, so it is also
-/// compared with the path as the client sent it.
+/// Whether a route's configured path or pattern contains text, such as `%2f` or `//`, that path normalisation or an
+/// upstream server's decoding would change. Such a pattern might never match a normalised request path, so the proxy
+/// also compares it with the path as the client sent it.
 pub(crate) fn contains_non_normal_spelling(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
 }
 
-/// Whether a route's path pattern contains `%7E`, a percent-encoded `~`. It needs special handling because `~` is the
-/// only unreserved character that URL encoders still escape, as RFC 1738 required. In a pattern, any other escaped
-/// unreserved character matches only the escape: `%2e` does not match a literal dot.
+/// Whether a route's path pattern contains `%7E`, a percent-encoded `~`. Such a pattern must also match a literal `~`,
+/// because some URL encoders still escape it, as RFC 1738 required, and others do not.
+///
+/// No other unreserved character is treated this way. For example, `%2e` in a pattern does not match a literal dot.
 pub(crate) fn contains_encoded_tilde(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| ["%7E", "%7e", "%7[Ee]", "%7[eE]"].iter().any(|tilde| part.contains(tilde)))
@@ -152,8 +154,8 @@ pub(crate) fn encode_tildes(path: &str) -> impl Iterator<Item = String> {
     escapes.iter().map(|escape| path.replace('~', escape))
 }
 
-/// Returns two alternative spellings of a normalised request path, which a route's path pattern may be written in: one
-/// with percent-escapes in lower case, and one with non-ASCII characters decoded.
+/// Returns two alternative spellings of a normalised request path: one with percent-escapes in lower case, and one with
+/// non-ASCII characters decoded. A route's path pattern may be written in either form.
 pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
     let (mut lower, mut decoded, mut at) = (String::new(), Vec::new(), 0);
     for (byte, len) in decoded_bytes(normalized) {
@@ -240,8 +242,8 @@ impl Interpretation {
         self.0 & deviation != 0
     }
 
-    /// Resolves a path as a server with these parsing rules would. The path's percent-encoding must already be
-    /// normalised.
+    /// Returns the path to which an upstream server with this set of path parsing rules would resolve the request path
+    /// `path`. The percent-encoding of `path` must already be normalised.
     fn apply(self, path: &str) -> ResolvedPath {
         let path = self.decode(path);
         let mut rest = path.strip_prefix('/').unwrap_or(&path);

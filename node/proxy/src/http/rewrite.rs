@@ -102,8 +102,8 @@ pub(crate) struct HeaderEdits {
     to_add: Vec<(Box<str>, Box<str>)>,
     /// Headers to add whose values come from secrets. They are added after the headers with plain values.
     secrets: SecretHeaders,
-    /// For request header changes, the parsed template of each header value to add; `None` for a value without
-    /// placeholders.
+    /// The parsed template of each header value that is added to the request; `None` for a value without placeholders
+    /// such as `{client_ip}`.
     templates: Vec<Option<Template>>,
     /// The distinct names of all request headers that the configured header edits remove or add, including those with
     /// secret values.
@@ -276,9 +276,10 @@ impl Rewrite {
         self.strip.is_none() && self.add.is_none() && self.replace.is_none()
     }
 
-    /// Applies a route's path rewrite to both the normalised request path and `original`, the path as the client sent
-    /// it. `original` is set to `None` if the two would no longer be equivalent. Rejects a path that an upstream server
-    /// could resolve to a location outside the new prefix.
+    /// Applies a route's path rewrite to both forms of the request path: the normalised one in `head`, and `original`,
+    /// the path as the client sent it. If the two results are not equivalent, `original` is set to `None`. Rejects the
+    /// request if an upstream server could resolve the rewritten path to a location outside the prefix that the rewrite
+    /// adds.
     pub(crate) fn apply_normalized(
         &self,
         head: &mut Head,

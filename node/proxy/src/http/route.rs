@@ -92,9 +92,9 @@ pub(crate) struct RouteFilters {
     pub(crate) request: HeaderEdits,
     pub(crate) response: HeaderEdits,
     pub(crate) mirror: Option<Mirror>,
-    /// Whether the route has its own access control, limits or CORS policy. A request path that upstream servers could
-    /// interpret in several ways may match several routes; a route with such a policy is never treated as
-    /// interchangeable with the others.
+    /// Whether the route has its own access control, limits or CORS policy. If so, the check for ambiguous request
+    /// paths never treats this route as equivalent to another. A path is ambiguous if upstream servers could interpret
+    /// it as belonging to a different route.
     has_security_policy: bool,
 }
 

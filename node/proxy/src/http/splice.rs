@@ -1,7 +1,8 @@
 //! Forwards the rest of a large request or response body with splice(2), if neither side uses TLS.
 //!
-//! Only long stretches of a body of known length are spliced. Everything that must be parsed is read and written by the
-//! `body` module. Splicing alternates with ordinary reads, because only those can distinguish an empty socket from EOF.
+//! Only long stretches of a body of known length are spliced. The `body` module reads and writes everything that must
+//! be parsed. When `splice` moves no data, an ordinary read follows, because only a read can distinguish an empty
+//! socket from EOF.
 
 use std::{
     io,

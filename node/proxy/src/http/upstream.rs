@@ -65,8 +65,7 @@ pub(crate) trait RequestSource: BodySource {
     fn send_interim(&mut self, response: &mut Head);
     /// Signals the originator of the upstream request, such as a client, to send the request body (`100 Continue`).
     fn send_continue(&mut self);
-    /// Signals to the source of a request body that the upstream connection accepts trailers even after a body of known
-    /// length.
+    /// Notifies the source of a request body that trailers can be sent upstream even if the body has a known length.
     fn expect_trailers(&mut self) {}
     /// Writes to the client the interim (1xx) responses queued by [`RequestSource::send_interim`] and
     /// [`RequestSource::send_continue`].
@@ -97,8 +96,8 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) tried: Option<&'a TriedEndpoints>,
     /// Records the attempted endpoints for the access log.
     pub(crate) attempt_log: Option<&'a AttemptLog>,
-    /// The client to which the upstream connection is dedicated after NTLM or Negotiate authentication. If `None`, a
-    /// connection authenticated in that way is closed.
+    /// The client connection that takes ownership of the upstream connection if the request authenticates it with NTLM
+    /// or Negotiate. If `None`, such an upstream connection is closed instead.
     pub(crate) owner: Option<ConnectionOwner<'a>>,
 }
 
@@ -383,7 +382,8 @@ impl<'a> RetryState<'a> {
         Ok(())
     }
 
-    /// Prepares a transparent retry: the same endpoint over another connection, without backoff.
+    /// Prepares an automatic retry of a request to the same upstream endpoint, over another connection and without
+    /// backoff.
     async fn retry_now(&mut self, deadline: &mut Deadline, was_multiplexed: bool) {
         (self.is_retry, self.transparent_retries) = (true, self.transparent_retries + 1);
         let until = self.start_connect_timeout(deadline);
@@ -466,8 +466,8 @@ impl<'a> RetryState<'a> {
     }
 }
 
-/// Takes a connection from the pool, or waits for an HTTP/2 connection that another request is opening. `None`: a new
-/// connection is needed.
+/// Takes an upstream connection from the connection pool, or waits for an HTTP/2 connection that another request is
+/// opening. Returns `None` if the caller must open a new connection.
 async fn checkout(
     worker: &Worker,
     picked: &PickedEndpoint,

@@ -74,8 +74,8 @@ impl<T: Copy + Default + PartialEq> Table<T> {
         Self { sets: Vec::new(), sets_max: max_keys.div_ceil(WAYS).next_power_of_two(), evicted_until: 0 }
     }
 
-    /// Returns the rate limit bucket of a key, adding one if there is none, and whether that evicted a bucket that was
-    /// still in use.
+    /// Returns the token bucket of a rate limit key, and creates it if there is none. The flag is true if creating it
+    /// evicted another key's bucket that was still in use.
     #[inline]
     pub(super) fn bucket(&mut self, key: u64, now: u64) -> (&mut Bucket<T>, bool) {
         if self.sets.is_empty() {

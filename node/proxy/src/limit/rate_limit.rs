@@ -35,8 +35,8 @@ pub(crate) struct RateLimiter {
     store: Store,
 }
 
-/// Identifies a rate limit across nodes and config generations. It does not include the allowed number of requests, so
-/// changing that number does not refill the buckets of a fleet-wide limit.
+/// The identity of a rate limit, which is the same on all nodes and in all versions of the app's configuration. It does
+/// not include the allowed number of requests, so a fleet-wide limit keeps its token buckets when that number changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RateLimitId {
     pub(crate) app: Arc<str>,
@@ -44,8 +44,8 @@ pub(crate) struct RateLimitId {
     /// and so on for the further limits in a list.
     pub(crate) name: String,
     route: String,
-    /// A hash that identifies a rate limit. It covers the app, route, key and period, and the limit's position among
-    /// those that have the same four values.
+    /// A hash that identifies a rate limit. It covers the limit's app, route, key and period. If several limits have
+    /// the same values for these, their order in the configuration distinguishes them.
     pub(super) hash: u64,
 }
 
@@ -163,9 +163,9 @@ impl RateLimiter {
         }
     }
 
-    /// Whether clients that this rate limit rejects should be banned. Returns false while a fleet-wide limit is
-    /// temporarily lowered because nodes are out of contact, since a rejected client may then be within the configured
-    /// rate.
+    /// Whether clients that this rate limit rejects should be banned. A fleet-wide limit is temporarily lowered while
+    /// nodes cannot reach each other. During that time this returns false, because a rejected client may still be
+    /// within the configured rate.
     pub(crate) fn bans_clients(&self) -> bool {
         let is_reduced = matches!(&self.store, Store::Shared(buckets) if buckets.is_reduced());
         !self.config.ban_for.is_zero() && !is_reduced
@@ -228,8 +228,8 @@ impl Decision {
         self.debt.map_or(0, |debt| self.quota.burst.saturating_sub(debt) / self.quota.interval)
     }
 
-    /// Returns the time until the rate limit's bucket is fully replenished or, if the request was rejected, until it
-    /// allows the next one.
+    /// Returns the time until the token bucket of the request's rate limit key is full again. If the request was
+    /// rejected, returns the time until the bucket allows a request instead.
     pub(crate) fn reset_after(&self) -> Duration {
         Duration::from_nanos(self.debt.unwrap_or_else(|wait| wait))
     }

@@ -54,8 +54,8 @@ impl Semaphore {
 
     /// Acquires a concurrency permit; `None` if `max` permits are in use. A `max` of 0 means no limit.
     ///
-    /// The count of permits in use never exceeds `max`, not even briefly. Otherwise a request could read a count
-    /// inflated by another request's failed attempt, and wait for the release of a permit that does not exist.
+    /// A failed attempt never increments the count of permits in use, not even briefly. If it did, another request
+    /// could read the inflated count and then wait for the release of a permit that was never acquired.
     pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
         let increment = |in_use: usize| (max == 0 || in_use < max).then_some(in_use + 1);
         self.in_use.fetch_update(SeqCst, SeqCst, increment).ok()?;
@@ -133,9 +133,9 @@ impl Drop for Waiter {
     }
 }
 
-/// Waits in a concurrency limit's queue until `attempt`, which tries to acquire capacity, returns a value. It is called
-/// once this waiter is first in the queue, and again whenever a permit is released. Returns early with the result of
-/// `poll_cancel` if that is ready first.
+/// Waits in a concurrency limit's queue until the callback `attempt` acquires capacity and returns a value. `attempt`
+/// is called when this waiter reaches the front of the queue, and again whenever a permit is released. If `poll_cancel`
+/// becomes ready first, its result is returned as the error.
 pub(crate) async fn wait<T, E>(
     queue: &Arc<WaitQueue>,
     mut attempt: impl FnMut() -> Option<T>,

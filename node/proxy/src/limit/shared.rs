@@ -41,8 +41,9 @@ use rate::{ReportedRate, SharedBuckets};
 /// How often the program that embeds the proxy should report the proxy's usage of fleet-wide rate and concurrency
 /// limits to the node that aggregates them, while they are in use. Urgent reports are sent immediately.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(20);
-/// How often the proxy's usage of fleet-wide rate limits should be reported to the node that aggregates it, while every
-/// client is far below its limit. Reports at [`REPORT_INTERVAL`] would add more than 5 % to a busy proxy's CPU time.
+/// Interval between a proxy's usage reports to the node that coordinates fleet-wide rate limits, while every client is
+/// far below its limit. It is longer than the normal [`REPORT_INTERVAL`], at which reporting would add more than 5 % to
+/// a busy proxy's CPU time.
 pub const MINOR_REPORT_INTERVAL: Duration = Duration::from_millis(120);
 /// Maximum number of rate limit keys in one usage report to the node that aggregates fleet-wide limits. Further keys go
 /// into the next report, which is then sent immediately.
@@ -60,13 +61,13 @@ pub struct SharedLimits {
     /// The number of proxies that are assumed to share a fleet-wide limit, until the node that aggregates their usage
     /// reports the exact number.
     nodes: AtomicU32,
-    /// When this proxy created its oldest unanswered usage report to the node that aggregates fleet-wide limits, in
-    /// nanoseconds since the reference instant `epoch`; `u64::MAX` if there is none.
+    /// The creation time of this proxy's oldest usage report that the node coordinating fleet-wide limits has not
+    /// replied to, in nanoseconds since the instant `epoch`; `u64::MAX` if all reports have a reply.
     unanswered_since: AtomicU64,
     /// The fleet-wide rate limits with usage that this proxy has yet to report to the node that aggregates them.
     changed_rates: Mutex<Vec<Arc<SharedBuckets>>>,
-    /// The round-trip time to the node that aggregates fleet-wide limits, in nanoseconds: the minimum of recent
-    /// reports; `u64::MAX` before the first reply.
+    /// The estimated round-trip time to the node that aggregates fleet-wide limits, in nanoseconds; `u64::MAX` before
+    /// its first reply. The estimate tracks the lowest round-trip time of recent usage reports.
     round_trip: AtomicU64,
     escrows: Escrows,
     leases: Leases,
@@ -88,9 +89,9 @@ pub enum Extent {
     Full,
 }
 
-/// A proxy's usage report for fleet-wide limits that has been sent to the node that sums all usage, and has no reply
-/// yet. If it is dropped without a reply, its request counts are reported again, and the next report must list all
-/// concurrency permits that the proxy holds ([`Extent::Full`]) rather than only the changes.
+/// A proxy's usage report for fleet-wide limits that awaits a reply from the node that sums all usage. If this value is
+/// dropped without a reply, the report counts as lost. The next report then repeats its request counts, and must list
+/// all concurrency permits that the proxy holds ([`Extent::Full`]) rather than only the changes.
 pub struct PendingReport {
     shared: Arc<SharedLimits>,
     rates: Vec<ReportedRate>,
@@ -137,14 +138,14 @@ impl SharedLimits {
         self.changed.notified().await;
     }
 
-    /// Waits until this proxy has non-urgent usage of a fleet-wide rate limit to report. The usage is so far below the
-    /// limit that the report to the aggregating node can wait for [`MINOR_REPORT_INTERVAL`].
+    /// Waits until this proxy has usage of a fleet-wide rate limit to report that is far below the limit. Such usage is
+    /// not urgent: its report to the node that sums all usage may be delayed by [`MINOR_REPORT_INTERVAL`].
     pub async fn minor_change(&self) {
         self.minor_change.notified().await;
     }
 
-    /// Waits until this proxy must send its usage counts immediately to the node that coordinates fleet-wide limits,
-    /// because a client request depends on the reply.
+    /// Waits until a client request is blocked on a decision from the node that coordinates fleet-wide limits. The
+    /// caller must then send this proxy's usage report to that node immediately.
     pub async fn urgent(&self) {
         self.urgent.notified().await;
     }
@@ -170,11 +171,11 @@ impl SharedLimits {
         (report, PendingReport { shared: Arc::clone(self), rates })
     }
 
-    /// Handles a recall: stops using the escrow `id` for the keys in `recall`. An escrow is one token per bucket of a
-    /// fleet-wide rate limit, reserved for this proxy's local use.
+    /// Stops using this proxy's token reservation (escrow) `id` for the rate limit keys in `recall`, at the request of
+    /// the node that coordinates fleet-wide rate limits. A reservation lets the proxy take one token per key without
+    /// contacting that node.
     ///
-    /// Returns the tokens used for those keys that have not been reported yet, or `None` if there are none. Later usage
-    /// reports do not repeat them.
+    /// Returns the unreported usage of those keys, or `None` if there is none. Later usage reports do not repeat it.
     pub fn recall(&self, id: u64, recall: &Recall) -> Option<RateReport> {
         self.escrows.get(id)?.recall(recall, self.nanos_at(Instant::now()))
     }
@@ -194,17 +195,18 @@ impl SharedLimits {
         self.wait.get().copied().unwrap_or_default()
     }
 
-    /// Updates the estimated round-trip time to the aggregator, the node that coordinates fleet-wide limits. The
-    /// estimate falls at once and rises slowly, because large usage reports and busy CPUs delay single replies.
+    /// Updates the estimated round-trip time to the aggregator, the node that coordinates fleet-wide limits. A lower
+    /// sample replaces the estimate at once. A higher sample raises it only slightly, because a single reply may be
+    /// delayed by a large usage report or a busy CPU.
     fn record_round_trip(&self, sample: u64) {
         let before = self.round_trip.load(Relaxed);
         self.round_trip
             .store(sample.min(before.saturating_add(sample.saturating_sub(before) / 256)), Relaxed);
     }
 
-    /// Whether a rate-limited request may wait long enough for two round trips to the aggregator, the node that sums
-    /// the usage of all nodes. The second round trip is needed when the aggregator must first recall tokens that it has
-    /// reserved for other proxies.
+    /// Whether the time that a request may wait for a fleet-wide rate limit decision covers two network round trips.
+    /// The first goes to the aggregator, the node that sums the usage of all nodes. The second is needed when the
+    /// aggregator must take back tokens that it reserved for other proxies.
     fn has_time_for_recalls(&self) -> bool {
         self.round_trip.load(Relaxed) <= nanos(self.wait()) / 5 * 2
     }

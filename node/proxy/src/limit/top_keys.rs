@@ -15,11 +15,11 @@ use tokio::time::Instant;
 use super::{lock, rate_limit::Key, shared::hash_key};
 use crate::config::RateKey;
 
-/// Number of keys that are tracked for each rate limit. Every key with more than 1/17 of the rejected requests is among
-/// them (Misra and Gries 1982).
+/// Number of keys that are tracked per rate limit to find the keys with the most rejected requests. With 16 keys, every
+/// key that accounts for more than 1/17 of the rejections is guaranteed to be tracked (Misra and Gries 1982).
 const TRACKED_KEYS: usize = 16;
-/// Length of the window in which rejected requests are counted per rate limit key. The counts are then reset, and the
-/// previous ones are still reported for one more window.
+/// Length of the window in which rejected requests are counted per rate limit key. Each window starts from zero, and
+/// the counts of the previous window are still reported during it.
 const WINDOW: Duration = Duration::from_secs(60);
 /// Minimum time between two log messages about requests that exceed the same rate limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,8 +113,8 @@ impl Recent {
     }
 }
 
-/// Formats a rate limit key for operators, as printable ASCII. A header value that may be a credential is shortened to
-/// its first quarter, at most 6 bytes, and 16 bits of a hash.
+/// Formats a rate limit key for operators, as printable ASCII. If the key is a header value that may be a credential,
+/// only its first quarter (at most 6 bytes) is shown, followed by 16 bits of its hash.
 pub(crate) fn label(key: Key<'_>, kind: &RateKey) -> String {
     let is_credential =
         |name: &str| ["auth", "cookie", "key", "secret", "token"].iter().any(|part| name.contains(part));

@@ -90,8 +90,9 @@ pub(crate) fn send_more(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     to.try_write(bytes)
 }
 
-/// Marks a TCP stream as not ready after a short read or write, because the next attempt would block until the next
-/// readiness event (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
+/// Clears tokio's readiness flag for a TCP stream after a short read or write. With edge-triggered epoll, a short
+/// transfer means that another attempt would fail with `WouldBlock` until the next readiness event (epoll(7): "the
+/// read/write I/O space is exhausted").
 pub(crate) fn clear_readiness(stream: &TcpStream, interest: Interest) {
     let _would_block: io::Result<()> = stream.try_io(interest, || Err(io::ErrorKind::WouldBlock.into()));
 }

@@ -71,8 +71,9 @@ impl PortSockets {
         Self::bind_overlapping(key, workers)
     }
 
-    /// Binds a port number that this process has already bound at another IP address. The existing address may be a
-    /// wildcard that includes the new one; each connection then goes to the most specific match (ip(7)).
+    /// Binds a port that this process has already bound on another IP address. The two addresses may overlap, such as a
+    /// wildcard and a specific address; the kernel then gives each connection to the socket with the more specific one
+    /// (ip(7)).
     pub(crate) fn bind_overlapping(key: PortKey, workers: usize) -> io::Result<PortSockets> {
         let sockets = (0..workers.max(1)).map(|_| open(key, true)).collect::<io::Result<_>>()?;
         Ok(PortSockets::new(sockets))
@@ -182,8 +183,9 @@ impl PortSockets {
         }
     }
 
-    /// Clears the minimum IP TTL that an accepted connection may have inherited from its listening socket, where
-    /// [`PortSockets::reject_new_handshakes`] can set it to drop new SYNs.
+    /// Clears the minimum IP TTL that an accepted connection may have inherited from its listening socket.
+    /// [`PortSockets::reject_new_handshakes`] sets that minimum on a closing listener, so that the kernel drops new
+    /// SYNs.
     pub(crate) fn prepare_accepted(&self, connection: &TcpStream) {
         if self.drops_syns.load(SeqCst)
             && let Err(error) = lift_hop_limit(&SockRef::from(connection))
@@ -203,8 +205,8 @@ impl PortSockets {
         Ok(self.socket_of(worker)?.try_clone()?.into())
     }
 
-    /// Returns a duplicate of the socket that connects this process to the old process of a hot restart, if there is
-    /// one.
+    /// Returns a duplicate of the socket over which this process forwards the port's QUIC datagrams to the process that
+    /// it replaced in a hot restart; `None` if there is no such socket.
     pub(crate) fn connect_old_process(&self) -> Option<Socket> {
         self.old_process.as_ref()?.try_clone().ok()
     }
@@ -225,9 +227,10 @@ impl From<Vec<OwnedFd>> for PortSockets {
     }
 }
 
-/// Sets a socket's receive and send buffer sizes; 0 = the kernel's default. With 0, a buffer whose size was never set
-/// keeps the kernel's autotuning, while one that was set before is reset to the size of a new socket and stays fixed
-/// there. The kernel doubles the value it is given (socket(7)).
+/// Sets a socket's receive and send buffer sizes, in bytes. The kernel doubles the value it is given (socket(7)).
+///
+/// A size of 0 selects the kernel's default. A buffer whose size was never set then keeps the kernel's autotuning. A
+/// buffer whose size was set before gets the size that a new socket has, and is no longer autotuned.
 fn set_buffers(socket: &Socket, receive: usize, send: usize) -> io::Result<()> {
     let fresh = open_like(socket)?;
     let (default_receive, default_send) = (fresh.recv_buffer_size()?, fresh.send_buffer_size()?);
@@ -280,11 +283,12 @@ fn lift_hop_limit(_: &Socket) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns how long a closing port keeps accepting connections, unless the configuration overrides it.
+/// Returns how long a closing port keeps accepting connections whose TCP handshake was already in progress, unless the
+/// configuration overrides it.
 ///
-/// A half-open connection whose SYN came just before the port began to close lives until its last SYN-ACK retry. The first
-/// wait is one second and each further one doubles: 63 s for the default of five `tcp_synack_retries`. One second is added
-/// for the precision of the clock.
+/// Such a handshake can complete until the kernel's last SYN-ACK retry times out. The first timeout is one second and
+/// each further one doubles, which adds up to 63 s for the default of five `tcp_synack_retries`. One second is added to
+/// allow for the precision of the clock.
 pub(crate) fn default_close_horizon() -> Duration {
     const DEFAULT_RETRIES: u32 = 5;
     let retries = fs::read_to_string("/proc/sys/net/ipv4/tcp_synack_retries")
@@ -340,8 +344,8 @@ fn open(key: PortKey, reuse_port: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Converts the TCP keep-alive settings to the `socket2` type; `None` if keep-alive is off. The kernel rejects zeroes,
-/// so a zero value keeps the kernel's default.
+/// Converts the TCP keep-alive settings to the `socket2` type; `None` if keep-alive is off. An interval or count of
+/// zero is left unset, so that the kernel's default applies; the kernel would reject the value zero.
 pub(crate) fn socket_keepalive(keepalive: &TcpKeepalive) -> Option<socket2::TcpKeepalive> {
     let TcpKeepalive { idle, interval, count } = *keepalive;
     if idle.is_zero() {

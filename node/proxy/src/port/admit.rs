@@ -40,8 +40,9 @@ pub(crate) struct AccessRules {
 }
 
 impl AccessRules {
-    /// Compiles an app's IP access lists and per-client connection limit; `None` if the app has neither. The connection
-    /// counts per client (`sources`) are created by the app's first config generation that has such a limit.
+    /// Compiles an app's IP access lists and per-client connection limit; `None` if the app has neither. `sources`
+    /// holds the app's connection counts per client, which are kept across configuration changes. It is initialised the
+    /// first time that the app has such a limit.
     pub(crate) fn compile(
         app: &AppSettings,
         sources: &mut Option<Arc<SourceCounts>>,

@@ -51,8 +51,9 @@ impl DownstreamInfo {
 }
 
 impl ConnectionInfo {
-    /// Builds the connection info that WebAssembly filters read, from the listener and the peer address, for a
-    /// plaintext connection that was accepted before its app had any filter.
+    /// Builds the connection details that WebAssembly filters can read, using only the listener and the peer address.
+    /// This is a fallback for a plaintext connection that was accepted before its app had any filter, so that no
+    /// details were recorded for it.
     pub(crate) fn fallback(listener: &ListenerState, peer: SocketAddr) -> ConnectionInfo {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((listener.id, peer));
         // Larger than every sequential id, and positive for filters that read a signed number.

@@ -104,9 +104,10 @@ impl HostTable {
         by_suffix().or_else(by_prefix)
     }
 
-    /// Finds the app that handles a TLS handshake for `host`: the app that serves the whole host, or else the first app
-    /// that serves a path prefix of it. Among the latter, an app that verifies client certificates is chosen last,
-    /// because it would reject the other apps' clients.
+    /// Finds the app whose TLS settings are used for a handshake with the server name `host`. That is the app that
+    /// serves the whole host, or else the first app that serves a path prefix of the host. In the second case, apps
+    /// that verify client certificates are chosen last, because their settings would reject the clients of the other
+    /// apps.
     pub(crate) fn find_for_handshake(&self, host: &str) -> Option<&Arc<PortBinding>> {
         let verifies_clients = |binding: &&Arc<PortBinding>| {
             binding.active.load().as_ref().is_some_and(|active| active.verifies_clients())

@@ -39,10 +39,11 @@ pub(crate) struct TlsClient {
     chain: Box<[CertificateDer<'static>]>,
     /// Whether the server requested a client certificate in the handshake.
     certificate_requested: bool,
-    /// The id of the client certificate policy that allowed the last request on this connection.
+    /// The id of the mTLS settings (client certificate policy) against which this connection's client certificate was
+    /// accepted for the most recent request.
     last_policy: Cell<u64>,
-    /// The apps that this TLS connection has been used for. Each is paired with the id of its client certificate policy
-    /// (mTLS settings) that last accepted the connection. The first app in the list handled the TLS handshake.
+    /// The apps that have used this TLS connection, starting with the one that handled the handshake. Each is paired
+    /// with the id of the app's mTLS settings against which the client certificate was last verified successfully.
     apps: RefCell<Vec<(Arc<PortBinding>, u64)>>,
     abort_handle: RefCell<Option<AbortHandle>>,
     identity: OnceCell<Box<Identity>>,
@@ -117,9 +118,12 @@ impl TlsClient {
         true
     }
 
-    /// Rechecks the client certificate of an open TLS connection against each app that the connection has sent requests
-    /// to, and closes the connection if one of them now rejects it. While an app's traffic is split between two config
-    /// generations, only one of them has to accept it. Returns whether the connection stays open.
+    /// Rechecks the client certificate of an open TLS connection against every app to which the connection has sent
+    /// requests. Closes the connection if any of those apps now rejects the certificate, and returns whether the
+    /// connection stays open.
+    ///
+    /// If an app's traffic is split between two config generations, it is enough that one generation accepts the
+    /// certificate.
     pub(crate) fn revalidate(&self) -> bool {
         for (binding, admitted_by) in &mut *self.apps.borrow_mut() {
             let active = binding.active.load();

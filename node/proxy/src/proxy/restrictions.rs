@@ -34,8 +34,9 @@ impl Proxy {
         self.0.notify_changed(&before.into_iter().chain(apps.keys().cloned()).collect());
     }
 
-    /// During [`Proxy::shutdown`], switches an app's remaining connections to a new config generation, so that the
-    /// requests and sessions that are queued for a paused app go to its new targets. No port is opened.
+    /// Switches the connections that an app still has during [`Proxy::shutdown`] to a new config generation, without
+    /// opening any port. If the app is paused, its queued requests and sessions then go to the new generation's
+    /// upstream targets when it resumes.
     pub fn serve_remaining(&self, app: &Compiled) -> Result<(), PrepareError> {
         self.0.state().serve_remaining(app, &self.0.compiler())
     }
@@ -45,9 +46,9 @@ impl Proxy {
         self.0.shared.suspensions.contains(app)
     }
 
-    /// Counts the requests and sessions of an app, waiting for a reply from every worker. Once this function has
-    /// reported none in flight for a paused app, no request or session reaches an upstream target until the app
-    /// resumes.
+    /// Counts an app's current requests and sessions, by querying every worker thread and waiting for all replies. If
+    /// the app is paused and the count in flight is zero, no request or session will reach an upstream target until the
+    /// app resumes.
     pub async fn activity(&self, app: &str) -> Activity {
         let mut replies = Vec::new();
         self.0.command_all(|| {
@@ -66,9 +67,9 @@ impl Proxy {
         Activity { requests, sessions: all.saturating_sub(requests), held }
     }
 
-    /// Starts health checks in those upstream pools of a config generation where no available endpoint has passed a
-    /// check since `since`, and returns their names. Call it again to see the results. Pools without health checks or
-    /// targets are skipped.
+    /// Starts health checks in each upstream pool of a config generation in which no available endpoint has passed a
+    /// check since the time `since`. Returns the names of these pools; call it repeatedly to see which have passed.
+    /// Pools without health checks or targets are skipped.
     pub fn recheck_pools(&self, app: &str, generation: u64, since: Instant) -> Vec<String> {
         let state = self.0.state();
         let generations =

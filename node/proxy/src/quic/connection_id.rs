@@ -21,8 +21,8 @@ use ring::{
 pub(crate) const ID_BYTES: usize = NONCE_BYTES + OWNER_BYTES;
 const NONCE_BYTES: usize = 8;
 const OWNER_BYTES: usize = 4;
-/// Size in bytes of the AES input block that is used to compute the encryption mask for the worker and process ids in a
-/// QUIC connection ID.
+/// Size in bytes of one AES block. A QUIC connection ID contains the ids of the worker and process that own the
+/// connection, and these are encrypted with a mask computed from one such block.
 const SAMPLE_BYTES: usize = 16;
 
 /// The worker thread and the process that own a QUIC connection.
@@ -63,8 +63,8 @@ impl CidKey {
         id
     }
 
-    /// Decodes the owning worker and process from a QUIC connection ID. `None` for an ID that this proxy did not issue;
-    /// one in 256 such IDs is mistaken for ours.
+    /// Decodes from a QUIC connection ID which proxy process and worker thread own the connection. Returns `None` for
+    /// an ID that this proxy did not issue. The check uses only one byte, so one in 256 foreign IDs is decoded anyway.
     pub(crate) fn decode(&self, id: &[u8]) -> Option<Owner> {
         let (nonce, masked) = id.split_at_checked(NONCE_BYTES)?;
         let masked: [u8; OWNER_BYTES] = masked.try_into().ok()?;
@@ -73,9 +73,10 @@ impl CidKey {
         (zero == 0).then(|| Owner { worker: u16::from_be_bytes([high, low]), process })
     }
 
-    /// Returns the proxy process and worker thread that must handle a QUIC datagram; two processes run during a hot
-    /// restart. Both are encoded in the destination connection ID of the datagram's first packet. `None` if this proxy
-    /// did not issue the ID, so the datagram may start a new connection.
+    /// Returns the process and the worker thread that own the connection of a QUIC datagram. The process matters during
+    /// a hot restart, when the old and the new one both run. The owner is encoded in the destination connection ID of
+    /// the datagram's first packet. Returns `None` if this proxy did not issue that ID, in which case the datagram may
+    /// start a new connection.
     pub(crate) fn owner(&self, datagram: &[u8]) -> Option<Owner> {
         /// The QUIC header form bit. It is set in long header packets, which carry both connection IDs with their
         /// lengths (RFC 8999 §5.1).
@@ -106,9 +107,11 @@ impl ConnectionIdGenerator for CidGenerator {
         ConnectionId::new(&self.key.encode(self.owner, nonce))
     }
 
-    /// Decides whether a QUIC packet with an unknown connection ID gets a stateless reset (`Ok`) or not (`Err`). The ID
-    /// itself is not checked, because an earlier proxy process may have issued it with another key. No reset is sent
-    /// once a hot restart has started a new process, because the connection may belong to that process.
+    /// Decides whether a QUIC packet with an unknown connection ID gets a stateless reset (`Ok`) or not (`Err`).
+    ///
+    /// The ID itself is not verified, because an earlier proxy process may have generated it with a different key, and
+    /// its connections must be reset too. Once a hot restart has started a new process, no resets are sent, because the
+    /// connection may belong to that process.
     fn validate(&self, _: &ConnectionId) -> Result<(), InvalidCid> {
         if self.has_new_process.load(Relaxed) { Err(InvalidCid) } else { Ok(()) }
     }

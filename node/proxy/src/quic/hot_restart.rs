@@ -46,8 +46,8 @@ pub(crate) fn open(router: &DatagramRouter) -> io::Result<(Socket, OwnedFd)> {
 }
 
 impl OldProcess {
-    /// Creates the new process's handle for forwarding QUIC datagrams to the old process during a hot restart, and
-    /// notifies the old process over `channel` that the new one now reads the UDP sockets.
+    /// Called by the new process in a hot restart. Notifies the old process over `channel` that the new process now
+    /// reads the UDP sockets, and returns a handle for forwarding QUIC datagrams to the old process.
     pub(crate) fn attach(channel: Socket) -> OldProcess {
         // If the old process has exited, forwarding the next datagram detects it.
         let _ignored = channel.send(&[0]);
@@ -65,8 +65,8 @@ impl OldProcess {
     }
 }
 
-/// During a hot restart, receives the QUIC datagrams that the new process forwards and delivers them to this process's
-/// workers, until the new process exits.
+/// Runs in the old process of a hot restart. Receives the QUIC datagrams that the new process forwards to it, and
+/// delivers them to the local workers, until the new process exits.
 pub(crate) async fn receive_forwarded(router: Arc<DatagramRouter>, channel: Socket) {
     let channel = match UnixDatagram::from_std(OwnedFd::from(channel).into()) {
         Ok(channel) => channel,

@@ -1,8 +1,8 @@
-//! Time for a worker: a coarse clock and a timer wheel, both advanced by the same tick.
+//! A worker thread's coarse clock and timer wheel, both advanced by the same periodic tick.
 //!
-//! A session or connection owns a single [`Timer`] for its whole lifetime and updates its deadline with a plain store,
-//! so neither a request nor a copied byte touches a timer queue. The cost is resolution: a deadline fires up to one
-//! [`TICK`] late.
+//! A session or connection owns a single [`Timer`] for its whole lifetime, and changes its deadline by writing a value
+//! to memory. Handling a request or copying data therefore never updates a timer queue. The cost is resolution: a
+//! deadline fires up to one [`TICK`] late.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,8 +21,9 @@ use super::client::Client;
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// Sentinel deadline for a timer that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// Number of slots in the timer wheel. A more distant deadline is rechecked once per rotation, which also limits how
-/// long the timer of a finished connection stays in the wheel (6.4 s).
+/// Number of slots in the timer wheel, which makes one rotation last 6.4 s. A timer whose deadline is further away than
+/// that is rechecked once per rotation. The timer of a finished connection therefore also leaves the wheel within one
+/// rotation.
 const SLOTS: u64 = 64;
 
 /// The coarse clock and timer wheel of one worker. It counts milliseconds since the worker started, and advances only
@@ -51,8 +52,8 @@ pub(crate) struct Timer(Rc<TimerEntry>);
 /// The part of a timer that the timer wheel holds. It may remain in the wheel for a while after the `Timer` is dropped.
 struct TimerEntry {
     deadline: Cell<u64>,
-    /// Number of the clock tick whose slot in the timer wheel holds this timer; `NEVER` if none does. An entry found in
-    /// another slot is stale, left over from before the deadline was moved earlier.
+    /// The clock tick for which this timer is scheduled in the timer wheel; `NEVER` if it is not scheduled. Moving a
+    /// deadline earlier leaves the timer's old entry in the wheel, so an entry for any other tick is stale.
     scheduled: Cell<u64>,
     is_aborted: Cell<bool>,
     /// Id of the config generation used by the task that owns this timer, so that [`Clock::abort_generation`] can abort
@@ -140,8 +141,8 @@ impl Clock {
         }
     }
 
-    /// Whether the worker's clock has ticked since the tick recorded in `start_tick`. The first call records the
-    /// current tick there, and registers `waker` for the next tick.
+    /// Whether the worker thread's clock has ticked since the first call with this `start_tick`. The first call stores
+    /// the current tick in `start_tick`, and registers `waker` to be woken at the next tick.
     pub(crate) fn has_ticked(&self, start_tick: &mut Option<u64>, waker: &Waker) -> bool {
         let since = *start_tick.get_or_insert_with(|| {
             self.tick_waiters.borrow_mut().push(waker.clone());
@@ -234,8 +235,8 @@ impl Timer {
         self.0.generation.set(generation);
     }
 
-    /// Records which client is served by the task that owns this timer, so that [`Clock::abort_clients`] can abort the
-    /// task.
+    /// Associates this timer with the client that its task serves, so that [`Clock::abort_clients`] can find and abort
+    /// that task.
     pub(crate) fn set_client(&self, client: Option<Client>) {
         self.0.client.set(client);
     }

@@ -1,8 +1,9 @@
-//! Immutable bytes in memory pages of their own, which the kernel can send without copying them (vmsplice(2)).
+//! Immutable bytes in dedicated memory pages, which the kernel can send without copying them (vmsplice(2)).
 //!
-//! A socket refers to such pages until the peer has received their contents, which may be long after the proxy has
-//! dropped them. Memory from the allocator would hold other data by then, and the peer would receive that. The pages of
-//! a [`Mapping`] are written once and then only unmapped, and the kernel does not reuse a page that a socket refers to.
+//! A socket refers to such pages until the peer has received the data, which may be long after the proxy has freed
+//! them. Heap memory is unsafe for this: the allocator could reuse it, and the peer would receive unrelated data. The
+//! pages of a [`Mapping`] are written once and later only unmapped, and the kernel does not reuse a page while a socket
+//! refers to it.
 
 use std::{
     ptr::{self, NonNull},
@@ -39,8 +40,8 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Copies the concatenation of `parts` into a new mapping. Returns `None` if they are empty, if the process has
-    /// too many mappings, or if the kernel provides no memory.
+    /// Copies the concatenation of `parts` into a new anonymous memory mapping. Returns `None` if the total length is
+    /// zero, if the process has too many mappings, or if `mmap` fails.
     pub(crate) fn new<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Option<Mapping> {
         let slot = Slot::acquire(&MAPPINGS, MAPPINGS_MAX)?;
         let length = parts.clone().map(<[u8]>::len).sum();
@@ -106,7 +107,8 @@ impl<'a> MappedBytes<'a> {
 }
 
 impl Slot {
-    /// Increments `count`; `None` if it has reached `max`.
+    /// Increments `count`, and returns a guard that decrements it when dropped. Returns `None` if `count` has already
+    /// reached `max`.
     fn acquire(count: &'static AtomicUsize, max: usize) -> Option<Slot> {
         count.fetch_update(Relaxed, Relaxed, |used| (used < max).then_some(used + 1)).ok()?;
         Some(Slot(count))

@@ -1,8 +1,9 @@
-//! Pipes that carry bulk data from a socket or a memory mapping to a socket inside the kernel (splice(2)).
+//! A pool of pipes with which splice(2) moves bulk data from a socket or a memory mapping to a socket, without copying
+//! it to user space.
 //!
-//! One direction of a session takes a pipe from the pool during a bulk transfer, and returns it as soon as it is idle.
-//! So a worker needs about as many pipes as it has busy bulk streams. If no pipe is available, the session copies
-//! through a buffer instead. `tcp` decides when to use one.
+//! Each direction of a session holds a pipe only during a bulk transfer, so a worker needs about one pipe per active
+//! transfer. If no pipe is available, the session copies through a buffer instead. The `tcp` module decides when to use
+//! a pipe.
 
 use std::{
     cell::{Cell, RefCell},
@@ -20,8 +21,9 @@ const PIPE_BYTES: usize = 1024 * 1024;
 /// in pipes (`fs.pipe-user-pages-soft`, 64 MiB) gets pipes of only one or two pages; copying through a buffer is then
 /// better.
 const PIPE_BYTES_MIN: usize = 64 * 1024;
-/// Maximum number of pipes per worker, in use or free: 128 descriptors, and at most 64 MiB if the receivers do not
-/// read. While all are in use, further sessions copy through a buffer.
+/// Maximum number of `splice(2)` pipes per worker thread, in use or free. They take 128 file descriptors, and buffer at
+/// most 64 MiB if the receivers do not read. While all pipes are in use, further TCP sessions copy their data through a
+/// user-space buffer.
 const PIPES_MAX: usize = 64;
 
 /// The pool of splice pipes of one worker.
@@ -89,7 +91,8 @@ impl PipePool {
         (self.total.get(), self.free.borrow().len())
     }
 
-    /// Allows opening splice pipes again after a failure, as file descriptors or pipe memory may be available by now.
+    /// Lets this worker try to open `splice(2)` pipes again after a failed attempt. The file descriptors or pipe memory
+    /// that were lacking may be available by now.
     pub(crate) fn reset_open_failure(&self) {
         self.open_failed.set(false);
     }
@@ -100,8 +103,8 @@ impl Pipe {
         self.buffered
     }
 
-    /// Splices data from a socket into the pipe, which must be empty. Unlike with `read`, a result of 0 or `WouldBlock`
-    /// does not imply EOF or an empty socket: `splice` also stops before TCP urgent data.
+    /// Splices data from a socket into the pipe, which must be empty. A result of 0 does not imply EOF, and
+    /// `WouldBlock` does not imply an empty socket, because `splice`, unlike `read`, also stops before TCP urgent data.
     pub(crate) fn fill(&mut self, from: BorrowedFd<'_>) -> io::Result<usize> {
         self.fill_at_most(from, PIPE_BYTES)
     }

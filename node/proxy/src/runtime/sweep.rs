@@ -37,8 +37,8 @@ impl<T> SweepList<T> {
         while self.sweep_batch(&mut cursor, &mut keep) {}
     }
 
-    /// Runs one batch of a worker's periodic cleanup of a list, removing the items for which `keep` returns false.
-    /// Returns false if no items are left to visit.
+    /// Visits the next batch of this list's items, starting at `cursor`, and removes those for which `keep` returns
+    /// false. Returns false at the end of the list.
     fn sweep_batch(&self, cursor: &mut usize, keep: &mut impl FnMut(&T) -> bool) -> bool {
         let mut items = self.0.borrow_mut();
         for _ in 0..BATCH_SIZE {

@@ -1,8 +1,8 @@
-//! Shortens the scheduler time slice of traffic threads, to lower their latency under CPU contention.
+//! Shortens the scheduler time slice of the threads that proxy traffic, to lower their latency under CPU contention.
 //!
-//! The scheduler gives every thread its fair share, and a thread with a shorter slice is scheduled sooner (EEVDF; since
-//! Linux 6.12 a thread can set its slice with `sched_setattr(2)`). Traffic runs in short bursts and is
-//! latency-sensitive, whereas control plane decisions about thousands of apps run for milliseconds.
+//! With the EEVDF scheduler, a shorter slice does not change a thread's share of the CPU, but gets it scheduled sooner.
+//! Since Linux 6.12, a thread can set its slice with `sched_setattr(2)`. Traffic threads run in short bursts, and
+//! should not have to wait for control plane threads, which run for milliseconds when there are thousands of apps.
 
 use std::{io, mem, time::Duration};
 

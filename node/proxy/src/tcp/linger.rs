@@ -1,8 +1,8 @@
 //! Waits until the peer has acknowledged all written data, so that closing a socket does not discard it.
 //!
-//! Closing a socket with a reset discards the data that the kernel has not delivered yet. If one side of a session
-//! aborts, the other side should still receive everything that was sent until then, and the reset after that. The same
-//! data is lost when a process exits and its network namespace is destroyed, as in a container.
+//! Closing a socket with a reset discards the data that the kernel has not delivered yet. If one side of a proxied
+//! session aborts, the other side should first receive everything that was sent until then, and only then the reset.
+//! Undelivered data is also lost when a process exits and its network namespace is destroyed, as in a container.
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
@@ -86,8 +86,8 @@ mod kernel {
     }
 }
 
-/// Fallback for systems other than Linux, which do not report unacknowledged bytes, so a connection is reset without
-/// waiting for delivery.
+/// Fallback for systems other than Linux, where the number of unacknowledged bytes on a TCP socket is not available. A
+/// connection that must be reset is then reset at once, without waiting for its sent data to be delivered.
 #[cfg(not(target_os = "linux"))]
 mod kernel {
     use tokio::net::TcpStream;

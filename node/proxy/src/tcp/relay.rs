@@ -64,7 +64,7 @@ pub(crate) trait UpstreamIo: AsyncRead + AsyncWrite + Unpin {
     fn undelivered(&self) -> u32 {
         0
     }
-    /// Makes closing the upstream connection or stream appear to the peer as a reset.
+    /// Ensures that the peer sees a reset, not a normal end of data, when the upstream connection or stream is closed.
     fn reset(&self);
 }
 

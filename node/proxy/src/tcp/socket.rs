@@ -19,8 +19,9 @@ use tokio::{
 
 use crate::{net::raw_io, worker::Worker};
 
-/// Maximum number of reads before a connection is registered with the tokio reactor. A task that always has data to
-/// read yields to other tasks only if its socket is registered.
+/// Maximum number of reads from a connection before its socket is registered with the tokio reactor. tokio's
+/// cooperative scheduling covers only registered sockets, so without this limit a task that always has data to read
+/// would never yield.
 const UNREGISTERED_READS_MAX: u8 = 4;
 
 /// A client connection without TLS, registered with the reactor on demand.
@@ -35,9 +36,9 @@ struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
-    /// The tick of the worker's clock at which this socket first had to wait for I/O; `None` if it has not had to. The
-    /// socket is registered with the tokio reactor only at the next tick, because most responses are ready before then,
-    /// which makes the registration unnecessary.
+    /// The tick of the worker thread's clock at which I/O on this socket first would have blocked; `None` if that has
+    /// not happened. Registering the socket with the tokio reactor is deferred to the next tick. Most responses are
+    /// ready before then, so most sockets never need to be registered.
     first_polled_tick: Option<u64>,
 }
 
@@ -79,9 +80,10 @@ impl LazySocket {
         }
     }
 
-    /// Returns `Ready` once the TCP connection is registered with the tokio reactor. While nothing reads from the
-    /// connection, registration is deferred to the worker's next clock tick, because most responses are ready before
-    /// then.
+    /// Returns `Ready` once the client's TCP connection is registered with the tokio reactor.
+    ///
+    /// While nothing reads from the connection, registration is deferred to the worker's next clock tick. Most
+    /// responses are ready before that tick, so a short connection can avoid the cost of registering.
     pub(crate) fn poll_registered(&mut self, cx: &Context<'_>) -> Poll<()> {
         if let Some(unregistered) = self.unregistered.get_mut()
             && !unregistered.worker.clock.has_ticked(&mut unregistered.first_polled_tick, cx.waker())

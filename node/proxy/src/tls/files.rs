@@ -117,9 +117,9 @@ fn strip_extension(name: &str) -> Option<&str> {
     name.rsplit_once('.').filter(|(_, extension)| EXTENSIONS.contains(extension)).map(|(name, _)| name)
 }
 
-/// Resolves the configured path of a CA or CRL file. A file that is configured by name gets `.pem` appended, so a user
-/// who wrote `staff.pem` instead of `staff` produces the path `staff.pem.pem`. If that file does not exist, `staff.pem`
-/// is used.
+/// Returns the path to read for a CA or CRL file, correcting a doubled extension. The configuration names such files
+/// without `.pem`, which is appended, so a user who writes `staff.pem` gets the path `staff.pem.pem`. If that file does
+/// not exist but `staff.pem` does, the latter is used.
 pub(super) fn ca_path(path: &Path) -> PathBuf {
     let stripped = path.with_extension("");
     let has_double_extension =

@@ -1,7 +1,8 @@
-//! A verifier that accepts any server certificate, for pools that disable verification.
+//! A TLS verifier that accepts any server certificate, for upstream pools that disable verification.
 //!
-//! The handshake's signature is not verified either. It would prove nothing, because an attacker may present a key of
-//! their own, and verifying it rejects version 1 certificates and short RSA keys, which old appliances have.
+//! The handshake signature is not verified either. Without a trusted certificate it proves nothing, because an attacker
+//! can sign with a key of their own. Verifying it would also reject X.509 version 1 certificates and short RSA keys,
+//! which old appliances use.
 
 use std::sync::Arc;
 

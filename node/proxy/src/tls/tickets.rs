@@ -1,9 +1,12 @@
-//! Encrypts and decrypts TLS session tickets (RFC 5077, RFC 8446 §4.6.1) with keys that the embedding program supplies.
+//! Encrypts and decrypts TLS session tickets (RFC 5077, RFC 8446 §4.6.1) with ticket keys that the embedding program
+//! supplies.
 //!
-//! A ticket is `key id (16 bytes) | salt (16) | ciphertext | tag (16)`. Each ticket has its own AES-256-GCM key, which is
-//! the HMAC-SHA256 of the salt and the *session context* under the ticket key. The context is a digest of the app's name
-//! and its client certificate policy. A resumed handshake has no client authentication, so a ticket must not decrypt
-//! for another app or policy, even on the same port (compare nginx's CVE-2025-23419).
+//! A ticket is `key id (16 bytes) | salt (16) | ciphertext | tag (16)`. Each ticket is encrypted with its own
+//! AES-256-GCM key, which is derived from the ticket key as the HMAC-SHA256 of the salt and the *session context*. The
+//! context is a digest of the app's name and its client certificate policy.
+//!
+//! A resumed handshake does not authenticate the client again. The context ensures that a ticket cannot be used with
+//! another app or policy, even on the same port (compare nginx's CVE-2025-23419).
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -136,8 +139,9 @@ impl fmt::Debug for TicketKey {
     }
 }
 
-/// Returns the digest of everything that must be unchanged for a TLS session to resume. It leaves out the address and
-/// port, which may differ between servers. rustls compares the server name itself.
+/// Returns a digest of the settings that must be unchanged for a TLS session to be resumed: the app's name and its
+/// client certificate policy. The address and port are left out, because a session may resume on another node. The
+/// server name is left out because rustls compares it itself.
 fn session_context(app: &str, policy: Option<&ClientPolicy>) -> [u8; 32] {
     let mut digest = Sha256::new_with_prefix(b"flotilla session ticket 1");
     let mut add = |field: &[u8]| {

@@ -37,8 +37,8 @@ pub(crate) struct UpstreamTransport {
     /// The metadata of the upstream TLS certificate, key and CA files when they were last loaded, used to detect
     /// changes.
     file_stamps: ChangeDetector,
-    /// The file metadata of the upstream TLS files that the current TLS config was built from. Unlike the metadata kept
-    /// for change detection (`file_stamps`), it is not updated when the files are invalid.
+    /// The metadata of the upstream TLS files at the time when the current TLS config was built from them. A failed
+    /// reload leaves this unchanged, whereas it does update `file_stamps`, which is used to detect file changes.
     loaded_stamps: ArcSwap<Vec<FileStamp>>,
     /// The server name that an upstream endpoint's TLS certificate must match; `None` means the host name of the
     /// configured target.

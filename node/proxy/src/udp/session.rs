@@ -25,9 +25,9 @@ pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The local address that the client sent its datagrams to, if the UDP port listens on several addresses.
     pub(super) local: Option<LocalAddr>,
-    /// The upstream endpoint and config generation that the client's datagram was sent to. They are part of the
-    /// session's lookup key when each UDP session covers only one request datagram and its responses. `None` if one
-    /// session forwards all datagrams of the client.
+    /// The upstream endpoint and config generation of a UDP session, as part of the session's lookup key. It is set if
+    /// each session covers one request datagram and its responses. It is `None` if one session forwards all datagrams
+    /// of a client.
     pub(super) route: Option<(usize, u64)>,
 }
 
@@ -40,8 +40,8 @@ pub(super) struct Session {
     pub(super) state: Option<Box<SessionState>>,
     /// Time of the session's last activity, in milliseconds of the worker's clock.
     pub(super) last_active: u64,
-    /// Sequence number assigned when the UDP session last ended, to detect stale entries in the queue of idle sockets
-    /// kept for reuse.
+    /// Sequence number that was assigned when the last UDP session on this socket ended. The socket then enters a queue
+    /// of idle sockets that are kept for reuse. A queue entry with a different number is stale.
     pub(super) close_seq: u64,
 }
 
@@ -159,11 +159,11 @@ impl SessionState {
         }
     }
 
-    /// Whether service discovery has removed the endpoint of this UDP session. Applies only to sessions that carry all
-    /// of a client's datagrams, rather than a single request.
+    /// Whether service discovery has removed the endpoint of this UDP session. Always false for a session that ends
+    /// after a fixed number of responses.
     ///
-    /// This needs an explicit check: a host that is gone sends no ICMP "port unreachable", and the client's datagrams
-    /// would keep the session alive forever.
+    /// Other sessions need this check in order to end. A host that no longer exists sends no ICMP "port unreachable",
+    /// and the client's datagrams would keep the session from ever timing out.
     pub(super) fn has_lost_endpoint(&self) -> bool {
         self.responses_per_request == 0 && self.picked.is_removed()
     }

@@ -1,7 +1,8 @@
-//! Load balancing strategies: they pick the available endpoint for the next session or request.
+//! Load balancing strategies, which pick an endpoint for the next session or request.
 //!
-//! A strategy uses only the counters of one worker. It does not handle health, because unavailable endpoints are not in
-//! the set, or retries, because the caller lists the endpoints that were already tried.
+//! A strategy reads only the counters of the current worker thread. It need not consider health, because it is offered
+//! only available endpoints. Nor does it track retries, because the caller passes in the endpoints that were already
+//! tried.
 
 use std::{any::Any, collections::BTreeMap, sync::Arc};
 

@@ -22,9 +22,9 @@ pub(super) enum CircuitState {
     Open {
         until: Instant,
     },
-    /// The circuit breaker is half-open: a few trial requests may be sent to the endpoint. If their outcome is never
-    /// reported, new trial requests are allowed once the breaker's configured open duration (`open_for`) has elapsed
-    /// from the time `since`.
+    /// The circuit breaker has been half-open since `since`: a few trial requests may be sent to the endpoint. In case
+    /// their outcome is never reported, new trial requests are allowed after the breaker's configured `open_for`
+    /// duration.
     HalfOpen {
         since: Instant,
     },

@@ -1,9 +1,9 @@
 //! Concurrency limits for the requests and sessions of an app and of each upstream address, with their wait queues.
 //!
-//! Usage is counted per node, across all worker threads and config generations of the app. If a small limit were
-//! divided among the workers, admission would depend on which worker a client happens to reach. So each limit has one
-//! atomic counter, updated when a request starts and when it ends. Under a fleet-wide limit, a node may also use no
-//! more than the permits currently allocated to it. An app without such limits has none of this state.
+//! Each limit has one atomic counter per node, shared by all worker threads and config generations of the app, and
+//! updated when a request starts and ends. Limits are not divided among the workers, because admission under a small
+//! limit would then depend on which worker a client reaches. Under a fleet-wide limit, a node is also restricted to the
+//! permits currently allocated to it. An app without concurrency limits has none of this state.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -40,19 +40,21 @@ pub(crate) struct ConcurrencyLimits {
     /// Counts all of an app's queued requests and sessions, whichever concurrency limit they are waiting on.
     pending: Arc<Semaphore>,
     /// The largest of the app's fleet-wide concurrency limits. The app's request queue may exceed its configured size
-    /// (`max_pending`) by this many entries, because a request within a fleet-wide limit is also queued while this node
-    /// obtains a permit for it from the coordinating node.
+    /// (`max_pending`) by this many requests. The extra room is needed because even a request that is within a
+    /// fleet-wide limit waits in the queue while this node obtains a permit from the node that coordinates the limit.
     fleet_limit_max: AtomicUsize,
     pools: Mutex<BTreeMap<String, Arc<PoolLimits>>>,
     backlog: Mutex<Option<Backlog>>,
 }
 
-/// The requests and sessions that were queued while an app was paused, and that all continue at once when it resumes.
+/// The number of requests and sessions that were queued while an app was paused. They all continue at once when the app
+/// resumes, so the wait queue of its concurrency limit is temporarily enlarged for them.
 #[derive(Clone, Copy)]
 struct Backlog {
     count: usize,
-    /// When the configured limits of the wait queue apply again. They are relaxed while a paused app resumes, because
-    /// all requests and sessions held during the pause are released at once.
+    /// The end of the period in which the wait queue of a concurrency limit has a larger capacity and a longer timeout.
+    /// The period starts when a paused app resumes, because all requests and sessions queued during the pause are then
+    /// released at once.
     until: Instant,
 }
 
@@ -65,9 +67,8 @@ pub(crate) struct PoolLimits {
 }
 
 impl ConcurrencyLimits {
-    /// Returns the app's concurrency limit state for a new config generation; `None` if the generation has no
-    /// concurrency limit. The state is shared between generations through `existing`, which is filled in if it is
-    /// empty.
+    /// Returns the state of the app's concurrency limits for a new version of its configuration; `None` if that version
+    /// has no such limit. All versions share one state, which is stored in `existing` and created on first use.
     pub(crate) fn compile(
         config: &AppSettings,
         existing: &mut Option<Arc<Self>>,
@@ -142,8 +143,8 @@ impl ConcurrencyLimits {
     }
 
     /// Makes room in a concurrency limit's wait queue for one request or session that was held while its app was
-    /// paused, by raising the queue's capacity by one and extending its timeout. The configured queue limits are meant
-    /// for steady traffic, not for the burst that follows a pause.
+    /// paused. Temporarily raises the queue's capacity by one and extends its timeout. The configured queue limits are
+    /// meant for steady traffic, and would reject part of the burst that follows a pause.
     pub(crate) fn add_to_backlog(&self) {
         let (mut backlog, now) = (lock(&self.backlog), Instant::now());
         let count = backlog.filter(|backlog| now < backlog.until).map_or(0, |backlog| backlog.count);
@@ -174,9 +175,9 @@ impl PoolLimits {
     }
 }
 
-/// Picks a spillover endpoint when the load balancer's choice is at its concurrency limit: the one with the fewest
-/// in-flight requests, provided that it has fewer than `max`. Ties go to the first candidate counted from `start`, so
-/// that equal hash keys still get the same endpoint.
+/// Picks another upstream endpoint when the one that the load balancer chose is at its concurrency limit. Returns the
+/// endpoint with the fewest in-flight requests, provided that it has fewer than `max`. Ties go to the first candidate
+/// at or after position `start`, so that requests with the same hash key still get the same endpoint.
 pub(crate) fn pick_spillover(
     available: &[u32],
     in_use: impl Fn(u32) -> usize,

@@ -1,8 +1,8 @@
 //! An upstream connection: either an HTTP/1.1 connection, or one stream of a multiplexed HTTP/2 connection.
 //!
-//! It has no task of its own, and is polled by the task of the client connection that uses it. That saves two task
-//! switches per request, and an idle connection costs nothing. Whether it is still open is checked when it is taken
-//! from the pool, and by the periodic sweep.
+//! It has no task of its own, and is polled by the task of the client connection that uses it. This saves two task
+//! switches per request, and an idle connection costs nothing. Because nothing polls an idle connection, the pool
+//! checks whether it is still open on checkout and in a periodic sweep.
 
 use std::{
     io,

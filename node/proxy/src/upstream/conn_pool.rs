@@ -26,14 +26,14 @@ mod multiplexed;
 
 pub(crate) use multiplexed::{MultiplexedPool, PendingConnect};
 
-/// One worker's state for the upstream endpoints of one app, by address. Several endpoints may have the same address
-/// while their settings change.
+/// One worker's connection pools and other state for the upstream endpoints of one app, keyed by address. An address
+/// may have several entries during a configuration change, one for each version of the endpoint's settings.
 #[derive(Default)]
 pub(crate) struct LocalEndpoints(HashMap<Address, Vec<Rc<LocalEndpoint>>>);
 
-/// Number of periodic connection pool cleanups for which an upstream endpoint is kept although no config generation
-/// uses it. When traffic moves to a new generation, the old one is dropped before the new one is first used, and pooled
-/// connections should survive that gap.
+/// Number of periodic connection pool cleanups for which an upstream endpoint and its pooled connections are kept after
+/// no config generation uses the endpoint. When traffic moves to a new generation, the old generation is dropped before
+/// the new one first uses the endpoint. The delay lets the new generation reuse the connections.
 const UNUSED_SWEEPS_MAX: u32 = 10;
 
 impl LocalEndpoints {
@@ -65,9 +65,9 @@ impl LocalEndpoints {
     }
 }
 
-/// Idle upstream connections that were opened in advance are replaced this many milliseconds before their idle timeout
-/// expires. The value is two of the worker's maintenance intervals; a quarter of the idle timeout is used instead if
-/// that is shorter.
+/// How long before its idle timeout an unused, pre-opened upstream connection is replaced, in milliseconds. The value
+/// is twice the interval of the worker's periodic cleanup. A quarter of the idle timeout is used instead if that is
+/// shorter.
 const RENEWAL_MILLIS: u64 = 1_000;
 /// How long preconnecting is suspended after a failed preconnect, in milliseconds. Requests still try the endpoint.
 const PRECONNECT_BACKOFF_MILLIS: u64 = 2_000;
@@ -365,8 +365,8 @@ impl LocalEndpoint {
         uses_http2
     }
 
-    /// Adds an HTTP/2 connection to the pool and opens one stream on it. Returns `None` if the connection assumed
-    /// HTTP/2 support without negotiating it, and the endpoint responded in HTTP/1.
+    /// Adds an upstream HTTP/2 connection to the pool and opens one stream on it. Returns `None` if the connection was
+    /// opened with prior knowledge of HTTP/2, but the endpoint responded in HTTP/1.
     pub(crate) async fn add_multiplexed(
         &self,
         mut client_conn: ClientConn,
@@ -397,9 +397,9 @@ impl LocalEndpoint {
         self.address == other.address && self.settings.transport == other.settings.transport
     }
 
-    /// Returns an idle connection to the pool, which may exceed `max_idle` until the next periodic cleanup. Connections
-    /// opened for a burst are often needed again right away, and their number never exceeds the peak number of
-    /// concurrent requests.
+    /// Returns an idle upstream connection to the pool. The pool may then hold more than `max_idle` connections until
+    /// the next periodic cleanup. This is deliberate: connections opened for a burst are often needed again right away,
+    /// and their number never exceeds the peak number of concurrent requests.
     pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
         if self.settings.max_idle > 0 && !conn.is_http2() {
             self.idle.borrow_mut().push(IdleConn { conn, since: now });

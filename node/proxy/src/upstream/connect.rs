@@ -62,8 +62,8 @@ use socket2::SockRef;
 /// How long to wait for a connection to one address before also trying the other IP address family (RFC 8305 §5,
 /// Connection Attempt Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// How long to prefer the IP address family (IPv4 or IPv6) that won a Happy Eyeballs race. RFC 6555 §4.2 suggests ten
-/// minutes, for a client that may have moved to another network since.
+/// How long to prefer the IP address family (IPv4 or IPv6) that won a Happy Eyeballs race. For comparison, RFC 6555
+/// §4.2 suggests ten minutes for end-user clients, which may move between networks.
 const FAMILY_PREFERENCE_TTL: Duration = Duration::from_secs(60);
 /// How long sent data may stay unacknowledged before the connection is dropped, regardless of the response timeout
 /// (tcp(7), TCP_USER_TIMEOUT).
@@ -102,8 +102,8 @@ pub(crate) struct Attempts<'a> {
     options: SocketOptionTiming,
     /// HTTP version that the request requires of the upstream connection, if the version is negotiated by ALPN.
     required_protocol: UpstreamProtocol,
-    /// The last backoff delay that was taken because every upstream endpoint refused the connection; zero before the
-    /// first backoff.
+    /// The most recent delay before retrying to connect, after every upstream endpoint had refused the connection; zero
+    /// before the first such delay.
     backoff: Duration,
     /// Records the upstream connection attempts for the access log; `None` if they are not logged.
     pub(crate) attempt_log: Option<&'a AttemptLog>,
@@ -115,8 +115,8 @@ pub(crate) struct Attempts<'a> {
 enum SocketOptionTiming {
     /// Sets the socket options before connecting to the upstream. Used for pooled connections.
     Now,
-    /// The caller sets the options of the upstream socket later, after connecting (see [`crate::tcp`]), because most
-    /// TCP sessions end before they need them.
+    /// The upstream socket is connected without its socket options, and the caller sets them later (see
+    /// [`crate::tcp`]). This saves system calls, because most TCP sessions end before the options matter.
     Later,
 }
 
@@ -202,8 +202,8 @@ pub(crate) struct PickedEndpoint {
     picked_at: Option<Instant>,
 }
 
-/// The upstream endpoint of an established session. It holds the session's in-flight count and concurrency permit, and
-/// is used to report the session's success or failure later.
+/// The upstream endpoint of an established session. While this value lives, the session counts as in flight at the
+/// endpoint and holds its concurrency permit. The session's success or failure is reported through it.
 pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
     stats: Option<Arc<EndpointStats>>,
@@ -300,8 +300,8 @@ impl<'a> Attempts<'a> {
         self.tried.clear();
     }
 
-    /// Picks an upstream endpoint for a request. Fails if other requests are already queued for a free endpoint,
-    /// because they take precedence.
+    /// Picks an upstream endpoint for a request. Fails if other requests are already waiting for an endpoint to have
+    /// free capacity, because those requests must be served first.
     pub(crate) fn pick(&self, services: &Services) -> Result<PickedEndpoint, PickError> {
         match self.pool.wait_queue() {
             Some(queue) if !queue.is_empty() => Err(PickError::AtCapacity),
@@ -413,7 +413,8 @@ impl<'a> Attempts<'a> {
         self.view.set.endpoints[picked.index as usize].down_token.as_ref()
     }
 
-    /// Reports that an attempt at the picked endpoint has ended with an HTTP response, like [`Attempts::report`].
+    /// Records that an upstream attempt to the endpoint `picked` got an HTTP response with this `status`. Logs the
+    /// status, and passes the resulting success or failure to [`Attempts::report`].
     pub(crate) fn report_response(&self, services: &Services, picked: &PickedEndpoint, status: u16) {
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_status(&picked.in_flight.0.address, status);
@@ -529,8 +530,10 @@ impl<'a> Attempts<'a> {
     }
 
     /// Runs a Happy Eyeballs race: connects to the endpoint `picked` and, after the Connection Attempt Delay, also to
-    /// an address of the same host in the other IP family. `picked` is updated to the endpoint that connected, or to
-    /// the last one that failed. If the other endpoint failed, that failure is reported.
+    /// an address of the same host in the other IP family.
+    ///
+    /// Sets `picked` to the endpoint that connected or, if both failed, to the one that failed last. A failure of the
+    /// endpoint that does not end up in `picked` is recorded here.
     async fn race(
         &mut self,
         services: &Services,
@@ -687,7 +690,8 @@ async fn connect(
     }
 }
 
-/// Whether the endpoint rejected ALPN when only HTTP/1.1 was offered, as is done for protocol upgrades.
+/// Whether the TLS handshake failed because the upstream endpoint does not accept HTTP/1.1 through ALPN. The proxy
+/// offers only HTTP/1.1 for requests that require it, such as protocol upgrades.
 fn is_http1_alpn_rejected(required_protocol: UpstreamProtocol, error: &io::Error) -> bool {
     const REFUSED: rustls::Error =
         rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol);
@@ -764,12 +768,12 @@ pub(crate) fn disable_user_timeout(stream: &TcpStream) {
     let _ = stream;
 }
 
-/// Connects to a Unix socket. This completes immediately unless the listen backlog is full. Then connect(2) returns
-/// `EAGAIN`, and since the kernel gives no notification when the backlog has space, this retries until the caller drops
-/// the future.
+/// Connects to a Unix socket. This completes immediately unless the server's listen backlog is full, in which case
+/// connect(2) returns `EAGAIN`. The kernel gives no notification when the backlog has space, so this function retries
+/// until the caller drops the future.
 ///
-/// The socket is wrapped in a `TcpStream`. Its addresses and options are never queried, and all other operations are
-/// recv(2), send(2), shutdown(2), splice(2) and epoll(7), which work the same for both socket types.
+/// The socket is returned as a `TcpStream`. This works because its addresses and options are never queried, and
+/// recv(2), send(2), shutdown(2), splice(2) and epoll(7) behave the same for both socket types.
 pub(crate) async fn dial_unix(path: &Path) -> io::Result<TcpStream> {
     let address = SockAddr::unix(path)?;
     loop {

@@ -12,9 +12,11 @@ use super::{
 
 /// Name of the service discovery source that resolves targets such as `docker:app=web`.
 const DOCKER: &str = "docker";
-/// Prefixes of the upstream targets that are looked up in Kubernetes or Consul. The built-in discovery sources are
-/// registered under these strings, including the colon. Their names therefore do not collide with a custom source named
-/// `consul`, which is used as `custom:consul:QUERY`.
+/// Prefixes of the upstream targets that are looked up in Kubernetes or Consul.
+///
+/// The prefixes, including the colon, are also the names under which these built-in discovery sources are registered.
+/// The colon avoids a name collision with a custom source called `consul`, whose targets are written as
+/// `custom:consul:QUERY`.
 const REGISTRY_PREFIXES: [&str; 2] = ["k8s:", "consul:"];
 /// Prefix of targets that use a custom service discovery source: `custom:NAME:QUERY`.
 const CUSTOM_PREFIX: &str = "custom:";
@@ -74,8 +76,9 @@ impl Endpoints {
         self.set_discovered(addresses.into_iter().map(DiscoveredEndpoint::new));
     }
 
-    /// Replaces the endpoints like [`Endpoints::set`], with weights, zones and termination state. If an address is
-    /// listed twice, an entry that is not terminating wins. Endpoints beyond the first 65,536 are ignored.
+    /// Replaces the endpoints of a discovered upstream target. Unlike [`Endpoints::set`], it also takes each endpoint's
+    /// weight, its zone, and whether it is terminating. If an address is listed twice, an entry that is not terminating
+    /// is preferred. Endpoints beyond the first 65,536 are ignored.
     pub fn set_discovered(&self, endpoints: impl IntoIterator<Item = DiscoveredEndpoint>) {
         let mut endpoints: Vec<DiscoveredEndpoint> = endpoints.into_iter().collect();
         endpoints.sort_by_key(|endpoint| (endpoint.address, endpoint.is_terminating));

@@ -1,7 +1,9 @@
-//! Outcome counters of one endpoint across all workers of the node, for outlier detection and the circuit breaker.
+//! Counters of the successful and failed requests to one upstream endpoint, for outlier detection and the circuit
+//! breaker.
 //!
-//! Each worker writes to its own counters, and to a shared count of consecutive failures. The pool task sums the
-//! counters and makes the decisions. Picking an endpoint reads none of this unless a circuit is half-open.
+//! Each worker thread writes to its own counters, and to a shared count of consecutive failures. The pool's background
+//! task sums the counters, and decides whether to eject the endpoint or open its circuit. The load balancer reads this
+//! state only while a circuit is half-open.
 
 use std::{
     sync::{
@@ -15,8 +17,8 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::{config::PoolConfig, metrics::Outcome};
 
-/// How long after its last failed request an endpoint still counts as failing. Without requests, nothing shows whether
-/// it has recovered.
+/// How long after its last failed request an upstream endpoint still counts as failing. The state expires because an
+/// endpoint that gets no more requests cannot show that it has recovered.
 const FAILURE_VALIDITY: Duration = Duration::from_secs(30);
 
 /// Counts of successful and failed requests to one upstream endpoint. They exist only if the pool uses outlier

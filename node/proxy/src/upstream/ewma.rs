@@ -5,13 +5,13 @@
 /// Decay time of the peak EWMA of response times, in milliseconds: a latency peak has lost 63 % of its weight after
 /// this time, unless there is a new one (Finagle's default).
 const DECAY_MILLIS: f64 = 10_000.0;
-/// Minimum response time, in microseconds, that a failed request adds to an endpoint's moving average for load
-/// balancing. A failure also counts as at least twice the endpoint's expected response time, so that it is penalized
-/// even where every response is slow.
+/// Minimum response time, in microseconds, that is recorded for a failed request in an endpoint's moving average for
+/// load balancing. If twice the endpoint's expected response time is longer, that is recorded instead, so that failures
+/// also penalize a slow endpoint.
 const FAILURE_MICROS: f64 = 1e6;
-/// Upper bound, in microseconds, on the response time that is recorded for a failed request. A failure is recorded as
-/// twice the endpoint's expected response time, so without this bound the endpoint could need minutes to receive
-/// traffic again.
+/// Upper bound on the response time that is recorded for a failed request, in microseconds. Each failure is recorded as
+/// twice the endpoint's current response time estimate, so repeated failures make the estimate grow exponentially.
+/// Without this bound, the endpoint could need minutes to receive traffic again.
 const FAILURE_MICROS_MAX: f64 = 60e6;
 
 /// The average response time of one endpoint.
@@ -41,8 +41,8 @@ impl Latency {
         self.updated_at_millis = now_millis;
     }
 
-    /// Returns the endpoint's expected response time (peak EWMA). A peak decays even without new requests, so that the
-    /// endpoint is eventually picked again.
+    /// Returns the endpoint's expected response time (peak EWMA). The value decays over time even without new requests,
+    /// so that an endpoint that was slow once is eventually picked again.
     pub(crate) fn expected_micros(&self, now_millis: u64) -> Option<f64> {
         (self.micros > 0.0).then(|| self.micros * self.decay_factor(now_millis))
     }

@@ -1,5 +1,6 @@
-//! The HTTP/2 client for upstream connections. It gives each upstream stream the interface of a connection, as the
-//! `stream` module does for the server side. Many requests share one [`ClientConn`], which has its own task.
+//! The HTTP/2 client for upstream connections. It presents each HTTP/2 stream to the rest of the proxy as if it were a
+//! connection of its own, as the `stream` module does for streams from clients. Many requests share one [`ClientConn`],
+//! which has its own task.
 
 use std::{
     cell::RefCell,

@@ -75,8 +75,10 @@ pub(super) fn next_check_delay(interval: Duration, is_first: bool, random: u64) 
 }
 
 /// Returns the delay before the next health check of an endpoint that was discovered `age` ago and has failed every
-/// check so far; `None` once the regular `interval` applies. New endpoints are checked more often because a container
-/// is discovered before its server listens, and must get traffic before the container that it replaces is stopped.
+/// check so far; `None` once the regular `interval` applies.
+///
+/// New endpoints are checked more often so that they get traffic soon after they start to listen. A container is
+/// discovered before it listens, and must get traffic before the container that it replaces is stopped.
 pub(super) fn startup_check_delay(interval: Duration, age: Duration) -> Option<Duration> {
     Some((age / 4).max(STARTUP_CHECK_DELAY_MIN)).filter(|delay| *delay < interval)
 }

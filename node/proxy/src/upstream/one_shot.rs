@@ -20,8 +20,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 /// drives the connection, and dropping it closes the connection.
 pub struct ResponseBody {
     body: Incoming,
-    /// The future that drives the HTTP connection; `None` once the connection has ended, when the rest of the body may
-    /// still be buffered.
+    /// The future that drives the HTTP connection; `None` once the connection has ended. Unread body data may still be
+    /// buffered at that point.
     connection: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 

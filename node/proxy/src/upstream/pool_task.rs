@@ -298,8 +298,8 @@ impl PoolTask {
     }
 
     /// Applies the latest DNS or service discovery result for the upstream target at `index`. Endpoints that service
-    /// discovery has removed stay until their replacements have been health-checked; otherwise requests would fail
-    /// between the update and the first health check.
+    /// discovery has removed stay in use until their replacements have been health-checked. A new endpoint gets no
+    /// traffic before its first check, so requests would otherwise fail in between.
     fn update_target(&mut self, index: usize) {
         let has_health_checks = self.has_health_checks();
         let target = &mut self.targets[index];
@@ -321,9 +321,9 @@ impl PoolTask {
         self.remove_replaced();
     }
 
-    /// Removes the old endpoints that service discovery no longer lists, but that were kept as a last resort (with
-    /// [`REPLACED_PRIORITY`]). They are removed once another endpoint of the same target is usable, or all its other
-    /// endpoints have been health-checked. Returns whether any were removed.
+    /// Removes fallback endpoints that are no longer needed, and returns whether there were any. A fallback endpoint is
+    /// one that service discovery no longer lists, but that was kept as a last resort (with [`REPLACED_PRIORITY`]). It
+    /// is removed once one of its target's current endpoints is usable, or all of them have been health-checked.
     fn remove_replaced(&mut self) -> bool {
         let is_replaced = |address: &TargetAddress| address.priority == REPLACED_PRIORITY;
         let mut has_changed = false;
@@ -759,9 +759,9 @@ impl PoolTask {
             .unwrap_or(0)
     }
 
-    /// Returns the upstream target's hosts that have both IPv4 and IPv6 addresses and should be reached over their
-    /// preferred address family. That is the case if the preferred family has an available endpoint, or if neither
-    /// family has one.
+    /// For an upstream target, returns the hosts that have both IPv4 and IPv6 addresses and for which the preferred
+    /// address family should be used. The other family is used only if it has an available endpoint and the preferred
+    /// one has none.
     fn hosts_on_preferred_family(&self, target: &Target) -> HashSet<u16> {
         if target.addresses.iter().all(|target_address| target_address.family != FamilyPreference::Fallback) {
             return HashSet::new();
@@ -853,9 +853,12 @@ impl EndpointState {
         is_new && !self.is_loop && !self.is_denied && self.health.available() == Some(false)
     }
 
-    /// Ends the UDP sessions of an endpoint that service discovery has removed, and its TCP sessions if the pool sets
-    /// `close_sessions`. The endpoint is no longer health-checked, so nothing else would end them. An address that DNS
-    /// no longer returns keeps its sessions, because many DNS servers return a different subset each time.
+    /// Ends the sessions of an endpoint that service discovery has removed: always its UDP sessions, and also its TCP
+    /// sessions if the pool sets `close_sessions`. A removed endpoint is no longer health-checked, so no failed check
+    /// would end them.
+    ///
+    /// Sessions are not ended when an address merely disappears from a DNS answer, because many DNS servers return a
+    /// different subset of the addresses each time.
     fn remove(self) {
         let Some(is_removed) = self.is_removed else { return };
         is_removed.store(true, Relaxed);

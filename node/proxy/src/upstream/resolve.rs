@@ -46,7 +46,8 @@ const TTL_FLOOR: Duration = Duration::from_millis(100);
 /// Backoff after the first failed DNS lookup; doubled for each further consecutive failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Maximum backoff while no DNS server responds at all: the network may come up at any moment, and queries are cheap.
+/// Maximum backoff between DNS lookups while no DNS server responds at all. It is short because the network may come up
+/// at any moment, and queries are cheap.
 const NO_RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Timeout of a whole DNS lookup. It bounds the sum of the timeouts of all servers, attempts and search domains.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +62,8 @@ pub(super) struct Query {
     pub(super) min_ttl: Duration,
     pub(super) max_ttl: Duration,
     pub(super) stale: Duration,
-    /// Whether a service discovery source is queried for UDP ports. Always false for a DNS name.
+    /// Whether the target needs UDP ports, for a target that a service discovery source resolves. Always false for a
+    /// target that is resolved by DNS.
     pub(super) is_udp: bool,
 }
 
@@ -73,7 +75,7 @@ pub(super) enum QueryKind {
     /// A service name, whose SRV records point to host names.
     Srv,
     /// The upstream target is resolved by a service discovery source that the embedding program has registered, instead
-    /// of by DNS. The query's name is the target's whole address.
+    /// of by DNS. In place of a host name, the query then holds the target's whole configured address.
     Source,
 }
 
@@ -140,11 +142,11 @@ impl NameState {
     }
 }
 
-/// Selects which addresses of a DNS answer to use.
+/// Selects which addresses of a DNS answer to use for an upstream target.
 ///
-/// In the resolve mode `First`, only one host is used, with one IPv4 and one IPv6 address if it has both, so that each
-/// is a fallback for the other. DNS servers rotate their answers, so the addresses in use are kept for as long as the
-/// answer includes them.
+/// The mode `First` selects a single host. If that host has both IPv4 and IPv6 addresses, one of each is used, so that
+/// each is a fallback for the other. The addresses in use (`current`) are kept for as long as the answer includes them,
+/// because DNS servers rotate their answers and the selection would otherwise keep changing.
 pub(super) fn select_addresses(
     mode: ResolveMode,
     answer: &[ResolvedAddress],
@@ -309,10 +311,12 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    /// Processes the result of a lookup. Returns the state to publish, and the delay until the next lookup.
+    /// Processes the result of a DNS lookup for an upstream target. Returns the resolution state to publish to the
+    /// upstream pools, and the delay until the next lookup.
     ///
-    /// NXDOMAIN is treated like any other failure, contrary to RFC 8767 §4: a service registry that loses its records
-    /// must not take down endpoints that still respond. Health checks detect those that do not.
+    /// NXDOMAIN is treated like any other failure, so the last known addresses stay in use for a limited time, contrary
+    /// to RFC 8767 §4. A service registry that loses its records must not take down endpoints that still work. Health
+    /// checks detect the endpoints that are really gone.
     fn update(
         &mut self,
         answer: Result<DnsAnswer, LookupError>,

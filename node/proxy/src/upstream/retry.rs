@@ -114,8 +114,8 @@ impl RetryBudget {
         is_allowed
     }
 
-    /// Returns the retry budget's counters for the current second, after resetting them if they still held an older
-    /// second.
+    /// Returns the retry budget's bucket of counters for the current second. Buckets are reused in a ring, so the
+    /// bucket is first reset if it holds the counts of an earlier second.
     fn bucket(&self, now_millis: u64) -> &Cell<(u64, u32, u32)> {
         let second = now_millis / 1000;
         let cell =

@@ -21,8 +21,8 @@ pub(super) struct Candidate {
     pub(super) slow_start_tenths: u32,
 }
 
-/// The multiplier for an endpoint at its full load balancing weight. Configured weights are scaled in tenths, so that
-/// an endpoint in slow start can get a fraction of its weight through a smaller multiplier.
+/// The factor by which an endpoint's configured load balancing weight is normally multiplied. An endpoint in slow start
+/// gets a smaller factor, so its weight can rise in steps of one tenth.
 pub(super) const FULL_WEIGHT_TENTHS: u32 = 10;
 
 /// The endpoints of a pool that the load balancer may choose from.

@@ -1,8 +1,9 @@
-//! Runs identical health checks of an endpoint once, and gives the result to every pool that needs it.
+//! Deduplicates health checks: if several upstream pools run an identical check of an endpoint, it runs once and all
+//! pools get the result.
 //!
-//! There is no task here. Each result says when the next check is due, so the pools that share a check request it at
-//! the same time: the first one runs it, and the others wait for its result. If that pool stops in the meantime, the
-//! next one runs the check. Thresholds and health state stay with each pool.
+//! This module spawns no task. Each result includes the time of the next check, so all pools request that check at the
+//! same time. The first pool runs it, and the others wait for the result. If the first pool stops meanwhile, the next
+//! one runs the check. Each pool keeps its own thresholds and health state.
 
 use std::{
     collections::HashMap,
@@ -24,8 +25,8 @@ use crate::{
     tls::upstream::TlsFingerprint,
 };
 
-/// Minimum time between the start of an endpoint's health check and an extra check triggered by a new upstream pool.
-/// Pools that start within this time share their first check.
+/// Minimum time from the start of an endpoint's last health check until a newly created upstream pool may trigger an
+/// extra check of it. A pool that is created sooner uses the result of that last check.
 const UNSCHEDULED_SPACING: Duration = Duration::from_millis(100);
 /// Limits the concurrent health checks of the process, so that starting a node with 10,000 apps does not exhaust the
 /// file descriptors. Further checks wait here, before their timeout starts.
@@ -65,7 +66,8 @@ struct CheckKey {
     headers: Vec<(String, String)>,
     body: String,
     address: Address,
-    /// The target's host name; `None` if the health check neither sends nor verifies it.
+    /// The host name of the upstream target; `None` if the health check does not use it, either in its request or to
+    /// verify a certificate.
     host: Option<Arc<str>>,
     timeout: Duration,
     send_proxy: Option<ProxyVersion>,
@@ -86,9 +88,11 @@ impl SharedCheck {
         check
     }
 
-    /// Returns an endpoint's first health check result for an upstream pool created at `created_at`. A check that
-    /// passed shortly before that time is reused. Otherwise an extra check could be delayed by up to
-    /// [`UNSCHEDULED_SPACING`], which is too long after a restart, when the pool already receives traffic.
+    /// Returns an endpoint's first health check result for an upstream pool created at `created_at`. Reuses the result
+    /// of a check that passed shortly before that time, if there is one.
+    ///
+    /// A new check would have to wait until [`UNSCHEDULED_SPACING`] after the previous one. That delay matters after a
+    /// restart, when the new pool already receives traffic.
     pub(super) async fn first_outcome(&self, probe: &Probe, created_at: Instant) -> CheckOutcome {
         let latest = self.latest.lock().await.clone();
         match latest

@@ -21,8 +21,8 @@ pub(crate) struct StickySessions {
     key: [u8; 32],
     /// The sticky session cookie value of each endpoint, by address.
     tokens: HashMap<Address, Token>,
-    /// The index and cookie value of each endpoint that can still serve its sticky sessions, keyed by the
-    /// [`session_key`] of that cookie value.
+    /// Maps the [`session_key`] of a sticky session cookie value to the index of the upstream endpoint that the cookie
+    /// selects, and to the full cookie value. It has only the endpoints that can still serve their sticky sessions.
     endpoints: HashMap<u64, (u32, Token)>,
 }
 
@@ -51,9 +51,11 @@ impl StickySessions {
         self.key == config.key.current()
     }
 
-    /// Returns the load balancing key of the request's sticky session; `None` unless the request has a sticky cookie
-    /// for a usable endpoint. The cookie's value identifies the app and the pool, so it is accepted under any cookie
-    /// name. This matters because the name can change, for example when the app starts serving a URL path prefix.
+    /// Returns the load balancing key from the request's sticky session cookie; `None` unless that cookie identifies a
+    /// usable endpoint.
+    ///
+    /// The cookie is accepted under any name, so that sessions survive a change of the name, as when the app starts
+    /// serving a URL path prefix. This is safe because the cookie's value is specific to the app and the pool.
     pub(crate) fn session_of(&self, request: &Head) -> Option<u64> {
         let under_any_name = request.all_cookies().map(|(_, value)| value);
         request.cookies(&self.cookie.name).chain(under_any_name).find_map(|value| {
@@ -69,8 +71,8 @@ impl StickySessions {
         self.endpoints.get(&key).map(|(index, _)| *index)
     }
 
-    /// Adds a sticky session cookie to `response` for the endpoint that sent it, unless the request's load balancing
-    /// key `key` shows that the client already has that cookie.
+    /// Adds a sticky session cookie to `response` that pins the client to `endpoint`. Does nothing if the client
+    /// already sent that cookie, which is detected from `key`, the request's load balancing key.
     pub(crate) fn set_cookie(
         &self,
         key: Option<u64>,
@@ -102,8 +104,8 @@ pub(crate) fn add_set_cookie(cookie: &StickyCookie, value: &str, is_secure: bool
     response.add("Set-Cookie", &[cookie.as_bytes()]);
 }
 
-/// Derives the load balancing key of a sticky session from its cookie value. The key depends on the HMAC key, so no
-/// client can choose a request hash key that collides with it.
+/// Derives the load balancing hash key of a sticky session from its cookie value. That value is an HMAC with a secret
+/// key, so a client cannot choose a request whose own hash key collides with the result.
 fn session_key(token: &Token) -> u64 {
     u64::from_le_bytes(*token.first_chunk().expect("a token has 16 bytes"))
 }

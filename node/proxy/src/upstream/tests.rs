@@ -39,8 +39,8 @@ impl Fixture {
         Self { upstream, changes, tasks, stop }
     }
 
-    /// Waits for a change of the upstream pool that makes the condition true. The condition is re-evaluated only after
-    /// a change notification, so a change without one fails the test.
+    /// Waits until `condition` is true for the upstream pool. The condition is re-evaluated only when the pool sends a
+    /// change notification, so the test fails if the pool changes without sending one.
     async fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&Upstream) -> bool) {
         let wait = async {
             while !condition(&self.upstream) {

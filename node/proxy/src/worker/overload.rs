@@ -18,8 +18,9 @@ use flotilla_http::window_budget::WindowBudget;
 /// Interval between samples of the process's memory usage, for overload protection. A sample takes about ten
 /// microseconds.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Percentages of the memory budget at which new connections are rejected, and below which they are accepted again. The
-/// gap provides hysteresis; without it, every second connection would be rejected.
+/// Memory usage, in percent of the memory budget, at which the proxy starts to reject new connections. It accepts them
+/// again below a lower threshold (`LOW_WATERMARK_PERCENT`). Without this hysteresis, it would alternate between
+/// accepting and rejecting connections.
 const HIGH_WATERMARK_PERCENT: u64 = 95;
 const LOW_WATERMARK_PERCENT: u64 = 90;
 

@@ -1,9 +1,9 @@
-//! Preconnects to endpoints, so that a request does not have to wait for a handshake.
+//! Opens connections to upstream endpoints in advance, so that a request does not have to wait for a handshake.
 //!
-//! This runs for the lifetime of a pool, from the preparation of its first generation until the last one has released
-//! its ports. Each worker checks every available endpoint and opens the missing connections: at startup, after requests
-//! have checked some out, and before the oldest would reach its idle timeout. [`crate::upstream::conn_pool`] manages
-//! the idle connections after that.
+//! Preconnecting runs for an upstream pool from the time that the first config generation with the pool is prepared,
+//! until the last one has released its ports. Each worker thread checks every available endpoint and opens the missing
+//! connections: at startup, after requests have taken idle connections, and before the oldest connection would reach
+//! its idle timeout. Once open, the connections are managed by [`crate::upstream::conn_pool`].
 
 use std::{
     cell::RefCell,

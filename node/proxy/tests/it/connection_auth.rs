@@ -27,8 +27,8 @@ const NEGOTIATE: &str = "TlRMTVNTUAAB";
 const CHALLENGE: &str = "TlRMTVNTUAAC";
 const AUTHENTICATE: &str = "TlRMTVNTUAAD";
 
-/// The NTLM authentication state of one connection to a mock upstream server. The mock numbers its connections and
-/// sends the number in its challenge; the client's final token must end with that number, a dot, and the user name.
+/// The NTLM authentication state of one connection to a mock upstream server. The mock numbers its connections, and
+/// includes the connection's number in its challenge. The client's reply to the challenge must end with `NUMBER.USER`.
 struct Login {
     number: usize,
     is_challenged: bool,

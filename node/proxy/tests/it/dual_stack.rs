@@ -58,7 +58,7 @@ pub(crate) async fn black_hole(listener: &TcpListener, backlog: u32) -> Vec<TcpS
     queued
 }
 
-/// A line of /proc/net/tcp6, see proc(5).
+/// One TCP socket, as listed in `/proc/net/tcp6` (proc(5)).
 struct SocketEntry {
     local: String,
     remote: String,

@@ -21,7 +21,8 @@ use crate::{
 const FRAME_BYTES: usize = 16 << 10;
 const UNAUTHORIZED: &str = "HTTP/1.1 401 Unauthorized\r\ncontent-length: 3\r\n\r\n";
 
-/// A test client's HTTP/2 upload on stream 1. The client reads from its socket only when it has to.
+/// A test client's HTTP/2 upload on stream 1. The client reads from its socket only when it needs more flow-control
+/// credit to keep sending.
 struct Upload {
     raw: RawH2Conn,
     /// The HTTP/2 flow-control send windows of the connection and of the stream.

@@ -323,8 +323,9 @@ async fn clients_that_do_not_read_block_no_other_client() {
     }
 }
 
-/// Checks that an upload that the endpoint does not read blocks no other upload, although by default the HTTP/2
-/// connection window is as small as a stream window.
+/// Checks that an upload which the upstream endpoint does not read cannot block other uploads on the same HTTP/2
+/// connection. By default the connection's flow-control window is no larger than one stream's, so a single stalled
+/// upload could use all of it.
 #[tokio::test]
 async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
     let origin = Origin::new(|stream| {

@@ -198,8 +198,8 @@ async fn check_http3(cause: Cause, network: Network) {
     timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
 
-/// Checks that a proxy shutdown waits for an HTTP/1.1 download that begins during the shutdown. The client pauses, and
-/// then sends the extra bytes in `late`.
+/// Checks that a proxy shutdown waits until a slow HTTP/1.1 client has read a response that starts during the shutdown.
+/// Before it reads the response, the client waits and then sends `late`, such as a pipelined request.
 async fn check_shutdown_waits(protocol: Protocol, headers: &'static str, late: &'static str) {
     let (release, released) = tokio::sync::watch::channel(false);
     let origin = Origin::new(move |mut stream| {

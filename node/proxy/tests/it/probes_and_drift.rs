@@ -1,5 +1,5 @@
-//! Tests probe listeners, which route to one specific config generation of an app, and the drift check, which compares
-//! what the workers actually serve with the desired configuration.
+//! Tests two features of the proxy. A probe listener is a private port that routes to one specific config generation of
+//! an app. The drift check compares the configuration that the worker threads actually serve with the desired one.
 
 use std::time::Duration;
 

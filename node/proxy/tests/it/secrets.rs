@@ -13,7 +13,8 @@ use flotilla_proxy::{
 use crate::support::*;
 
 /// Returns a test app that sets request and response headers to the value of the secret that `reference` names. If a
-/// request sends that secret in `x-key`, the proxy responds directly, with the secret in a response header.
+/// request's `x-key` header equals the secret, the proxy responds without forwarding it, and puts the secret in a
+/// response header.
 fn app_with(reference: &str, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
     let header = |name: &str| vec![(name.to_owned(), reference.to_owned())];
     let route = |name| RouteConfig::hosts(name, Vec::<String>::new(), "default");

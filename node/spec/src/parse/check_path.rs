@@ -2,8 +2,8 @@
 //! so only the spec's source text shows whether the user set it.
 //!
 //! In the `check` of an upstream pool, an explicit `/` selects an HTTP check, like any other path. In the app's
-//! top-level `check`, it leaves the check a TCP check. This keeps the behavior of versions 0.1 and 0.2, where `/` was
-//! the only path accepted without `type = "http"`.
+//! top-level `check`, an explicit `/` has no effect and the check stays a TCP check. This exception is for
+//! compatibility with versions 0.1 and 0.2, which accepted `/`, and no other path, on a check without `type = "http"`.
 
 use crate::{AppSpec, Check, CheckKind, document::Node};
 
@@ -26,8 +26,8 @@ pub(super) fn warning(spec: &AppSpec, source: &Node) -> Option<String> {
     (has_untyped_path(&spec.check, Some(source)) && !spec.is_udp()).then(|| APP_WARNING.to_owned())
 }
 
-/// Whether the spec text sets a `path` for an app's or pool's health check, but the check's type is still automatic:
-/// neither set explicitly nor inferred.
+/// Whether the spec's source text sets a `path` but no `type` for a health check, and no type has been inferred for
+/// that check yet.
 fn has_untyped_path(check: &Check, table: Option<&Node>) -> bool {
     let is_set =
         |key| table.and_then(|table| table.get("check")?.get(key)).is_some_and(|value| !value.is_null());

@@ -1,6 +1,7 @@
-//! Destructures the parts of an app spec that refer to no external resource, such as a file or a secret. These
-//! functions do nothing at runtime: they exist so that adding a spec field causes a compile error here. If the new
-//! field names a resource, list it in the parent module.
+//! A compile-time check that no reference from an app spec to an external resource, such as a file or a secret, is
+//! overlooked. The functions here do nothing at runtime. They destructure the parts of a spec that have no such
+//! reference, so adding a field causes a compile error. If the new field names a resource, list it in the parent
+//! module.
 
 use crate::{
     AbortOn, Autoscale, Backoff, Balance, Breaker, Cache, Compression, Cors, Hedge, Limits, Metrics, Mirror,
@@ -69,9 +70,10 @@ pub(super) fn limits(timeouts: &Timeouts, limits: &Limits) {
     } = limits;
 }
 
-/// Destructures an app's compression, tracing and metrics settings, so that adding a field fails to compile until
-/// someone checks whether it refers to something outside the app, such as a file or secret. No field does now: traces
-/// go to the OTLP collector that is configured on each node.
+/// A compile-time check of an app's compression, tracing and metrics settings. It destructures them, so a new field
+/// fails to compile until it has been checked for references to external resources, such as a file or a secret. No
+/// current field has such a reference: even traces go to the OTLP collector that each node configures, not to one that
+/// the app names.
 pub(super) fn reporting(compression: Option<&Compression>, trace: Option<&Trace>, metrics: &Metrics) {
     let (None | Some(Compression { level: _, codings: _, min_size: _, types: _ })) = compression;
     let (None | Some(Trace { sample: _ })) = trace;

@@ -7,8 +7,9 @@ use serde_json::Value;
 use super::references::is_reference;
 
 const REDACTED: &str = "***";
-/// Spec fields whose values may be credentials, because they are sent to other programs or compared with their input.
-/// All nested values are redacted, except lists of header names.
+/// Names of the spec fields to redact because their values may be credentials. These values are sent to other programs
+/// or are compared with what other programs send, as header values are. Everything nested in such a field is redacted,
+/// except lists of header names.
 const OPAQUE: [&str; 12] = [
     "headers",
     "request_headers",

@@ -1,4 +1,5 @@
-//! Health checks for targets, and probes for whole generations.
+//! Settings for health checks, which test single upstream targets, and for probes, which test a whole config generation
+//! of an app.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -37,7 +37,7 @@ pub struct Oidc {
     pub headers: BTreeMap<String, String>,
 }
 
-/// A piece of a header value in the `headers` of an OpenID Connect login.
+/// One part of a header value template in an app's OpenID Connect settings (`headers`): literal text or a placeholder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OidcHeaderPart {
     Text(String),
@@ -68,8 +68,8 @@ impl Default for Oidc {
 }
 
 impl Oidc {
-    /// Returns the `oidc` table that holds the OpenID Connect client settings to use: this table if it sets an issuer,
-    /// and otherwise the app-level table, if there is one.
+    /// Returns the `oidc` section of the spec that supplies the OpenID Connect client settings: `self` if it sets an
+    /// issuer or the app has no app-level section, and otherwise the app-level section.
     pub fn client<'a>(&'a self, app: &'a AppSpec) -> &'a Oidc {
         app.access.oidc.as_ref().filter(|_| self.issuer.is_empty()).unwrap_or(self)
     }

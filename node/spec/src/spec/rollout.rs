@@ -1,4 +1,4 @@
-//! Rollout settings: how a new generation replaces the old one.
+//! Rollout settings: how a new version of an app's configuration replaces the old one on the nodes.
 
 use std::time::Duration;
 
@@ -60,8 +60,8 @@ pub enum MaxParallel {
 }
 
 impl MaxParallel {
-    /// The `u32` value that encodes 0% in a rollout's `max_parallel` setting (how many nodes update at once). A
-    /// percentage is encoded by adding it to this base.
+    /// Base value for encoding a rollout's `max_parallel` setting (how many nodes update at once) as a `u32` when it is
+    /// a percentage. N percent is encoded as this base plus N.
     pub(crate) const PERCENT_BASE: u32 = u32::MAX - 255;
 }
 

@@ -206,11 +206,12 @@ impl Target {
 }
 
 impl Balance {
-    /// Sentinel value meaning that the app spec sets no panic threshold for load balancing, which turns panic mode off
-    /// like an explicit 0.
+    /// Sentinel value for an app spec that sets no panic threshold for load balancing. Panic mode is then off, as with
+    /// an explicit 0.
     ///
-    /// 0 cannot be the default, because a spec's canonical form omits default values. Specs that were stored when the
-    /// default was 30 may contain an explicit 0, and omitting it would change their digest.
+    /// The default is this sentinel rather than 0 in order to keep the digests of stored specs stable. A digest covers
+    /// the spec's canonical form, which omits default values, and specs from the time when the default was 30 may
+    /// contain an explicit 0.
     pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
 
     /// Returns the load balancer's panic threshold in percent: 0 (off) unless the app spec sets it.

@@ -35,8 +35,9 @@ enum TextContext {
     /// The text being validated is a request header value, in which the placeholders in [`REQUEST_PLACEHOLDERS`] are
     /// expanded.
     RequestHeader,
-    /// A response header value, in which no placeholders are expanded. URI templates such as `</users/{id}>` are common
-    /// there, so only known placeholder names are reported as errors.
+    /// The text being validated is a response header value, in which placeholders are not expanded. Using the name of a
+    /// known placeholder is an error. Other text in braces is allowed, because URI templates such as `</users/{id}>`
+    /// are common in response headers.
     ResponseHeader,
     /// The text being validated is a URL path, in which no placeholders are expanded.
     Path,
@@ -44,9 +45,9 @@ enum TextContext {
     Replacement,
 }
 
-/// Returns a validation error for each placeholder in a spec that the proxy does not expand.
-/// [`validate`](super::validate) rejects them; a spec stored by an earlier release keeps serving, and sends them
-/// literally.
+/// Returns a validation error for each placeholder (such as `{name}`) in an app spec that the proxy does not expand.
+/// [`validate`](super::validate) rejects a new spec with such placeholders. A spec that an earlier release has stored
+/// keeps serving, and the proxy sends the placeholders as literal text.
 pub fn unknown_placeholders(spec: &AppSpec) -> Vec<Violation> {
     let mut findings = Findings::default();
     validate(spec, &mut findings);

@@ -33,9 +33,11 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const OUTPUT_BYTES_MAX: usize = 4 << 10;
 /// Maximum output of a probe command that is included in the probe's failure message, in bytes.
 const REASON_BYTES_MAX: usize = 200;
-/// How long a connection through the proxy must stay open for a TCP readiness or liveness probe to pass. The proxy
-/// accepts before it connects upstream, so a connection that is still open after this time has reached a target, or
-/// that target is about to fail its health check.
+/// How long a connection through the proxy must stay open for a TCP readiness or liveness probe to pass.
+///
+/// Connecting alone proves nothing, because the proxy accepts a connection before it connects upstream, and closes it
+/// only if that fails. If the connection is still open after this time, it has either reached a target, or the target
+/// is so slow that it is about to fail its health check.
 const TCP_SETTLE_TIME: Duration = Duration::from_millis(250);
 const USER_AGENT: &str = "flotilla-probe";
 

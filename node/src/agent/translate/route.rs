@@ -17,7 +17,8 @@ const SECURITY_HEADERS: [(&str, &str); 3] = [
 /// collide with a route name in an app spec.
 const FALLBACK_ROUTE: &str = "app:rest";
 
-/// The routes of an app, with each `secret:NAME` replaced by the path of that secret.
+/// Translates the routes of an app spec into the proxy's route configuration. Each `secret:NAME` reference is replaced
+/// by the path of that secret.
 pub(super) fn routes(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<proxy::RouteConfig> {
     let routes = app
         .route

@@ -46,11 +46,11 @@ pub(crate) enum Credential {
     Token(String),
     /// The OpenID Connect session in the cookies of an HTTP API request.
     Session(Arc<OidcSession>),
-    /// No credential: the HTTP request has neither a bearer token nor a session.
+    /// The HTTP API request has no credential: neither a bearer token nor an OpenID Connect session cookie.
     None { is_secured: bool },
 }
 
-/// Why the server terminates a stream after rechecking its caller's authorization.
+/// Why the API server ends a streaming response after it has rechecked the caller's authorization.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EndReason {
     Revoked,

@@ -1,4 +1,4 @@
-//! Records in the audit log the changes that were denied before they reached the Raft log.
+//! Writes audit log entries for API requests to change the cluster that were denied before they reached the Raft log.
 
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ use crate::{
     },
 };
 
-/// Limits how many denied changes are written to the audit log per second for each client address, because each one
-/// costs a Raft log entry.
+/// Limits how many unauthorized attempts to change the cluster state are written to the audit log, per second and
+/// client address. Each audit record costs a Raft log entry.
 static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);
 
 /// Reports an unauthorized attempt to change the cluster state to the leader for the audit log, without waiting for the

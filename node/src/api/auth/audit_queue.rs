@@ -1,6 +1,7 @@
-//! Records in the audit log the changes that do not go through the Raft log, such as bans.
+//! Records in the audit log those operations that do not go through the Raft log, such as client bans.
 //!
-//! Such a change does not wait for its record, which stays in memory until a leader accepts it.
+//! The operation takes effect without waiting for its audit record. The record is queued in memory until a leader
+//! accepts it.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 

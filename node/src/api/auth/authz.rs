@@ -225,9 +225,9 @@ impl AuthzLayer {
     }
 }
 
-/// Rejects an API call that an app on this machine has proxied, if the call would be authorized without credentials:
-/// just because it reached the API port, or because it comes from this machine's address. Otherwise any client of that
-/// app would get this access.
+/// Rejects an API call that arrived through an app proxied on this machine, if the call would be authorized without
+/// credentials. That is the case if reaching the API port is enough, or if the call is trusted because of its source
+/// address. Otherwise every client of that app would get the same access.
 fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Status>> {
     match (peer, method) {
         (Caller::Anyone, Some(_)) | (_, Some(Method::ClusterAdmit)) => Err(Box::new(status(
@@ -257,8 +257,9 @@ fn apply_preauth_limits(request: &mut Request<Body>, from: IpAddr) -> Result<(),
     Ok(())
 }
 
-/// Applies the per-address rate limit for unauthenticated clients to a call whose request message carries a token. A
-/// call with a valid token is exempt, so that one client cannot lock out others with the same address.
+/// Applies the per-address rate limit for unauthenticated clients to a gRPC call whose request message carries an
+/// authentication token (`secret`). A call with a valid token is exempt, so that one client cannot lock out others that
+/// have the same IP address.
 pub(crate) fn check_rate_limit<T>(
     shared: &NodeContext,
     request: &tonic::Request<T>,

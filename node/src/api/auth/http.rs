@@ -1,8 +1,8 @@
 //! Authenticates callers of the HTTP API.
 //!
-//! A caller presents a user's bearer token or an OpenID Connect session, or connects from the node's machine, where the
-//! kernel reports its uid. A cluster without mTLS has no users, so remote callers cannot authenticate. They get full
-//! access on such a cluster's gRPC port (7400), but not through the HTTP API.
+//! A caller presents a user's bearer token or an OpenID Connect session cookie. A caller on the node's own machine can
+//! instead be identified by its uid, which the kernel reports. A cluster without mTLS has no users, so remote callers
+//! cannot authenticate to its HTTP API. They do get full access through such a cluster's gRPC port (7400).
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -43,7 +43,8 @@ pub(crate) struct HttpAuthRequest<'a> {
     pub(crate) is_direct: bool,
 }
 
-/// The authenticated caller of a request. It is a request extension, so only this node itself can set it.
+/// The authenticated caller of an HTTP API request. It is stored in the request's `http::Extensions` and not in a
+/// header, so a client cannot forge it.
 #[derive(Clone, Debug)]
 pub(crate) struct AuthenticatedCaller(pub(crate) Principal, pub(crate) Access);
 
@@ -99,8 +100,8 @@ fn caller_without_token(is_secured: bool, owner: Option<u32>, is_public: bool) -
     }
 }
 
-/// Finds the user that a bearer token belongs to. The token can be presented any number of times until it expires; it
-/// is consumed only when it is exchanged for a client certificate.
+/// Finds the user that a bearer token belongs to. Authenticating with a token does not use it up: it stays valid until
+/// it expires or is exchanged for a client certificate.
 fn authenticate_token(
     fleet: Option<&Fleet>,
     token: &str,

@@ -32,8 +32,9 @@ use crate::{
 
 /// The URL path below which the dashboard's login, callback and logout endpoints are served.
 pub(crate) const PATH: &str = "/oauth2";
-/// The realm of the dashboard's OpenID Connect sessions; a session is valid only in the realm that created it. This
-/// realm contains a colon, which app names cannot, so no app's session is valid for the dashboard.
+/// The scope identifier (realm) of the dashboard's OpenID Connect sessions. A session is valid only in the realm that
+/// created it, and an app's realm is its name. App names cannot contain a colon, so a session of an app is never valid
+/// for the dashboard.
 const REALM: &str = "flotilla:dashboard";
 /// Maximum size of a response from the OpenID provider, in bytes. A hundred signing keys take about 100 KiB.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -76,8 +77,8 @@ struct ClientSecret {
 }
 
 impl OidcLogin {
-    /// Starts the dashboard's OpenID Connect client. It needs neither the provider nor the client secret to start, so
-    /// that their absence cannot stop the node.
+    /// Starts the dashboard's OpenID Connect client. Starting succeeds even if the provider is unreachable or the
+    /// client secret is missing, so that neither problem keeps the node from starting.
     pub(crate) fn start(config: OidcConfig, shared: NodeContext) -> Arc<Self> {
         let source = config.client_secret.clone();
         let secret = Arc::new(ClientSecret { source, from_file: OnceLock::new(), shared: shared.clone() });
@@ -143,8 +144,8 @@ impl OidcLogin {
 }
 
 impl OidcSession {
-    /// Whether a dashboard session still authorizes its user: it has not expired or been logged out, the client secret is
-    /// unchanged, and the user's team still exists. `now` is in seconds since the Unix epoch.
+    /// Whether a dashboard user's OpenID Connect session is still valid: it has not expired or been logged out, the
+    /// OAuth client secret is unchanged, and the user's team still exists. `now` is in seconds since the Unix epoch.
     pub(crate) fn is_active(&self, fleet: Option<&Fleet>, now: u64) -> bool {
         let OidcLogin { party, secret, .. } = &*self.login;
         now < self.user.expires_at(party.settings())

@@ -1,9 +1,9 @@
-//! Computes the API fields `App.state` and `App.troubles` and the node counts, which describe how many of an app's
-//! nodes serve it. Performs no I/O. These fields keep the meaning that they had in earlier releases; [`crate::health`]
-//! decides whether an app is healthy.
+//! Computes the API fields that describe how many of an app's nodes serve it: `App.state`, `App.troubles` and the node
+//! counts. Performs no I/O. These fields keep the meaning that they had in earlier releases. Whether an app is healthy
+//! is decided separately, in [`crate::health`].
 //!
-//! That an app is assigned to a node does not show that it is serving there: the node may be down, may have rejected
-//! the config generation, or may have no available target.
+//! A node does not count as serving just because the app is assigned to it. The node may be down, may have rejected the
+//! app's configuration, or may have no available upstream target.
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 

@@ -76,9 +76,9 @@ pub(crate) fn nodes_to_pb(control: &ControlPlane) -> Vec<v1::Node> {
     nodes
 }
 
-/// Returns the applied Raft log index to show in a node's status. If the node has applied the last entry that changed
-/// the cluster state, this is at least the commit index, so that the node is shown as up to date: the later entries are
-/// internal to Raft.
+/// Returns the applied Raft log index to show in a node's status. `changed` is the index of the last entry that changed
+/// the cluster state; any later entries are internal to Raft. A node that has applied `changed` is therefore up to
+/// date, and is shown with at least the commit index.
 pub(super) fn effective_applied_index(reported: u64, changed: u64, commit: u64) -> u64 {
     if reported >= changed { commit.max(reported) } else { reported }
 }

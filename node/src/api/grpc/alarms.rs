@@ -59,7 +59,8 @@ fn read_error(node: &str, error: &dyn std::error::Error) -> Status {
     )
 }
 
-/// Makes this node archive its Raft store and rejoin the cluster that has a leader.
+/// Makes this node archive its local Raft log and snapshots, and join again the cluster whose leader it finds by
+/// polling other nodes. A dry run only reports which cluster that is.
 pub(super) async fn rejoin(
     shared: &NodeContext,
     request: v1::RejoinRequest,

@@ -1,4 +1,5 @@
-//! Turns an apply request into a change: parses and validates the specs, and places the apps on nodes.
+//! Builds the Raft command for an `app apply` request: parses and validates the app specs, and chooses the nodes that
+//! run each app.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,8 @@ use crate::{
     security::teams::Scope,
 };
 
-/// Builds the cluster state change that applies the given app specs, if the caller is authorized to apply all of them.
+/// Builds the Raft command that applies the given app specs. Fails unless the API caller is authorized to apply all of
+/// them.
 pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
     let changes = parse_changes(apps)?;
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();
@@ -59,8 +61,9 @@ pub(super) fn plan(
     }
 }
 
-/// Rejects app specs that need a newer Flotilla version than the leader runs, before they are forwarded to it. That
-/// leader would report a new field as unknown, and would not notice a new kind of value at all.
+/// Rejects app specs that need a newer Flotilla version than the leader runs, before they are forwarded to the leader.
+/// An older leader cannot check this itself: it would report a new field merely as unknown, and would not notice a new
+/// kind of value in an existing field.
 pub(super) fn check_for_older_leader(replica: &Replica, apps: &[v1::AppChange]) -> Result<(), ApiError> {
     let fleet = replica.fleet();
     let leader = replica.leader().and_then(|leader| fleet.members.get(&leader));
@@ -160,8 +163,8 @@ impl<'a> Placer<'a> {
         self.place_preferring(spec, BTreeSet::new())
     }
 
-    /// Chooses nodes for an app like [`Self::place`], but an app that is on no node yet goes to the `preferred` nodes
-    /// first.
+    /// Chooses the nodes that run an app, like [`Self::place`]. If the app does not run on any node yet, the
+    /// `preferred` nodes are chosen first.
     pub(super) fn place_preferring(
         &mut self,
         spec: &AppSpec,

@@ -23,7 +23,8 @@ pub(super) struct CallerContext {
     pub(super) principal: Option<Principal>,
 }
 
-/// Proof that an API caller is authorized to make a change, with the cluster state against which that was checked.
+/// Proof that an API caller is authorized to modify the cluster. Holds the cluster state against which the caller's
+/// permissions were checked.
 pub(super) struct Authorization {
     pub(super) fleet: Arc<Fleet>,
     scope: Scope,
@@ -42,12 +43,14 @@ impl CallerContext {
         Self { control, principal: request.extensions().get::<Principal>().cloned() }
     }
 
-    /// Returns the node's Raft replica, for proposing changes that the audit log does not attribute to the API caller.
+    /// Returns this node's Raft replica. Commands that are proposed directly through it are not attributed to the API
+    /// caller in the audit log.
     pub(super) fn replica(&self) -> &Replica {
         &self.control.replica
     }
 
-    /// Proposes a change like [`Replica::propose`]. In a cluster with mTLS, the audit log records the caller.
+    /// Proposes a change to the cluster state through Raft on behalf of the API caller; see [`Replica::propose`]. In a
+    /// cluster with mTLS, the audit log records the caller.
     pub(super) async fn propose(
         &self,
         mut request: Option<RequestId>,
@@ -73,8 +76,8 @@ impl CallerContext {
         Visibility::of(self.principal.as_ref())
     }
 
-    /// Runs an authorization check for the caller. A denial is written to the audit log, with `action` describing the
-    /// change.
+    /// Runs the authorization check `check` for the API caller. A denial is written to the audit log, where `action`
+    /// describes what the caller attempted.
     pub(super) fn authorize(
         &self,
         action: &str,

@@ -112,7 +112,8 @@ impl Certificates for Service {
     }
 }
 
-/// Runs work that parses every certificate of the cluster on the blocking pool, so that it does not delay heartbeats.
+/// Runs `work` with the cluster state on the blocking thread pool. Meant for work that parses every certificate of the
+/// cluster, which would otherwise delay Raft heartbeats.
 async fn with_fleet<T: Send + 'static>(
     replica: &Replica,
     work: impl FnOnce(&Fleet) -> Result<T, Status> + Send + 'static,

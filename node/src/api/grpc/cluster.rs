@@ -33,8 +33,8 @@ use crate::{
     security::{self, BootstrapAdmin, BootstrapResult, Principal},
 };
 
-/// Default time after `cluster init` during which the nodes listed in the first node's configuration may join the
-/// cluster: long enough to start them manually.
+/// Default period after `cluster init` in which the nodes listed in the first node's configuration may join the
+/// cluster. It is long enough for an operator to start them manually.
 const JOIN_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum lifetime of an invitation that lets nodes on the listed hosts join the cluster.
 const HOST_INVITATION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -250,8 +250,8 @@ impl Cluster for Service {
         alarms::rejoin(&self.shared, request.into_inner()).await.map(Response::new)
     }
 
-    /// Lists the changes that exist only in an archived Raft store. The call is forwarded to the node that holds that
-    /// store.
+    /// Lists the cluster state changes that a node lost when it archived its Raft store and rejoined the cluster: those
+    /// that exist only in the archived store. The call is forwarded to the node that holds the archive.
     async fn list_lost_changes(
         &self,
         request: Request<v1::ListLostChangesRequest>,

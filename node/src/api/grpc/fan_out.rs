@@ -61,7 +61,8 @@ impl NodeResponse for NodeSurvey {
         Box::pin(async move { Ok(client.survey(request).await?.into_inner()) })
     }
 
-    /// Estimates the peer's clock offset. The peer read its clock at some point between the request and the response.
+    /// Estimates how far a peer's clock is ahead of this node's, from the timestamp in the peer's response. The peer is
+    /// assumed to have read its clock halfway through the round trip, so the error is at most half of `round_trip`.
     fn with_timing(self, sent_ms: u64, round_trip: Duration) -> Self {
         let half = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX).div_ceil(2);
         let ahead = i128::from(self.time_ms) - i128::from(sent_ms.saturating_add(half));

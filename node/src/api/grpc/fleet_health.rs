@@ -1,5 +1,5 @@
-//! The `FleetHealth` gRPC service. The leader has the reports of the nodes, so it computes the reply for every node. A
-//! node that cannot reach a leader replies with what it knows itself.
+//! The `FleetHealth` gRPC service. Only the leader receives the nodes' status reports, so other nodes forward the call
+//! to the leader. A node that cannot reach a leader replies from its local information.
 
 use std::sync::Arc;
 

@@ -14,8 +14,9 @@ use crate::{
 /// Metadata key that marks a forwarded request. It prevents a forwarding loop between two nodes that disagree about the
 /// leader.
 const FORWARDED: &str = "flotilla-forwarded";
-/// How long a forwarded call keeps waiting for the former leader's response after the leader changes, since the call
-/// itself may have requested the leadership transfer.
+/// How long an API call that was forwarded to the leader keeps waiting for that node's response after leadership has
+/// moved to another node. The call itself may have requested the leadership transfer, in which case the former leader
+/// still responds.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 /// How often a forwarded call checks whether the leader has changed.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,8 +36,9 @@ pub(super) fn leader_for_stream<T>(replica: &Replica, request: &Request<T>) -> R
     leader_on(PeerChannel::for_watch(), replica, request)
 }
 
-/// Returns a channel to the leader if this node's disk has failed, so that a read that is normally served locally can
-/// be forwarded. Such a node applies no Raft log entries, and after a restart it knows only the apps assigned to it.
+/// If this node's disk has failed, returns a gRPC channel to the leader, for forwarding a read request that the node
+/// would normally serve itself. The node's own state is unreliable in that case: it applies no Raft log entries, and
+/// after a restart it has only the apps assigned to it.
 pub(super) fn leader_for_stale_read<T>(replica: &Replica, request: &Request<T>) -> Option<Channel> {
     match leader(replica, request) {
         Ok(Leader::Other(channel)) if replica.disk().is_unwritable => Some(channel),
@@ -90,8 +92,9 @@ pub(super) fn mark<T>(mut request: Request<T>) -> Request<T> {
     request
 }
 
-/// On the leader, evaluates to the caller context and the request message. On any other node, forwards the call to the
-/// leader and returns its response; `$client` constructs the gRPC client for that.
+/// A macro for gRPC handlers that must run on the leader. On the leader, it evaluates to the caller context and the
+/// request message. On any other node, it forwards the call to the leader and returns the leader's response from the
+/// enclosing handler. `$client` constructs the gRPC client used for forwarding.
 macro_rules! on_leader {
     ($self:ident, $request:ident, $client:path, $method:ident) => {{
         use $crate::api::grpc::{caller_context::CallerContext, forward};

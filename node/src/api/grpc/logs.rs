@@ -33,8 +33,9 @@ const REORDER_WINDOW: Duration = Duration::from_millis(300);
 /// How long a node may take to respond and send its past log records. After that, the merged log stream continues
 /// without waiting for it.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// For a log request without `follow`: how long the node keeps reading access log records after it has sent the stored
-/// ones. This includes the newest records, which a worker thread may buffer for up to one timer tick.
+/// For a request to read the access log without `follow` (continuous streaming): how long the node waits for further
+/// records after it has sent the stored ones. The wait picks up the newest records, which a worker thread may buffer
+/// for up to one timer tick.
 const FLUSH_GRACE: Duration = Duration::from_millis(250);
 /// Maximum number of log records that are buffered while the log streams of several nodes are merged. The oldest are
 /// dropped first.
@@ -77,8 +78,8 @@ struct LocalLogStream {
     /// Whether the log stream has sent the `is_live` message, which marks the end of the past records and the start of
     /// live ones.
     live_sent: bool,
-    /// When to end a stream of access log records if the API client requested only past records, rather than following
-    /// the log. Set once those records have been sent.
+    /// The deadline for ending a stream of access log records whose client requested only past records, without
+    /// following the log. It is set once those records have been sent.
     deadline: Option<Instant>,
     limiter: RateLimiter,
     _reader: TapSessionGuard,
@@ -249,9 +250,9 @@ pub(super) fn merged(
     Ok(futures_util::stream::unfold(merging, MergedLogStream::next))
 }
 
-/// Returns a copy of a log request that selects only records after the last one that the caller has received, whose
-/// timestamp is `after_us`. The timestamp is converted to a maximum age (`since_ms`), which each node applies to its
-/// own clock. Performs no I/O.
+/// Returns a copy of a request for access log records, with its maximum record age (`since_ms`) lowered to skip the
+/// records that the caller already has. The request's `after_us` is the timestamp of the last such record. Each node
+/// applies the maximum age to its own clock. Performs no I/O.
 fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     let age_ms = now_us.saturating_sub(request.after_us).div_ceil(1000);
     let since_ms = match (request.after_us, request.since_ms) {
@@ -309,10 +310,11 @@ struct MergedLogStream {
     after_us: u64,
     /// The tasks that read log records from the nodes. They are aborted when the merged stream is dropped.
     _tasks: JoinSet<()>,
-    /// Number of nodes that have yet to send all their past access log records for a merged log stream. It is
-    /// `usize::MAX` if the client requested only past records, without following the log.
+    /// Number of nodes that have yet to send all their past access log records to a stream that merges the logs of
+    /// several nodes. It is `usize::MAX` if the client requested only past records and does not follow the log.
     pending_sources: usize,
-    /// When the merged access log stream stops waiting for nodes that have not sent all their past records.
+    /// The deadline for all nodes to send their past access log records. After it, the stream that merges the nodes'
+    /// logs continues without waiting for the missing ones.
     deadline: Instant,
     tick: Interval,
     buffer: LogsReply,

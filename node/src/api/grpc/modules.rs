@@ -104,8 +104,8 @@ async fn add_part(
     replica.propose(None, change).await?.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Extends the retention of a WebAssembly module, because an app that uses it is about to be applied. Returns false if
-/// the module has just been removed.
+/// Postpones the deletion of an unused WebAssembly module from the cluster state, because an app spec that uses the
+/// module is about to be applied. Returns false if the module has just been deleted.
 async fn retain(replica: &Replica, digest: ModuleDigest, module: &Module) -> Result<bool, Status> {
     // A recently requested module is retained long enough already, which saves a log entry.
     if replica.now().since(module.since) < MODULE_KEPT_FOR / 4 {

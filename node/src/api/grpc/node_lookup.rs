@@ -1,7 +1,7 @@
-//! Resolves the name, id or name prefix with which a request refers to a node. Performs no I/O.
+//! Resolves the name, id or name prefix with which an API request refers to a node. Performs no I/O.
 //!
-//! This is the only place that accepts anything but an exact name: apps, balancers, users, tokens, secrets,
-//! certificates, contexts and targets are looked up by theirs.
+//! Only nodes can be referred to in these several ways. Apps, balancers, users, tokens, secrets, certificates, contexts
+//! and targets must be given by their exact name.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,10 @@ use crate::error::ApiError;
 /// Maximum number of node names listed in the error for a name prefix that matches several nodes.
 const MATCHES_SHOWN_MAX: usize = 5;
 
-/// Finds a member by its name, else by its id, else by a prefix of exactly one name.
+/// Finds a cluster member by its name, else by its id, else by a prefix that matches exactly one name.
 ///
-/// Removed nodes are included in each lookup. A name, id or prefix that matched a removed node therefore never matches
-/// another node, and a repeated command cannot act on a second node.
+/// Nodes that were removed from the cluster are searched too. Otherwise a repeated command, such as `node remove` with
+/// a name prefix, could match a second node once the first is gone.
 pub(crate) fn node<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Member), ApiError> {
     let all = || fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
     let is_member = |(_, member): &(NodeId, &Member)| member.availability != Availability::Left;
@@ -64,8 +64,8 @@ pub(crate) fn node_of<'a>(
 /// Finds the node to remove by name, id or name prefix, like [`node`] but more strictly, because a removal cannot be
 /// undone.
 ///
-/// A prefix that looks like a complete name because it ends in a digit (`n1` for `n10` or `n1b`) is rejected. It may be
-/// a node's former name, from before a rename or a restore from backup, and the cluster has no record of such names.
+/// A prefix that ends in a digit is rejected, such as `n1` for `n10` or `n1b`. The user may mean a different node that
+/// was called `n1` before a rename or a restore from backup, and the cluster keeps no record of such former names.
 fn node_to_remove<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Member), ApiError> {
     let (id, member) = node(fleet, input)?;
     let is_prefix = member.name != input && id.to_string() != input;

@@ -1,5 +1,6 @@
-//! The `Peer` gRPC service, for RPCs between members. A call addressed to another cluster or node is rejected before
-//! its contents are used, because addresses can be reused and identities cannot.
+//! The `Peer` gRPC service, for RPCs between cluster members. Each call names the cluster and node that it is meant
+//! for, and any other receiver rejects it before using its contents. This is needed because a network address may have
+//! been reassigned to a different node.
 
 use std::sync::{Arc, atomic::Ordering};
 

@@ -66,8 +66,8 @@ impl Upload {
     }
 }
 
-/// Encodes the applied cluster state as a backup file. `is_leader` indicates that this node is the leader, so the state
-/// includes every acknowledged change.
+/// Encodes this node's applied cluster state as a backup file. `is_leader` indicates that this node is the leader, in
+/// which case the state includes every write that the cluster has acknowledged.
 pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec<u8>, Status> {
     // Without its store a node has only the part of the state that it serves.
     if let Some(reason) = &replica.store_error {

@@ -1,4 +1,5 @@
-//! The gRPC services for bans, pauses and maintenance. The node that receives a call handles it, without the leader.
+//! The gRPC services for client bans, app pauses and maintenance mode. The node that receives a call handles it without
+//! contacting the Raft leader.
 
 use std::sync::Arc;
 
@@ -81,8 +82,8 @@ impl Call {
         }
     }
 
-    /// Records a change to a ban, a pause or maintenance in the audit log, and waits for the change to reach the other
-    /// nodes. Returns the nodes that have not confirmed it.
+    /// Writes an update of a client ban, an app pause or an app's maintenance mode to the audit log, and waits until
+    /// the other nodes have received the update. Returns the nodes that have not confirmed it.
     async fn finish(&self, what: String) -> Vec<String> {
         self.audit(what);
         self.shared.restrictions.confirm(self.caller.replica()).await

@@ -110,10 +110,11 @@ async fn propose(
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
-/// Checks which apps and certificates would exceed their team's permissions, or conflict with others, if `change` were
-/// applied to `team`. Returns these violations as warnings.
+/// Checks the effect of applying `change`, an edit of the settings of `team`. Returns a warning for each app and
+/// certificate that would then exceed its team's permissions or conflict with another team's.
 ///
-/// If `hint` is set, a violation by `team` itself is returned as an error instead, with `hint` as its help text.
+/// If `hint` is set, such a violation within `team` itself is returned as an error instead, with `hint` as its help
+/// text.
 async fn check_consequences(
     caller: &CallerContext,
     team: &str,

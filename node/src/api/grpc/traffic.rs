@@ -21,7 +21,8 @@ use crate::{
     },
 };
 
-/// How long a peer may take to send its traffic history. After that, the reply is sent without that peer's traffic.
+/// How long this node waits for a peer's traffic history while it serves an API request. After that, it responds
+/// without that peer's data.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Allowance for clock skew between nodes: how much later than on this node the same traffic sampling interval may end
 /// on another node.

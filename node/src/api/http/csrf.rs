@@ -1,10 +1,12 @@
-//! Classifies HTTP requests by their headers, to prevent CSRF and DNS rebinding.
+//! Classifies HTTP API requests by their headers, to prevent CSRF and DNS rebinding.
 //!
-//! A browser on the node's machine runs as a local user with full permissions, and any website can make it send
-//! requests. So a request without a token is attributed to that user only if no site other than the dashboard can have
-//! triggered it: `Origin` and `Sec-Fetch-Site` reveal cross-origin requests, `Host` reveals DNS rebinding, and an HTML
-//! form cannot send JSON. Browsers also attach session cookies to such requests, so a session is accepted only from the
-//! dashboard's configured origin.
+//! A request without a token is attributed to the local OS user who sent it, and that user may have full permissions.
+//! But any website can make a browser on the node's machine send such requests. They are therefore attributed to the
+//! user only if no site other than the dashboard can have triggered them. `Origin` and `Sec-Fetch-Site` reveal
+//! cross-origin requests, `Host` reveals DNS rebinding, and a JSON body rules out an HTML form.
+//!
+//! Browsers also attach session cookies to cross-site requests, so a session is accepted only from the dashboard's
+//! configured origin.
 
 use std::net::IpAddr;
 
@@ -20,11 +22,12 @@ pub(super) enum RequestSource<'a> {
     /// The HTTP API request has this bearer token in its `Authorization` header. It cannot be a forged cross-site
     /// request, because other websites do not know the token.
     Token(&'a str),
-    /// The HTTP API request is neither forwarded by a proxy nor cross-site, so the peer of the connection can be taken
-    /// as the caller.
+    /// The HTTP API request came directly from its sender: no proxy forwarded it, and it is not cross-site. The peer of
+    /// the connection can therefore be treated as the caller.
     Direct,
-    /// The HTTP API request was forwarded by a proxy, or may be a cross-site request that uses DNS rebinding. The owner
-    /// of the client's socket may therefore not be the real caller, and must not be used for authentication.
+    /// The HTTP API request was forwarded by a proxy, or may be a cross-site request that uses DNS rebinding. The local
+    /// OS user who owns the client's socket may therefore not be the real caller, so the request must not be
+    /// authenticated as that user.
     Indirect,
     /// The HTTP request is cross-origin: a page on another website triggered it.
     CrossOrigin,
@@ -54,8 +57,9 @@ pub(super) fn classify<'a>(headers: &'a HeaderMap, external_origin: Option<&str>
     RequestSource::Direct
 }
 
-/// Whether an HTTP API request may be authenticated by its session cookie, which requires that only a page at the
-/// dashboard's `origin` can have sent it. `SameSite` does not ensure that for sibling domains and other ports.
+/// Whether an HTTP API request may be authenticated by its session cookie. As CSRF protection, the request must come
+/// from a page of the dashboard's `origin`. The cookie's `SameSite` attribute is not enough, because browsers also send
+/// the cookie from sibling domains and other ports.
 pub(super) fn may_use_session(method: &Method, headers: &HeaderMap, origin: &str) -> bool {
     // Browsers omit `Origin` only from GET and HEAD requests, whose responses other origins cannot read.
     headers.get(header::ORIGIN).map_or(method.is_safe(), |value| value == origin)

@@ -1,5 +1,5 @@
-//! Fetches dashboard data from other regions. The node does this so that the browser needs neither their tokens nor
-//! network access to them.
+//! Fetches dashboard data from the clusters of other regions on the browser's behalf, so that the browser needs neither
+//! access tokens for those clusters nor network access to them.
 
 use std::{path::Path, time::Duration};
 

@@ -30,8 +30,11 @@ pub(crate) enum ResponseMode {
     Single,
     /// Each message of the gRPC response stream holds the complete current state, and replaces the previous message.
     Latest,
-    /// Each message of the gRPC response stream is an incremental update. `follow` names the boolean request field that
-    /// keeps the stream open for new messages; it is set when the stream is delivered as server-sent events.
+    /// The response mode of an HTTP API route whose gRPC method streams incremental updates, each adding to the earlier
+    /// messages.
+    ///
+    /// `follow` is the name of a boolean field in the gRPC request that keeps the stream open for new messages. The
+    /// HTTP API sets that field to true if the client requests server-sent events.
     Incremental { follow: &'static str, cursor: Cursor },
     /// The HTTP API sends the messages of the gRPC response stream as the chunks of a file download.
     File,
@@ -41,8 +44,8 @@ pub(crate) enum ResponseMode {
 /// the request parameter that carries the position to resume from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// The event stream needs no position from which to resume after a reconnect, because every message supersedes the
-    /// previous ones.
+    /// The server-sent event stream has no cursor. A client that reconnects does not need to resume at a position,
+    /// because every message supersedes the previous ones.
     None,
     /// After a reconnect, the server-sent event stream resumes from the Raft log index in the last message that the
     /// client received.

@@ -173,7 +173,8 @@ enum Payload {
 }
 
 enum WatchState {
-    /// The streaming gRPC call that feeds a server-sent events subscription is scheduled to start at the given time.
+    /// The subscription to server-sent events is waiting until the given time to start the streaming gRPC call that
+    /// supplies its events.
     StartAt(Instant),
     Active(Box<Streaming<Bytes>>),
     Finished,

@@ -107,9 +107,11 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
     Ok(clusters)
 }
 
-/// Replaces the backend server states that Envoy acknowledged over xDS with the actual states from its admin API. A
-/// server that already differs from its desired state is left unchanged, so that with several Envoy instances the
-/// result reflects the one that is furthest behind.
+/// Updates the state of each backend server in `servers` from what one Envoy instance's admin API reports, which is
+/// more accurate than its xDS acknowledgements.
+///
+/// A server that is already known to be out of sync is not updated. If this is called for several Envoy instances, a
+/// server therefore counts as in sync only if it is in sync on all of them.
 pub(super) fn apply_actual_state(servers: &mut [Server], clusters: &Clusters) {
     for server in servers {
         let Some(hosts) = clusters.get(&server.service) else { continue };

@@ -210,8 +210,9 @@ impl<S: Session> Responder<S> {
         }
     }
 
-    /// Returns the app listeners, with the nodes that serve them, to send to this external load balancer over xDS;
-    /// `None` if the load balancer has been removed from the cluster or the leader has not computed them yet.
+    /// Returns the services (app listeners and the nodes that serve them) that this xDS stream sends to its external
+    /// load balancer. Returns `None` if the load balancer has been removed from the cluster, or if the leader has not
+    /// computed the services yet.
     fn visible_services(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
         let services = self.services.borrow_and_update().clone();
         let fleet = self.guard.state.replica.fleet();

@@ -26,7 +26,8 @@ use crate::balancer::desired::{EndpointState, Service};
 pub(super) const EDS_TYPE_URL: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
 /// Maximum number of resource names that one xDS stream may subscribe to. Each name corresponds to an Envoy cluster.
 const NAMES_MAX: usize = 20_000;
-/// Maximum number of xDS responses that await an ACK or NACK. Beyond that, the oldest are merged into one.
+/// Maximum number of sent xDS responses that are tracked while they await an ACK or NACK. Beyond this limit, the
+/// records of the oldest responses are merged into one.
 const UNACKED_MAX: usize = 64;
 
 /// Stream state that is common to state-of-the-world and incremental xDS.
@@ -41,8 +42,8 @@ pub(super) struct StreamState {
     sent_services: BTreeMap<String, Arc<Service>>,
     /// The xDS responses that await an ACK or NACK, oldest first.
     unacked: VecDeque<SentResponse>,
-    /// For each service (an app's listener and the nodes that serve it), the last version that the xDS client
-    /// acknowledged; `None` if it has acknowledged none yet.
+    /// The last endpoint list that the xDS client acknowledged for each app listener; `None` if it has acknowledged
+    /// none yet.
     pub(super) acked: BTreeMap<String, Option<Arc<Service>>>,
     /// Sequence number of the last xDS response that the client has acknowledged.
     last_acked: u64,
@@ -94,8 +95,9 @@ impl StreamState {
     }
 
     /// Handles the ACK or NACK for the xDS response with this nonce. Returns false if the nonce is stale or unknown.
-    /// Each nonce counts only once: a request that just changes the subscriptions repeats the last nonce, even after a
-    /// NACK of that response.
+    ///
+    /// Only the first request with a given nonce counts. A later request that just changes the subscriptions repeats
+    /// the nonce, and must not be mistaken for an ACK of a response that was rejected.
     fn handle_ack(&mut self, nonce: &str, error: Option<&str>) -> bool {
         if nonce.is_empty() {
             return true;
@@ -310,8 +312,8 @@ impl Session for Incremental {
     }
 }
 
-/// Returns the digest that serves as an xDS resource's version. It is not stable across releases: if another node
-/// computes a different digest, the resource is just sent again.
+/// Returns the hash that serves as an xDS resource's version. Different Flotilla releases may compute different hashes.
+/// That is harmless: if Envoy reconnects to a node with another release, the resource is just sent again.
 fn digest(bytes: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     bytes.hash(&mut hasher);

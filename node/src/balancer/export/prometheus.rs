@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::{Export, pretty};
 
-/// Returns scrape targets for all members. A node whose admin port listens only on loopback is omitted with a note,
-/// because at 127.0.0.1 Prometheus would scrape its own host.
+/// Returns Prometheus scrape targets for all cluster members. A node whose admin port listens only on loopback is
+/// replaced by an explanatory note, because the target 127.0.0.1 would make Prometheus scrape its own host.
 pub(crate) fn prometheus_sd(fleet: &Fleet) -> Export {
     let current_members = fleet.members.values().filter(|member| member.availability != Availability::Left);
     let mut groups: Vec<Value> = Vec::new();

@@ -91,8 +91,8 @@ impl CommandError {
     }
 }
 
-/// Whether an HAProxy runtime API command had no effect for an unknown reason, that is, no error in `failures` concerns
-/// the command's backend. Called for commands that are still needed after HAProxy's backends were updated.
+/// Called for an HAProxy runtime API command that was sent but had no effect. Returns true if no error in `failures`
+/// concerns the command's backend, so that the reason is unknown.
 pub(super) fn is_unexplained(failures: &[CommandError], command: &str) -> bool {
     failures.iter().all(|failure| failure.backend() != backend(command))
 }

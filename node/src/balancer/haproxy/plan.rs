@@ -1,7 +1,8 @@
-//! Plans the next commands for HAProxy. Pure: desired and observed state in, commands out.
+//! Computes the runtime API commands that bring HAProxy's backend servers from their observed state to the desired
+//! state. Performs no I/O.
 //!
-//! Within each service, new servers are enabled before old ones are removed, so that capacity never dips. The plan for
-//! an HAProxy that is in sync is empty.
+//! Within each backend, new servers are enabled before old ones are removed, so that capacity never drops. If HAProxy
+//! is already in the desired state, there are no commands.
 
 use flotilla_raft_store::Haproxy;
 
@@ -68,8 +69,9 @@ fn needs_proxy_header(settings: &Haproxy, service: &Service) -> bool {
     service.accepts_proxy_protocol() && !settings.options.contains("send-proxy")
 }
 
-/// Returns the name of a service's HAProxy backend, from a template with `{app}` and `{port}`. If the template has no
-/// `{port}`, `{app}` expands to the service name, so that the ports of one app do not share a backend.
+/// Returns the name of the HAProxy backend for one listener of an app, by expanding `{app}` and `{port}` in `template`.
+/// If the template has no `{port}`, `{app}` expands to the listener's unique service name, so that different listeners
+/// of one app do not share a backend.
 fn backend_name(template: &str, service: &Service) -> String {
     match template.contains("{port}") {
         true => template.replace("{app}", service.app.as_str()).replace("{port}", &service.port.to_string()),

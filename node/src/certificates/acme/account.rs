@@ -25,8 +25,8 @@ pub(super) struct AccountSession {
     stored: StoredAccount,
 }
 
-/// The ACME account data that is stored in [`Issuer::account`]. Flotilla 0.2 stores only the credentials and ignores
-/// the other fields.
+/// The ACME account data that is stored in [`Issuer::account`]: the account's credentials and its contact addresses.
+/// Flotilla 0.2 writes only the credentials, and ignores other fields when it reads them.
 #[derive(Clone, Serialize, Deserialize)]
 struct StoredAccount {
     /// The contact URLs of the ACME account as registered with the CA, or `None` if unknown.

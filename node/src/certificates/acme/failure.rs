@@ -41,9 +41,9 @@ impl Failure {
         Self::new(Cause::Temporary, message)
     }
 
-    /// Reclassifies a failure that occurred after the CA created an order but before the order was stored. The next
-    /// attempt creates another order, which counts against the CA's rate limits, so it must back off as after a
-    /// rejection.
+    /// Turns a temporary ACME failure into a rejection, for a failure that occurred after the CA created an order but
+    /// before the cluster stored that order. The next attempt must then create another order, which counts against the
+    /// CA's rate limits. It therefore needs the longer backoff that follows a rejection.
     pub(in crate::certificates) fn for_unstored_order(self) -> Self {
         let cause = if self.cause == Cause::Temporary { Cause::Rejected } else { self.cause };
         Self { cause, ..self }

@@ -230,9 +230,9 @@ impl AcmeClient {
         challenge.set_ready().await.map_err(failed)
     }
 
-    /// Waits until external load balancers forward `port` to the apps that have no certificate for `host` yet, so that
-    /// the ACME challenge can reach the nodes. The CA validates only once, and a failure delays the next order by a
-    /// minute or more.
+    /// Waits until external load balancers forward the ACME challenge port `port` to the nodes of the apps that still
+    /// need a certificate for `host`. Without this wait, the CA's single validation attempt could fail, which delays
+    /// the next order by a minute or more.
     async fn wait_for_balancers(&self, host: &str, port: u16) {
         let apps = challenge::apps_to_route(&self.replica.fleet(), host, port);
         let is_routed = |app: &AppName| {

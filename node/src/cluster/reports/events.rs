@@ -19,8 +19,9 @@ type Key = (AppName, GenerationId);
 /// Minimum interval between two event log entries for one app on one node. This keeps flapping health from flooding the
 /// Raft log; the latest state is reported once the interval has passed.
 const EVENT_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time since the previous event for an app and node before the cluster's event log accepts an event that only
-/// reports upstream endpoints being ejected or returned to service. Ejections expire automatically.
+/// Minimum interval between cluster events for the same app and node, if the new event only reports that upstream
+/// endpoints were ejected or returned to service. The interval is longer than for other events, because ejections
+/// expire automatically.
 const EJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of cluster events that the leader derives from node status reports within `EVENT_INTERVAL`, across
 /// all nodes and apps. Further events are dropped, as the event log is bounded anyway.
@@ -33,10 +34,12 @@ const EQUAL_EVENTS_MAX: usize = 10;
 pub(super) struct EventDetector {
     pub(super) pending: Vec<Transition>,
     last_event_at: BTreeMap<(NodeId, AppName), Instant>,
-    /// For each node and message of a recent cluster event: when the message first occurred, and for how many apps.
+    /// Tracks repeated cluster events in order to rate limit them. Maps a node and an event message to the time when
+    /// the message first occurred recently, and the number of apps for which it has occurred.
     recent_messages: BTreeMap<(NodeId, String), (Instant, usize)>,
-    /// The previously reported status of each config generation whose status change event is delayed by rate limiting.
-    /// The node's next report is compared with this status, so that the change is not missed.
+    /// For each node and config generation with a status change whose cluster event is delayed by rate limiting: the
+    /// status from before the change. The node's next status report is compared with this old status, so that the event
+    /// is still emitted.
     deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
 }
 
@@ -86,9 +89,9 @@ impl EventDetector {
     }
 }
 
-/// Describes what changed between two successive status reports from a node about a serving config generation. Returns
-/// the message for the event log, and the minimum time since the previous event for it to be logged; `None` if nothing
-/// relevant has changed.
+/// Compares two successive status reports of a node for a serving config generation; returns `None` if nothing relevant
+/// has changed. Otherwise returns a message for the event log, and a minimum interval: the message is logged only if
+/// the previous event is at least that old.
 fn describe_changes(before: &GenerationReport, after: &GenerationReport) -> Option<(String, Duration)> {
     if after.readiness != Readiness::Serving || before.readiness != Readiness::Serving {
         return None;

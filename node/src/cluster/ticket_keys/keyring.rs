@@ -24,7 +24,7 @@ const ACTIVATION_AGE: Duration = Duration::from_secs(2);
 const RETIREMENT_AGE: Duration = Duration::from_secs(6 * 3600);
 /// The age at which a TLS session ticket key is deleted.
 const LIFETIME: Duration = Duration::from_secs(12 * 3600);
-/// How long before a TLS session ticket key stops encrypting new tickets its successor is generated.
+/// The next TLS session ticket key is generated this long before the current key stops encrypting new tickets.
 const SUCCESSOR_LEAD: Duration = Duration::from_secs(600);
 /// A TLS session ticket key that expires within this time is not sent to peers. Otherwise a peer that has just deleted
 /// the key as expired could receive it again.
@@ -44,8 +44,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// has two or three.
 const KEYS_MAX: usize = 64;
 
-/// The epoch of the TLS session ticket keys: a hash that changes when a member is removed or the cluster's keys change.
-/// Ticket keys are then deleted, and are never shared between epochs.
+/// Identifies the period in which a set of TLS session ticket keys is valid. It is a hash that changes when a member is
+/// removed or the cluster's own keys change. On each change, all ticket keys are deleted. Nodes exchange ticket keys
+/// only if their epochs are equal.
 pub(crate) type Epoch = [u8; 32];
 
 /// The TLS session ticket keys of one node.
@@ -54,8 +55,8 @@ pub(super) struct Keyring {
     epoch: Epoch,
     /// The TLS session ticket keys with their expiry times, the oldest first.
     keys: Vec<(Instant, TicketKey)>,
-    /// Version of the node's set of TLS session ticket keys. Incremented when a key is added, or when the keys are
-    /// invalidated because the epoch changes, as after a member's removal or a CA rotation.
+    /// Version of the node's set of TLS session ticket keys. Incremented when a key is added, and when all keys are
+    /// invalidated, as they are after a member's removal or a CA rotation.
     version: u64,
     /// Since when this node has needed a new TLS session ticket key; `None` if it has a recent one.
     needs_key_since: Option<Instant>,
@@ -105,8 +106,9 @@ impl Keyring {
         self.version
     }
 
-    /// Sets the epoch of the TLS session ticket keys, which changes when a member is removed or the cluster's keys
-    /// change. A new epoch deletes all ticket keys. Returns the number deleted.
+    /// Sets the epoch of the TLS session ticket keys. The epoch changes when a cluster member is removed or the
+    /// cluster's own keys change. If it differs from the current epoch, all ticket keys are deleted. Returns the number
+    /// of keys deleted.
     pub(super) fn set_epoch(&mut self, epoch: Epoch) -> usize {
         if epoch == self.epoch {
             return 0;
@@ -155,8 +157,9 @@ impl Keyring {
         KeySet { epoch: self.epoch, keys: keys.collect() }
     }
 
-    /// Adds a peer's TLS session ticket keys. Returns `false`, and changes nothing, if they belong to another key
-    /// epoch; the epoch changes with events such as a member's removal or a CA rotation.
+    /// Adds a peer's TLS session ticket keys to this node's keys. Returns `false`, and changes nothing, if the peer's
+    /// keys belong to a different epoch. A new epoch begins with events such as a member's removal or a CA rotation,
+    /// and invalidates all earlier ticket keys.
     pub(super) fn merge(&mut self, received: KeySet, now: Instant) -> bool {
         if received.epoch != self.epoch {
             return false;

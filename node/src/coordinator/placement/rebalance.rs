@@ -1,8 +1,8 @@
-//! Finds moves that balance the fleet, so that a new node or zone gets its share of the apps. Performs no I/O.
+//! Finds apps to move to other nodes, so that a new node or zone gets its share of the apps. Performs no I/O.
 //!
-//! A move only adds a node to an app. [`super::place_among`] then picks the node to remove, and the app is removed from
-//! it only after the new node is serving. Each move strictly improves the balance, so rebalancing terminates and no
-//! node gets more than its share.
+//! A move only names the node that an app is added to. [`super::place_among`] then picks the node that the app leaves,
+//! which happens only after the added node is serving. Each move strictly improves the balance, so rebalancing
+//! terminates and no node gets more than its share.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,8 +55,8 @@ pub(crate) fn rebalance(fleet: &Fleet, nodes: LivenessSets<'_>) -> Vec<Transitio
 struct Move {
     from: NodeId,
     to: NodeId,
-    /// The benefit of moving an app to another node, compared in order: whether the spread across zones improves, then
-    /// the load difference between the two nodes.
+    /// The benefit of moving an app to another node. Moves are ranked first by whether they improve the app's spread
+    /// across zones, and then by the load difference between the two nodes.
     gain: (bool, u64),
 }
 

@@ -78,8 +78,8 @@ fn remove(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
     }
 }
 
-/// Adds an app to the nodes that should run it and removes it from those that should not. During a rollout this only
-/// removes the app, because the rollout adds nodes itself (in the `join` module).
+/// Plans to add an app to the nodes that should run it, and to remove it from the other nodes. During a rollout, only
+/// removals are planned here, because the rollout plans the additions itself (in the `join` module).
 pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut Plan) {
     // A new leader does not know yet which nodes are alive.
     if !view.observed.grace_period_elapsed() {
@@ -178,8 +178,8 @@ pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) ->
     other.is_ok().then(|| report.taken_ports.clone())
 }
 
-/// Plans the removal of a config generation from a node. A generation that is serving traffic stays until another node
-/// serves the app, unless no other node is eligible.
+/// Plans the removal of an app's config generation from a node that should no longer run it. If the generation is
+/// serving traffic, it stays until another node serves the app, unless no other node is eligible to run the app.
 fn withdraw(view: &AppView<'_>, entry: &DesiredState<'_>, wanted: &BTreeSet<NodeId>, plan: &mut Plan) {
     match entry.assignment.desired {
         Desired::Prepare => plan.commands.push(assign(view, entry, Desired::Remove)),

@@ -1,8 +1,9 @@
-//! Advances node drains from phase to phase, and reports what they are waiting for.
+//! Advances node drains from phase to phase, and reports what each drain is waiting for.
 //!
-//! The first half of the drain timeout is for the balancers and the other nodes to take over the traffic, the second
-//! half for sessions to finish. A configured balancer counts as drained only once it is observed to send no traffic to
-//! the node; without a balancer, the node must become idle. The node keeps serving until the drain has finished.
+//! In the first half of the drain timeout, external load balancers move the node's traffic to other nodes. The second
+//! half is for open sessions to finish. The traffic counts as moved only once every configured balancer is observed to
+//! send none to the node or, without a balancer, once the node is idle. The node keeps serving until the drain has
+//! finished.
 
 use std::{collections::BTreeSet, time::Duration};
 

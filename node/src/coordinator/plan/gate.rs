@@ -26,8 +26,9 @@ use flotilla_spec::AbortOn;
 
 use crate::cluster::observed::{BakeWindow, Baseline, is_silence};
 
-/// Minimum number of requests to the old config generation for its failure rate to serve as a rollout's baseline. One
-/// failure in three requests must not mask the failures of the new generation.
+/// Minimum number of requests that the old config generation must have handled before a rollout uses its failure rate
+/// as the baseline for the new generation. With a smaller sample, such as one failure in three requests, a high
+/// baseline could hide the new generation's failures.
 const BASELINE_REQUESTS_MIN: u64 = 20;
 /// Minimum time without requests before an app's traffic counts as stopped during a rollout. It allows for clients that
 /// send a request only every few seconds.
@@ -122,8 +123,9 @@ fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     })
 }
 
-/// Returns how many more connections than usual were rejected while a rollout was observing the new config generation:
-/// the actual count minus twice the count that the app's earlier rejection rate predicts, but at least 0.
+/// Returns the number of rejected connections beyond the normal level, in the period in which a rollout observes a new
+/// config generation. The normal level is twice the number expected from the app's rejection rate before the rollout.
+/// The result is at least 0.
 fn excess_rejections(window: &BakeWindow) -> u64 {
     window.new.rejected.saturating_sub(Baseline::expected_count(window.baseline.rejected, window.age) * 2)
 }

@@ -1,9 +1,9 @@
-//! Adds an app to nodes that become eligible while its rollout is unfinished: new members, nodes that were undrained or
+//! Adds an app to nodes that become eligible during a rollout of the app: new members, nodes that were undrained or
 //! uncordoned, and replacements for nodes that are draining or lost.
 //!
-//! Such a node first gets the stable generation. Once that is healthy there, the node joins the rollout like any other,
-//! so it has the new generation ready before the stable one is withdrawn. A node that cannot run the stable generation
-//! stays out of the rollout, and so cannot fail it.
+//! Such a node first gets the stable config generation, which the rollout is replacing. Once that generation is healthy
+//! there, the node joins the rollout like any other, so it has the new generation ready before the stable one is
+//! withdrawn. A node that cannot run the stable generation is left out of the rollout, and so cannot make it fail.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use flotilla_spec::{AppSpec, Replicas};
 use super::{AppView, Plan, WaitReason};
 use crate::coordinator::placement::{self, LivenessSets};
 
-/// The rollout planner's decision for a node that should run a config generation but does not yet: a cluster state
-/// change that adds the node, or the reason to wait.
+/// The rollout planner's decision for a node that should run a config generation but does not yet: either a cluster
+/// state update that assigns the generation to the node, or the reason to wait.
 pub(super) struct Join {
     node: NodeId,
     generation: GenerationId,
@@ -30,8 +30,8 @@ impl Join {
         matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
     }
 
-    /// Whether this plan deploys config generation `generation` to `node`. The plan adds one node to an app whose
-    /// rollout is still in progress.
+    /// Whether this plan, which adds one node to an app during a rollout, assigns the version `generation` of the app's
+    /// configuration to `node`.
     pub(super) fn assigns(&self, node: NodeId, generation: GenerationId) -> bool {
         self.next.is_ok() && (self.node, self.generation) == (node, generation)
     }
@@ -44,9 +44,9 @@ impl Join {
     }
 }
 
-/// Plans which additional nodes, such as new cluster members, start running an app while its rollout to the config
-/// generation `new` is unfinished. Such a node first gets the previous, stable generation. An app's first rollout has
-/// no stable generation, so the result is then empty, and such nodes get the app after the rollout completes.
+/// Plans which additional nodes, such as new cluster members, start running an app during its rollout to the config
+/// generation `new`. Such a node starts with the previous, stable generation. During an app's first rollout there is no
+/// stable generation, so the result is empty, and additional nodes get the app after the rollout completes.
 pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
     let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
     let record = |generation| view.fleet.generation(view.name, generation);

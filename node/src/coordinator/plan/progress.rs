@@ -21,27 +21,29 @@ use crate::{
     coordinator::pace,
 };
 
-/// Minimum interval between two restarts of a rollout's observation period, during which it monitors the new version on
-/// a node before advancing. Each restart writes a Raft log entry, so this limits the entries that a flapping upstream
-/// target causes.
+/// Minimum interval between two restarts of the period during which a rollout observes an app's new version on a node.
+/// A flapping upstream target can restart that period repeatedly, and each restart writes a Raft log entry. This
+/// interval limits the rate of those writes.
 const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a rollout's observation period on a node, as a multiple of its normal length. The period is
 /// extended while there are too few requests to evaluate the new version. At this limit the rollout decides from the
 /// requests seen so far, so that it also finishes when there is little traffic.
 const BAKES_MAX: u32 = 3;
-/// Minimum time for which a rollout must monitor a new config generation on a node before a lack of traffic can fail
-/// the rollout. Nodes send their traffic counters to the leader only about once per second, so after a shorter time the
-/// leader may not have seen the generation's first requests yet.
+/// Minimum time for which a rollout observes an app's new configuration on a node before it may fail because that
+/// configuration gets no traffic. Nodes send their traffic counters to the leader only about once per second, so the
+/// leader may not have seen the first requests any sooner.
 const SILENT_BAKE_MIN: Duration = Duration::from_secs(3);
 /// Delay before the leader records in the Raft log that a node is ready to serve a rollout's new config generation. If
-/// the node can start shifting traffic to that generation sooner, the log entry is skipped.
+/// the rollout starts to shift the node's traffic to that generation within this time, no separate readiness entry is
+/// written.
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 
 /// The next action of a rollout on one node.
 enum NodeAction {
     Step(Step),
-    /// The new config generation has passed the rollout's observation period on this node at its current traffic share.
-    /// `observation` summarizes the traffic, if it was checked against the thresholds that abort the rollout.
+    /// On this node, the new config generation has passed the rollout's observation period while receiving `percent` of
+    /// the traffic. `observation` summarizes that traffic; it is `None` if the traffic was not checked against the
+    /// thresholds that abort a rollout.
     Passed {
         percent: u8,
         observation: Option<String>,
@@ -59,15 +61,16 @@ struct ActiveRollout<'a> {
     generation: GenerationId,
     record: &'a Generation,
     rollout: &'a Rollout,
-    /// Whether the rollout waits only for readiness, without canary steps, observation periods or manual promotion. See
-    /// [`pace::is_expedited`].
+    /// Whether the rollout is expedited: it only waits for the new config generation to be ready, and skips canary
+    /// steps, observation periods and manual promotion. See [`pace::is_expedited`].
     is_expedited: bool,
     /// Whether the app is about to be assigned to an additional node, in which case its rollout waits for that
     /// assignment.
     awaits_join: bool,
 }
 
-/// The app that takes over a host name from the app being rolled out, and the latest rollout of that new owner.
+/// Another app that takes over a host name from the app being rolled out, together with that other app's latest
+/// rollout.
 struct NextOwner<'a> {
     app: AppName,
     host: String,
@@ -147,8 +150,8 @@ pub(super) fn progress(
     plan.waiting.extend(waits.into_iter().map(|(node, cause)| view.wait_status(generation, node, cause)));
 }
 
-/// Returns a reason for this app's rollout to wait if one of its host names is moving to another app whose own rollout
-/// has not finished.
+/// If one of this app's host names is moving to another app whose rollout has not finished, this app's rollout must
+/// wait. Returns that reason for waiting, if it applies.
 fn pending_handover(next_owners: &[NextOwner<'_>]) -> Option<WaitReason> {
     let owner = next_owners.iter().find(|owner| !owner.rollout.state.is_finished())?;
     Some(WaitReason::HostHandover { host: owner.host.clone(), to: owner.app.clone() })
@@ -260,8 +263,8 @@ impl ActiveRollout<'_> {
         self.rollout.steps.values().any(|step| step.share().is_some())
     }
 
-    /// Returns the apps that are taking over host names from this app. This app's rollout waits for them to serve those
-    /// hosts, unless it has already started to shift traffic.
+    /// Returns the apps that are taking over host names from the app being rolled out. The rollout must wait until
+    /// those apps serve the hosts. The result is empty once the rollout has started to shift traffic.
     fn next_owners(&self) -> Vec<NextOwner<'_>> {
         if self.has_started_shifting() || self.view.with_desired(Desired::Serve).next().is_none() {
             return Vec::new();
@@ -274,9 +277,9 @@ impl ActiveRollout<'_> {
         fleet.next_host_owners(self.view.name).into_iter().filter_map(newest).collect()
     }
 
-    /// Checks whether this app's rollout must be rolled back because it hands a host name over to another app whose own
-    /// rollout has failed or was rolled back. If so, returns the reason. The rollback lets this app keep serving the
-    /// host name.
+    /// Returns the reason to roll back this app's rollout because of a failed host name transfer, or `None`. A transfer
+    /// fails if this rollout gives up a host name to another app, and that app's own rollout has failed or was rolled
+    /// back. Rolling back lets this app keep serving the name.
     fn failed_handover(&self, next_owners: &[NextOwner<'_>]) -> Option<String> {
         let is_rolled_back = |owner: &&NextOwner<'_>| match owner.rollout.state {
             RolloutState::RollingBack | RolloutState::RolledBack | RolloutState::Failed => {
@@ -297,9 +300,10 @@ impl ActiveRollout<'_> {
         !self.is_expedited && self.rollout.from.is_some() && !self.record.spec.rollout.min_healthy.is_zero()
     }
 
-    /// Returns the next rollout action for a node on which the new config generation is in its observation period: it
-    /// serves traffic and is monitored before the rollout advances. Only time monitored by the current leader counts
-    /// towards the period. The period is extended if there are too few requests, unless the app has no traffic at all.
+    /// Returns the next rollout action for a node that is in its observation period, during which the new config
+    /// generation serves traffic and is monitored. Only time monitored by the current leader counts towards the period.
+    /// The period is extended if there are too few requests to evaluate the generation, unless the app has no traffic
+    /// at all.
     fn bake(&self, node: NodeId, since: Timestamp, percent: u8) -> NodeAction {
         let Some(from) = self.rollout.from.filter(|_| self.has_bake()) else {
             return NodeAction::Passed { percent, observation: None };
@@ -348,9 +352,9 @@ impl ActiveRollout<'_> {
         summaries.collect::<Vec<_>>().join("; ")
     }
 
-    /// Shifts more traffic to a rollout's new config generation on the nodes that have passed the observation period at
-    /// their current percentage. With canary nodes, or in a blue-green or all-at-once rollout, nodes wait for each
-    /// other before advancing.
+    /// Raises the percentage of traffic that a rollout's new config generation receives, on the nodes in `passed`.
+    /// These nodes have completed the observation period at their current percentage. In a rollout with canary nodes,
+    /// and in a blue-green or all-at-once rollout, the nodes wait for each other before they advance.
     fn advance_passed(
         &self,
         passed: &[(NodeId, u8)],
@@ -413,8 +417,9 @@ impl ActiveRollout<'_> {
         in_waves && policy.canaries() > 0 && self.waits_for_promotion(100)
     }
 
-    /// Marks nodes as `Ready` in the rollout if they have prepared the new config generation but are still waiting to
-    /// shift traffic to it, once a fixed delay (`READY_RECORD_DELAY`) has passed since they started preparing.
+    /// Records in a rollout which nodes are `Ready`: they have compiled the app's new configuration, but may not move
+    /// traffic to it yet. A node is recorded only once `READY_RECORD_DELAY` has passed since it started preparing,
+    /// which saves a Raft log entry if it can move traffic sooner.
     fn record_ready(
         &self,
         may_shift: &[NodeId],
@@ -431,7 +436,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Chooses the nodes that shift traffic to the new config generation now, and the percentage that they shift.
+    /// Chooses the nodes that now move more of the app's traffic to the new config generation, and the percentage of
+    /// traffic that this generation gets on each.
     fn shift(
         &self,
         may_shift: &[NodeId],
@@ -493,8 +499,8 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Shifts traffic to the new config generation on the canary nodes first, through all configured traffic
-    /// percentages, and then on the other nodes, at most `max_parallel` nodes at a time.
+    /// Plans the next traffic shifts of a rollout. The canary nodes go first, and step through all configured
+    /// percentages of traffic for the new config generation. The other nodes follow, at most `max_parallel` at a time.
     fn shift_in_waves(
         &self,
         may_shift: &[NodeId],
@@ -538,11 +544,12 @@ impl ActiveRollout<'_> {
         }
     }
 
-    /// Whether a rollout is still moving a node's traffic to the new config generation or monitoring the result, so
-    /// that the node counts against the rollout's `max_parallel` limit. A node that went down at that stage keeps
-    /// counting until it is back and has reported its status, because the new generation may have crashed it. It does
-    /// not keep counting in an app's first rollout, in which all nodes switch together, or in a rollout that skips its
-    /// canary checks.
+    /// Whether `node` counts against a rollout's `max_parallel` limit. A node counts while its traffic is being moved
+    /// to the app's new config generation, or while the result is being monitored.
+    ///
+    /// A node that goes down at that stage keeps counting until it is back and has reported its status, because the new
+    /// generation may have crashed it. There are two exceptions: an app's first rollout, in which all nodes switch
+    /// together, and a rollout that skips its canary checks.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {
@@ -567,9 +574,9 @@ impl ActiveRollout<'_> {
         NodeAction::Wait(WaitReason::DownDuringShift { left })
     }
 
-    /// Whether shifting traffic to the new config generation on this node would leave the app without a healthy replica
-    /// that is not being updated. Returns false if this is the app's only live node, unless the app is being added to
-    /// another node.
+    /// Whether a rollout must postpone shifting traffic on `node`, because the app would otherwise have no healthy
+    /// replica that is not being updated. If `node` is the app's only live node, waiting would not help and this
+    /// returns false, unless the app is being added to another node.
     fn takes_the_last_replica(&self, node: NodeId, shifting: &[NodeId], done: &BTreeSet<NodeId>) -> bool {
         let view = self.view;
         let stays = |other: NodeId| {
@@ -659,9 +666,9 @@ impl ActiveRollout<'_> {
     }
 }
 
-/// Advances a rollback. Unlike a rollout, it does not monitor each node after the switch, and is never reversed. Waits
-/// until each node serves the previous config generation again, for at most the `healthy_deadline` timeout of the
-/// rollout settings per node.
+/// Plans the next step of a rollback. It waits until each node serves the previous config generation again, for at most
+/// the rollout's `healthy_deadline` per node. Unlike a rollout, a rollback has no monitoring period after a node has
+/// switched, and is never reversed.
 pub(super) fn progress_rollback(
     view: &AppView<'_>,
     generation: GenerationId,

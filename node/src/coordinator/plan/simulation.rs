@@ -438,7 +438,8 @@ fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     assert!(is_within_limit, "{count} nodes in mid-shift exceed the wave size of {limit}: {rollout:?}");
 }
 
-/// Checks that completing a rollout does not withdraw an app with `replicas = "all"` from a healthy, eligible node.
+/// Checks an invariant of rollouts for apps with `replicas = "all"`: completing the rollout must not leave a healthy,
+/// eligible node without the app.
 fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Transition) {
     let Transition::Complete { app, generation } = transition else { return };
     let key = (app.clone(), *generation);

@@ -61,8 +61,8 @@ pub(crate) enum WaitReason {
         required: u64,
         left: Duration,
     },
-    /// The rollout is waiting, although the new config generation has been observed for the required time, because the
-    /// app's previously steady traffic has stopped.
+    /// The rollout is waiting because the app's previously steady traffic has stopped. It does not advance in this
+    /// state, even if the new config generation has been monitored for the required time.
     Silent {
         description: String,
         left: Duration,
@@ -93,7 +93,8 @@ pub(crate) enum WaitReason {
         in_use: u64,
         left: Duration,
     },
-    /// The old config generation cannot be drained yet, because its successor is not serving on the node.
+    /// The rollout is waiting to drain the app's old configuration on a node, because the new configuration is not
+    /// serving there yet.
     StillServing,
     Removing {
         in_use: u64,
@@ -101,8 +102,8 @@ pub(crate) enum WaitReason {
     /// The rollout is waiting because the app is moving off this node, which must keep running it until the replacement
     /// node serves it.
     AwaitingReplacement,
-    /// The node is not added to the app's rollout yet, because the config generation that the rollout replaces must
-    /// first be healthy on that node.
+    /// The node is not part of the app's rollout yet, because it must first run the app's previous config generation
+    /// and report it as healthy.
     StableFirst,
     /// Nodes cannot be added to an app during its rollout while any cluster member is older than version 0.3.
     OlderMembers,
@@ -132,8 +133,8 @@ impl WaitStatus {
         self.reason == WaitReason::Promotion
     }
 
-    /// Describes the fault that blocks a rollout; `None` if the wait is a normal part of the rollout, or is only a
-    /// consequence of waiting for something else.
+    /// Describes the fault for which a rollout is waiting on a node. Returns `None` if the wait is a normal part of the
+    /// rollout, or is only a consequence of another wait.
     pub(crate) fn blocker(&self, fleet: &Fleet) -> Option<String> {
         let node = fleet.node_name(self.node);
         match &self.reason {
@@ -188,7 +189,7 @@ struct WaitStatusDisplay<'a> {
 
 impl fmt::Display for WaitStatusDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let WaitStatus { generation, node, reason, .. } = self.waiting;
+        let WaitStatus { app, generation, node, reason } = self.waiting;
         write!(f, "node {}: ", self.fleet.node_name(*node))?;
         match reason {
             WaitReason::Down => write!(f, "down; it gets generation {generation} when it returns"),
@@ -224,7 +225,7 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 write!(f, "generation {generation} passed its bake, waiting for other nodes")
             }
             WaitReason::Promotion => {
-                write!(f, "generation {generation} waits to be promoted: `flotilla rollout promote`")
+                write!(f, "generation {generation} waits to be promoted: `flotilla rollout promote {app}`")
             }
             WaitReason::ShiftLimit => {
                 write!(f, "generation {generation} ready, waiting for other apps' rollouts")
@@ -233,7 +234,10 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 write!(f, "generation {generation} ready, waiting until app `{to}` serves the host `{host}`")
             }
             WaitReason::Certificate { host, reason } => {
-                write!(f, "generation {generation} waits for a certificate for {host}: {reason}")
+                write!(
+                    f,
+                    "generation {generation} waits for a certificate for {host} (no deadline): {reason}"
+                )
             }
             WaitReason::Gate { sampled, required, left } => {
                 let left = ceil_seconds(*left);

@@ -1,9 +1,9 @@
 //! Bounds the number of connections to the Consul agent.
 //!
-//! A blocking query occupies one connection, and the agent rejects all clients of an IP address that has
-//! `http_max_conns_per_client` of them, 200 by default. So only a fixed number of targets have their own blocking query.
-//! The others share two per datacenter, which report any change of a service or a health check, and then read their
-//! service without blocking.
+//! Each blocking query occupies one connection. Once an IP address has `http_max_conns_per_client` connections (200 by
+//! default), the agent rejects all further ones from that address. So only a fixed number of upstream targets get their
+//! own blocking query. The other targets share two blocking queries per datacenter, which report any change of a
+//! service or a health check. After a change, each of those targets reads its service with a non-blocking query.
 
 use std::{
     collections::HashMap,
@@ -23,14 +23,16 @@ use crate::{config::ConsulSection, discovery::follow::RateLimit};
 
 /// Maximum number of Consul targets that have their own blocking query. Further targets share a [`ChangeFeed`].
 const DEDICATED_MAX: usize = 32;
-/// Maximum number of concurrent Consul queries by the targets that have no blocking query of their own, and instead
-/// query whenever a shared [`ChangeFeed`] signals a change in their datacenter. Further queries wait.
+/// Maximum number of concurrent Consul queries by the upstream targets that share a [`ChangeFeed`]. Such targets have
+/// no blocking query of their own, and query Consul whenever the feed signals a change in their datacenter. Queries
+/// beyond this limit wait.
 const SHARED_QUERIES_MAX: usize = 4;
 /// Minimum interval between two queries by a Consul target that shares a [`ChangeFeed`]. It bounds the load on Consul
 /// while unrelated services change constantly.
 const SHARED_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The Consul API paths that are watched to detect a change to any service or health check. Only the response's
-/// blocking query index is used, so the health path has a filter that matches no check, to keep the response small.
+/// The Consul API paths whose blocking queries return when any service or health check changes. Only the index of the
+/// response is used, not its body. The health path therefore has a filter that matches no check, which keeps the body
+/// small.
 const CHANGE_PATHS: [&str; 2] =
     ["/v1/catalog/services?", "/v1/health/state/any?filter=CheckID%3D%3D%22-%22&"];
 
@@ -59,9 +61,10 @@ pub(super) struct ChangeFeed {
     /// Limits how many Consul queries the service watchers that share this change feed may have in flight at once; one
     /// permit per query.
     queries: Arc<Semaphore>,
-    /// The tasks that run the Consul blocking queries which several upstream targets share to detect changes. A query
-    /// is never cancelled while any target still uses them, because Consul would keep counting its connection against
-    /// the per-client limit until the query's wait time has ended.
+    /// The tasks that run Consul blocking queries to detect service changes on behalf of several upstream targets.
+    ///
+    /// The tasks keep running until the last of those targets is gone. Restarting them would waste connections: Consul
+    /// counts a cancelled query against its per-client connection limit until the query's wait time ends.
     _tasks: JoinSet<()>,
 }
 
@@ -86,15 +89,15 @@ impl ConsulAgent {
 }
 
 impl Subscription {
-    /// Whether this discovery target's own queries to Consul may be blocking queries, which wait until the service
-    /// changes.
+    /// Whether the watcher of this Consul target may send its own blocking queries, which wait until the service
+    /// changes. That requires a dedicated connection to the Consul agent.
     pub(super) fn may_block(&self) -> bool {
         matches!(self, Self::Dedicated { .. })
     }
 
-    /// Waits until a discovery target may send its next query to Consul. If the target shares one blocking query with
-    /// other targets to detect changes, it first waits up to `wait` for a change, and must then hold the returned
-    /// permit until its own queries are complete.
+    /// Waits until the watcher of a Consul target may query its service again. A watcher without its own connection
+    /// first waits up to `wait` for a blocking query, shared with other watchers, to signal a change. It also gets a
+    /// permit, which it must hold until its own queries are complete.
     pub(super) async fn ready(
         &mut self,
         wait: Duration,
@@ -123,9 +126,9 @@ impl ChangeFeed {
     }
 }
 
-/// Repeats a Consul blocking query of `path`, and notifies `changed` when the response's Consul index changes or the
-/// query fails. The discovery targets that subscribe to `changed` then query Consul themselves, and report their own
-/// errors.
+/// Watches `path` with repeated Consul blocking queries, and notifies `changed` when the result's Consul index changes
+/// or a query fails. No data or error is passed on: each upstream target that subscribes to `changed` then queries
+/// Consul itself.
 async fn watch_index(settings: ConsulSection, path: String, changed: watch::Sender<()>) {
     let (mut index, mut rate_limit) = (0, RateLimit::default());
     loop {

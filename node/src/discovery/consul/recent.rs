@@ -1,8 +1,8 @@
-//! Keeps a Consul service available while the agent of its instances restarts. Performs no I/O.
+//! Keeps the instances of a Consul service in use while the Consul agent on their host restarts. Performs no I/O.
 //!
-//! Consul reports the instances of an agent as critical while that agent is down, and after its restart until their
-//! checks have run. An agent that leaves the cluster takes its instances out of the catalog. None of this means that
-//! the instances have failed, so they stay in use for a limited time if the service has no healthy instance.
+//! Consul reports an agent's instances as critical while the agent is down, and after its restart until their health
+//! checks have run. If an agent leaves the Consul cluster, its instances are removed from the catalog. In neither case
+//! have the instances failed, so they stay in use for a limited time if the service has no healthy instance.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,8 +11,9 @@ use tokio::time::Instant;
 
 use super::instances::{Instance, InstanceKey, Node};
 
-/// How long a Consul instance that was healthy may stay in use while its health is unknown. It covers the restart of an
-/// agent and the first run of its checks, which Consul delays by up to one check interval.
+/// How long a previously healthy instance of a Consul service keeps getting traffic while its health is unknown. This
+/// allows for a restart of its Consul agent and the first run of its health checks, which Consul delays by up to one
+/// check interval.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The instances of a Consul service that may be used as endpoints: the healthy ones, and for a grace period those that
@@ -25,7 +26,7 @@ pub(super) struct RecentInstances {
 }
 
 struct Entry {
-    /// The instance as Consul last reported it while it was healthy.
+    /// The Consul service instance, with the data from the last response in which it was healthy.
     instance: Instance,
     /// Since when the health of the Consul instance has been unknown; `None` while it is healthy.
     unknown_since: Option<Instant>,
@@ -74,9 +75,11 @@ impl RecentInstances {
         nodes
     }
 
-    /// Stops retaining those service instances of a Consul node that Consul no longer lists. It is called if the node
-    /// itself is still in the catalog: the instances were then deregistered on purpose, and did not disappear because
-    /// the node's agent left the cluster.
+    /// Forgets the service instances on a Consul node that Consul no longer lists, so that they are not used as a
+    /// fallback.
+    ///
+    /// Call this only if the node is still in the Consul catalog. That shows that the instances were deregistered on
+    /// purpose, and did not disappear because the node's agent left the cluster.
     pub(super) fn remove_unlisted_of(&mut self, node: &Node) {
         self.entries.retain(|_, entry| entry.is_listed || !entry.instance.node.is_same_registration(node));
     }

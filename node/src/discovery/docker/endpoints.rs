@@ -235,8 +235,8 @@ fn label<'a>(config: &'a Config, name: &str) -> Option<&'a str> {
     config.labels.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Returns the container's exposed port for `protocol`, if there is exactly one. If there is none, a TCP port is used
-/// for UDP too, because `EXPOSE` without a protocol declares only TCP.
+/// Returns the container's exposed port for `protocol`, if it has exactly one. If it exposes no UDP port, its only
+/// exposed TCP port is returned for UDP too, because `EXPOSE` without a protocol declares only TCP.
 fn single_exposed_port(config: &Config, protocol: &str) -> Option<u16> {
     let exposed = |protocol: &str| -> Vec<u16> {
         let ports = config.exposed_ports.iter().flatten().filter_map(|(port, _)| port.split_once('/'));

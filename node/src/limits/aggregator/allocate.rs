@@ -2,8 +2,8 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-/// How long a node keeps a permit of a fleet-wide concurrency limit before the permit moves to another node, if there
-/// are fewer permits than nodes that need one.
+/// If a fleet-wide concurrency limit has fewer permits than there are nodes that need one, the permits rotate among
+/// these nodes. This is how long a node keeps a permit.
 const TURN: Duration = Duration::from_millis(50);
 
 /// How many permits of a fleet-wide concurrency limit one node needs, and how many it has currently been granted.
@@ -16,8 +16,8 @@ pub(super) struct Claim {
 }
 
 /// Divides the `capacity` permits of a cluster-wide concurrency limit among the nodes. Each node first gets the permits
-/// that it needs. If `hand_out_spare` is set, the remaining permits give each node some headroom and then even out the
-/// allocations, so that these stay unchanged while demand is low.
+/// that it needs. If `hand_out_spare` is set, each node then gets some headroom, and any permits still left go to the
+/// nodes with the fewest. The allocations then stay unchanged while demand is low.
 pub(super) fn allocate(capacity: u32, claims: &[Claim], hand_out_spare: bool, now: Duration) -> Vec<u32> {
     let mut permits = vec![0; claims.len()];
     let mut order: Vec<usize> = (0..claims.len()).collect();

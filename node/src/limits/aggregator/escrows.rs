@@ -1,10 +1,10 @@
 //! Tracks the tokens of fleet-wide rate limits that the aggregator (the node that coordinates these limits) reserves
-//! for busy proxies. Performs no I/O.
+//! for busy proxies. Performs no I/O. Times are in nanoseconds.
 //!
 //! A proxy that holds an *escrow* may take one token from each bucket of a limit without contacting the aggregator. The
-//! aggregator therefore allows a request only if a token remains in its bucket for every other holder. Otherwise it
-//! *recalls* the bucket's key: each holder stops using its escrow for that key for a while, and responds with what it
-//! has used. Times are in nanoseconds.
+//! aggregator therefore allows a request only if the request's bucket keeps one token for every other escrow holder. If
+//! too few tokens remain, the aggregator *recalls* the bucket's key: each holder stops using its escrow for that key
+//! for a while, and responds with the number of tokens that it has used.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,28 +13,31 @@ use flotilla_proxy::shared_limits::{Buckets, ESCROW_LEASE, Quota, RECALLED_KEYS_
 use super::rates::{Rates, nanos};
 use crate::limits::message::Process;
 
-/// How long rate limit tokens that were leased to a proxy (its escrow) stay reserved after the lease has ended, so that
-/// the proxy can still report which ones it used.
+/// How long the tokens of a fleet-wide rate limit that were leased to a proxy stay reserved after the lease ends. This
+/// gives the proxy time to report which tokens it used.
 const REPORT_GRACE: Duration = Duration::from_millis(500);
-/// Minimum duration of a recall, during which proxies must not use their escrows (tokens of a fleet-wide rate limit
-/// that are reserved for local use) for a key that is near its limit. Twice the refill time of the key's bucket is
-/// added to it. A key that stays near its limit is recalled again when the recall ends.
+/// Minimum duration of a recall. A recall temporarily forbids proxies to use the tokens of a fleet-wide rate limit that
+/// are reserved for them, for a key that is near its limit. The full duration is this value plus twice the refill time
+/// of the key's bucket. If the key is still near its limit when the recall ends, it is recalled again.
 const RECALL_TIME_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of rate limit keys, such as client addresses, in one recall message.
 ///
 /// An escrow lets a proxy take tokens of a fleet-wide rate limit without contacting the aggregator (the node that sums
-/// all usage). A recall suspends that for keys near the limit. An escrow that would need a larger recall is not granted
-/// or renewed, so its proxy waits for the aggregator's decision on every request.
+/// all usage). A recall message suspends the escrow for the keys that are near the limit. If more keys than this are
+/// near the limit, the escrow is not granted or renewed. The proxy must then wait for the aggregator's decision on
+/// every request.
 const RECALL_KEYS_MAX: usize = 8192;
-/// How long proxies are refused escrows for a fleet-wide rate limit after these have proved inefficient.
+/// How long token reservations stay disabled for a fleet-wide rate limit after they have proved inefficient.
 ///
-/// An escrow reserves one token of each bucket for a proxy, which saves round trips to the coordinating node, but it
-/// must be recalled for each key that gets near the limit. Escrows count as inefficient if too many keys were near the
-/// limit, or if the recalls cost more messages than were saved.
+/// With a reservation (escrow), a proxy may take one token from each key's bucket without a round trip to the node that
+/// keeps the buckets. That node must revoke the reservation for every key that gets near its limit. Reservations are
+/// inefficient if there are too many such keys, or if revoking costs more messages than the reservations save.
 const REFUSAL_TIME: Duration = Duration::from_secs(60);
-/// The message allowance for each proxy that holds an escrow (one reserved token of each bucket of a fleet-wide rate
-/// limit). Escrows save round trips to the coordinating node, but recalling their tokens costs messages. Per holder,
-/// that cost may exceed the savings by this number, and at most this many saved round trips are carried forward.
+/// The message budget added for each proxy that leases tokens of a fleet-wide rate limit. A lease saves round trips to
+/// the node that coordinates the limit, but revoking leased tokens costs messages.
+///
+/// The cost may exceed the savings by this many messages per proxy. It is also the maximum number of saved round trips
+/// per proxy that can offset later costs.
 const CREDIT_PER_HOLDER: i64 = 32;
 
 /// Identifies one proxy's escrow: its lease on one token of each bucket of a fleet-wide rate limit.
@@ -54,8 +57,8 @@ pub(in crate::limits) struct HolderId {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::limits) struct RecallId {
     pub(in crate::limits) holder: HolderId,
-    /// When the recall expires for the last of its keys. A recall temporarily stops a proxy from using its escrow (one
-    /// reserved token of each rate limit bucket) for keys that are near the limit.
+    /// The time at which a recall has expired for all of its rate limit keys. A recall is a message that temporarily
+    /// forbids a proxy to use the tokens reserved for it, for keys (such as client addresses) that are near the limit.
     until: u64,
 }
 
@@ -70,76 +73,87 @@ pub(in crate::limits) struct Escrows(BTreeMap<u64, LimitEscrows>);
 /// such as a client address, is recalled when it nears the limit: proxies must then stop using their escrows for it.
 struct LimitEscrows {
     holders: BTreeMap<HolderId, Holder>,
-    /// For each recalled rate limit key, the time until which proxies must not use their escrow (one reserved token of
-    /// each bucket) for it. A key that is evicted from this table is recalled again when needed.
+    /// The rate limit keys that are near their limit, each with the time until which proxies must not use reserved
+    /// tokens for it. Normally, a proxy may take one reserved token per key without contacting this node. If a key is
+    /// evicted from this table, its reservations are revoked again when needed.
     recalled: Buckets,
-    /// The expiry time of the newest recall, which suspends the proxies' use of their reserved tokens for one rate
-    /// limit key. Each recalled key gets a later time than the previous one, so these times also serve as the sequence
-    /// numbers with which proxies acknowledge recalls.
+    /// When the newest recall of a fleet-wide rate limit expires. A recall temporarily stops proxies from using their
+    /// reserved tokens for one key, such as a client address.
+    ///
+    /// Every recall expires later than the previous one, so proxies also use the expiry times as sequence numbers to
+    /// acknowledge recalls.
     last_until: u64,
     /// The time until which no proxy is granted a new escrow for this fleet-wide rate limit. An escrow is one reserved
     /// token per bucket, which the proxy may use without a round trip to this node.
     refused_until: u64,
-    /// The net number of messages saved by a rate limit's escrows (leases that let a proxy take one token of each
-    /// bucket without contacting the coordinating node): the round trips avoided, minus the messages sent to recall
-    /// those tokens. While it is negative, no escrow is renewed. Without this, the number of messages would grow with
-    /// the number of keys times the number of escrow holders.
+    /// The net number of messages that a fleet-wide rate limit's escrows have saved. An escrow lets a proxy take one
+    /// token of each bucket without contacting the coordinating node. It saves those round trips, but costs messages
+    /// when its tokens must be taken back.
+    ///
+    /// No escrow is renewed while this number is negative. Otherwise the number of messages could grow with the number
+    /// of rate limit keys times the number of escrow holders.
     credit: i64,
 }
 
 struct Holder {
-    /// When the tokens of a fleet-wide rate limit that are reserved for this proxy (its escrow) are released, unless
-    /// the proxy renews its lease first.
+    /// When a proxy's escrow expires unless the proxy renews it. An escrow is a lease on tokens of a fleet-wide rate
+    /// limit that are reserved for that proxy.
     expires_at: u64,
-    /// How far this proxy has confirmed recalls, which are requests to stop using its reserved rate limit tokens for a
-    /// key. Recalls are ordered by their end time, and all that end at or before this time are confirmed.
+    /// A point in time that records which recalls a proxy has confirmed. A recall is a request that the proxy stop
+    /// using its reserved tokens for one rate limit key, and each recall has an expiry time. All recalls that expire at
+    /// or before this time are confirmed.
     confirmed_until: u64,
-    /// The rate limit keys that are waiting to be sent in the next recall to this proxy. A recall makes the proxy stop
-    /// using its reserved tokens for keys that are close to a fleet-wide rate limit.
+    /// The keys of a fleet-wide rate limit, such as client addresses, that are close to the limit and are queued for
+    /// the next recall message to this proxy. That message makes the proxy stop using the tokens reserved for it under
+    /// these keys.
     queued: Vec<u64>,
     recall: RecallState,
 }
 
-/// The progress of a recall, which makes a proxy stop using its reserved tokens (escrow) for some keys of a fleet-wide
-/// rate limit. At most one recall per escrow is in flight.
+/// The progress of a recall: a message that makes a proxy stop using the tokens of a fleet-wide rate limit that are
+/// reserved for it, for keys that are close to the limit. At most one recall is in flight per reservation.
 #[derive(Clone, Copy)]
 enum RecallState {
     Idle,
-    /// A recall was sent to a proxy at `sent_at`, to make it stop using its reserved rate limit tokens for certain
-    /// keys. The proxy responds with the sequence number of its next usage report. The recall is confirmed once all its
-    /// earlier reports have arrived too, since they may contain uses of those tokens.
+    /// A recall was sent to a proxy at `sent_at` and is not confirmed yet. A recall makes the proxy stop using its
+    /// reserved rate limit tokens for certain keys. The proxy responds with the sequence number of its next usage
+    /// report. Reports with lower numbers may still record uses of those tokens, so the recall is confirmed only when
+    /// all of them have arrived.
     InFlight {
         sent_at: u64,
         until: u64,
         next_sequence: Option<u64>,
     },
-    /// The proxy has missed a request to stop using its escrow (a lease on one token of each rate limit bucket) for
-    /// some keys, so the escrow is not renewed.
+    /// The proxy has missed a recall: a request to stop using its reserved tokens of a fleet-wide rate limit for
+    /// certain keys. Its reservation (escrow) is therefore not renewed.
     Failed,
 }
 
-/// Checks that charging one proxy's usage report to a fleet-wide rate limit leaves enough tokens in each bucket for the
-/// other proxies' escrows. An escrow reserves one token per bucket, which its proxy may use without a round trip.
+/// Keeps reserved tokens available while one proxy's reported usage is deducted from the token buckets of a fleet-wide
+/// rate limit. Each bucket must retain one token for every other proxy that holds an escrow: a lease to use one token
+/// per bucket without a round trip.
 pub(super) struct Reservations<'a> {
     escrows: &'a mut LimitEscrows,
-    /// The escrow (a lease on one token of each rate limit bucket) of the proxy whose usage report is being processed.
-    /// No token is reserved for it in the reported buckets, because a proxy does not use its escrow for a bucket that
-    /// it knows not to be full.
+    /// Identifies the escrow of the proxy whose usage report is being processed. An escrow normally reserves one token
+    /// of each rate limit bucket for its proxy. This escrow needs no token in the buckets that the report lists: the
+    /// proxy knows that they are not full, and it uses its escrow only for buckets that may be full.
     reporter: Option<HolderId>,
-    /// Number of tokens to keep unused in each bucket of a fleet-wide rate limit: one for each escrow (a token
-    /// reservation that a proxy may use without a round trip), other than that of the reporting proxy.
+    /// Number of tokens to keep unused in each bucket of a fleet-wide rate limit while one proxy's usage report is
+    /// processed. One token is kept for each other proxy that holds an escrow, that is, a reserved token that it may
+    /// use without a round trip.
     others: u64,
     quota: Quota,
-    /// How long a proxy may take to confirm that it has stopped using its reserved tokens for a rate limit key (a
-    /// recall). After this time, requests for that key are decided without its confirmation.
+    /// How long a proxy may take to confirm that it has stopped using the tokens reserved for it under one key of a
+    /// fleet-wide rate limit. After this time, requests for that key are allowed or rejected without the confirmation.
     timeout: u64,
     now: u64,
 }
 
 impl Escrows {
-    /// Returns the tokens of a fleet-wide rate limit that are reserved for proxies (their escrows), to be taken into
-    /// account when deciding the requests in `report` from the process `from`; `None` if the limit has no escrows. A
-    /// proxy that has not confirmed a recall of its tokens within `timeout` is ignored.
+    /// Returns the tokens of a fleet-wide rate limit that are reserved for proxies to use locally; `None` if none are
+    /// reserved. They must be taken into account when allowing or rejecting the requests in `report`, the usage report
+    /// of the process `from`. A proxy's reservation is ignored if the proxy has not confirmed its revocation within
+    /// `timeout`.
     pub(super) fn reservations(
         &mut self,
         from: Process,
@@ -154,9 +168,10 @@ impl Escrows {
         Some(Reservations { escrows, reporter, others, quota, timeout: nanos(timeout), now: nanos(now) })
     }
 
-    /// Updates the escrow (the reserved tokens of a fleet-wide rate limit) of the proxy process `from` from its usage
-    /// report. If the process has released the escrow, its tokens are freed. Otherwise the round trips that it saved
-    /// are added to the balance that determines whether escrows are renewed.
+    /// Updates the escrows of the proxy process `from`, based on its usage report. An escrow reserves tokens of a
+    /// fleet-wide rate limit, which the proxy may use without a round trip. If the proxy has released its escrow, the
+    /// tokens are freed. Otherwise the round trips that the escrow avoided are added to a running total of saved
+    /// messages, which determines whether escrows are renewed.
     pub(super) fn record_report(&mut self, from: Process, report: &RateReport) {
         let (Some(id), Some(escrows)) = (HolderId::of(from, report), self.0.get_mut(&report.id)) else {
             return;
@@ -169,11 +184,11 @@ impl Escrows {
         }
     }
 
-    /// Grants or renews the escrow that a proxy requests in its usage report. An escrow reserves one token in each
-    /// bucket of a fleet-wide rate limit, which the proxy may use without a round trip.
+    /// Grants or renews the token reservation (escrow) that a proxy requests in its usage report for a fleet-wide rate
+    /// limit. With a reservation, the proxy may take one token from each key's bucket without contacting this node.
     ///
-    /// Returns the rate limit keys for which the proxy must not use the escrow; `None` if none was requested or it is
-    /// refused.
+    /// Returns the rate limit keys that are excluded from the reservation; `None` if no reservation was requested or it
+    /// is refused.
     pub(super) fn grant(
         &mut self,
         from: Process,
@@ -217,14 +232,17 @@ impl Escrows {
         Some(Recall { keys, duration: recall_time(report.quota).max(confirmed_until.saturating_sub(now)) })
     }
 
-    /// Whether [`Escrows::take_recalls`] has a recall to send: a request that a proxy stop using its reserved rate
-    /// limit tokens (its escrow) for keys that are near the limit.
+    /// Whether [`Escrows::take_recalls`] has a recall message to send. A recall makes a proxy stop using the rate limit
+    /// tokens reserved for it, for keys that are close to a fleet-wide limit.
     pub(in crate::limits) fn has_recalls(&self) -> bool {
         self.0.values().flat_map(|escrows| escrows.holders.values()).any(Holder::has_recall)
     }
 
-    /// Returns the recall messages to send now. Each makes a proxy stop using its reserved rate limit tokens for
-    /// certain keys. At most one is in flight per reservation (escrow), so a slow proxy does not delay the others.
+    /// Returns the recall messages to send now. A recall makes a proxy stop using the rate limit tokens that are
+    /// reserved for it, for keys that are close to a fleet-wide limit.
+    ///
+    /// Recalls are tracked separately for each proxy's reservation, with at most one in flight, so a slow proxy does
+    /// not delay the others.
     pub(in crate::limits) fn take_recalls(&mut self, now: Duration) -> Vec<(RecallId, Recall)> {
         let (now, mut recalls) = (nanos(now), Vec::new());
         for escrows in self.0.values_mut() {
@@ -260,10 +278,11 @@ impl Escrows {
     }
 
     /// Records that the rate limit usage reports of the proxy `process` have arrived up to number `sequence`, and
-    /// completes the recalls that were waiting only for those reports.
+    /// completes any recall that was waiting only for those reports.
     ///
-    /// A recall makes a proxy stop using its reserved tokens for certain rate limit keys. It is complete only once the
-    /// reports that the proxy sent before it have arrived, because they may contain uses of those tokens.
+    /// A recall is a message that makes a proxy stop using its reserved tokens for certain rate limit keys. Reports
+    /// that the proxy sent before it received the recall may still record uses of those tokens, so the recall is
+    /// complete only when these reports have arrived.
     pub(super) fn confirm(&mut self, process: Process, sequence: u64) {
         let holders = self.0.values_mut().flat_map(|escrows| &mut escrows.holders);
         for (_, holder) in holders.filter(|(id, _)| id.process == process) {
@@ -275,8 +294,8 @@ impl Escrows {
         }
     }
 
-    /// Removes the expired escrows. An escrow is a proxy's lease on one token of each bucket of a fleet-wide rate
-    /// limit, which it may use without a round trip to the node that counts usage.
+    /// Removes the expired token leases (escrows) of all fleet-wide rate limits. Such a lease lets a proxy take one
+    /// token from each of a limit's buckets without contacting the node that counts usage.
     pub(super) fn expire(&mut self, now: Duration) {
         let now = nanos(now);
         self.0.retain(|_, escrows| {
@@ -287,9 +306,11 @@ impl Escrows {
 }
 
 impl Reservations<'_> {
-    /// Whether charging a key's token bucket, so that it is next full at `full_at`, leaves one token for each other
-    /// proxy that holds an escrow (a token reserved for local use) for this key. If necessary, recalls the key, which
-    /// makes those proxies stop using their escrows for it.
+    /// Whether a key's token bucket would still have one token for each other proxy with a reservation (escrow) after a
+    /// request is allowed. A reservation lets a proxy take one token without contacting this node. `full_at` is the
+    /// time at which the bucket would be full again.
+    ///
+    /// If too few tokens would remain, this revokes the reservations for the key.
     pub(super) fn leaves_enough(&mut self, key: u64, full_at: u64) -> bool {
         let Self { reporter, others, quota, timeout, now, .. } = *self;
         let has_tokens = |tokens: u64, at: u64| {
@@ -320,8 +341,8 @@ impl Reservations<'_> {
 }
 
 impl HolderId {
-    /// Returns the id of the escrow that the proxy process `from` requests in a rate limit usage report; `None` if it
-    /// requests none. An escrow is a reservation of tokens of a fleet-wide rate limit that the proxy may use without
+    /// Returns the id of the token lease (escrow) that the proxy process `from` requests in its usage report for a
+    /// fleet-wide rate limit; `None` if it requests none. The lease lets the proxy use reserved tokens without
     /// contacting another node.
     fn of(from: Process, report: &RateReport) -> Option<Self> {
         Some(Self { limit: report.id, process: from, escrow: report.escrow?.id })
@@ -334,16 +355,17 @@ impl LimitEscrows {
         Self { holders: BTreeMap::new(), recalled, last_until: 0, refused_until: 0, credit: 0 }
     }
 
-    /// Logs `reason` and, for [`REFUSAL_TIME`], grants no new escrow of this rate limit. An escrow lets a proxy take
-    /// one token from each bucket without contacting the node that coordinates the limit.
+    /// Stops granting token reservations (escrows) for this fleet-wide rate limit for [`REFUSAL_TIME`], and logs
+    /// `reason`. A reservation lets a proxy take one token from each bucket without contacting the node that
+    /// coordinates the limit.
     fn refuse(&mut self, report: &RateReport, reason: &str, now: u64) {
         tracing::info!(app = %report.app, reason, "suspended the escrows of a fleet-wide rate limit");
         self.refused_until = now + nanos(REFUSAL_TIME);
     }
 
-    /// Queues a recall of a rate limit key for every proxy that holds an escrow (tokens reserved for local use). The
-    /// recall makes those proxies stop using their reserved tokens for that key. Returns the time at which the recall
-    /// ends.
+    /// Queues a notice for each proxy that holds reserved tokens of this fleet-wide rate limit (an escrow). The notice,
+    /// a recall, makes the proxy stop using those tokens for the rate limit key `key`. Returns the time at which the
+    /// recall expires.
     fn recall(&mut self, key: u64, quota: Quota, now: u64) -> u64 {
         self.last_until = now.saturating_add(recall_time(quota)).max(self.last_until.saturating_add(1));
         *self.recalled.full_at_mut(key, now) = self.last_until;
@@ -363,8 +385,9 @@ impl Holder {
         matches!(self.recall, RecallState::Idle) && !self.queued.is_empty()
     }
 
-    /// Whether a proxy that holds an escrow (one reserved token of each bucket of a fleet-wide rate limit) has missed a
-    /// request to stop using it for some keys, or has not confirmed such a request within `timeout`.
+    /// Whether this proxy has failed to confirm a recall: the request either failed, or has been unconfirmed for
+    /// `timeout`. A recall requests that the proxy stop using the tokens of a fleet-wide rate limit that are reserved
+    /// for it, for certain keys.
     fn is_stalled(&self, timeout: u64, now: u64) -> bool {
         match self.recall {
             RecallState::Idle => false,
@@ -374,8 +397,9 @@ impl Holder {
     }
 }
 
-/// Returns how long, in nanoseconds, proxies must not use their escrows (one reserved token of each rate limit bucket)
-/// for a key after it was recalled for being near the limit.
+/// Returns how long proxies must not use their reserved tokens for a rate limit key that has come near its limit, in
+/// nanoseconds. Normally, a proxy may take one reserved token per key without contacting the node that keeps the token
+/// buckets.
 fn recall_time(quota: Quota) -> u64 {
     quota.burst.saturating_mul(2).saturating_add(nanos(RECALL_TIME_MIN))
 }

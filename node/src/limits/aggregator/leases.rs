@@ -1,9 +1,9 @@
-//! The record of which process holds how many permits of each fleet-wide concurrency limit. It is kept by the
-//! aggregator, the node that allocates these permits.
+//! Tracks how many permits of each fleet-wide concurrency limit each proxy process holds. This record is kept by the
+//! aggregator, the node that allocates the permits.
 //!
-//! A permit is granted only while no other process holds it, so the permits in use never add up to more than the limit.
-//! To move permits, the aggregator shrinks one process's allocation (its lease), and enlarges another's once the first
-//! process reports that it has returned them.
+//! A permit is granted only while no other process holds it, so the permits in use never exceed the limit. To move
+//! permits from process A to process B, the aggregator first reduces A's allocation (its lease). It increases B's only
+//! after A reports that it has returned the permits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,17 +22,17 @@ use crate::limits::message::Process;
 #[derive(Default)]
 pub(super) struct Leases {
     limits: BTreeMap<u64, Limit>,
-    /// For each proxy process, the ids of the fleet-wide concurrency limits whose leases (allocations of permits) must
-    /// be recomputed when that process next reports its usage.
+    /// For each proxy process, the ids of the fleet-wide concurrency limits for which its share of the permits is out
+    /// of date. The shares are recomputed when that process next reports its usage.
     outdated: BTreeMap<Process, BTreeSet<u64>>,
     /// The nodes that should report their usage of fleet-wide concurrency limits immediately, so that their permits can
     /// be reallocated to requests that are waiting.
     pub(super) urgent: BTreeSet<NodeId>,
-    /// The proxy processes whose node was notified that their share of a fleet-wide concurrency limit has changed, and
-    /// that have not reported their usage since.
+    /// The proxy processes that must report their usage because their share of a fleet-wide concurrency limit has
+    /// changed, and whose node has already been notified of this.
     ///
-    /// They are not notified again until they report. After a binary upgrade, a node's old process still drains its
-    /// connections but cannot receive notifications, so retrying would be useless.
+    /// Only one notification is sent until the process reports, because some processes cannot receive any: after a
+    /// binary upgrade, the replaced process only drains its connections.
     notified: BTreeSet<Process>,
 }
 
@@ -43,9 +43,9 @@ pub(super) struct Conditions<'a> {
     /// Returns the fraction of an app's nodes that are in contact with the aggregator, the node that coordinates
     /// fleet-wide limits.
     pub(super) share: &'a dyn Fn(&str) -> Share,
-    /// Whether a majority of nodes is in contact with the aggregator, the node that distributes the permits of
-    /// cluster-wide concurrency limits. If so, the aggregator distributes all permits, including those of the missing
-    /// nodes; otherwise it distributes only a fraction, proportional to the nodes in contact.
+    /// Whether the node that allocates the permits of cluster-wide concurrency limits is in contact with a majority of
+    /// the nodes. With a majority, it allocates all permits, including the shares of unreachable nodes. Without one, it
+    /// allocates only a fraction, in proportion to the number of nodes in contact.
     pub(super) is_majority: bool,
     /// Whether every reachable node has reported how many permits of fleet-wide concurrency limits it holds. Until
     /// then, the node that allocates the permits cannot know that any permit is free.
@@ -101,9 +101,10 @@ impl Leases {
         });
     }
 
-    /// Returns how many permits the given proxy process was using under each fleet-wide concurrency limit, as of its
-    /// last report. Each entry has the count in its `held` field; limits with no permits in use are omitted. Per-client
-    /// connection limits are also omitted: if the process fails, its clients reconnect to another node.
+    /// Returns how many permits of each fleet-wide concurrency limit the given proxy process was using, as of its last
+    /// usage report. The count is in the `held` field of each result. Limits with no permits in use are omitted. So are
+    /// per-client connection limits: if the process fails, its clients reconnect to another node and need those permits
+    /// there.
     pub(super) fn in_use_by(&self, process: Process) -> Vec<LeaseReport> {
         let in_use = |(&id, limit): (&u64, &Limit)| {
             let holder = limit.holders.get(&process).filter(|_| limit.wants_spare)?;
@@ -120,8 +121,9 @@ impl Leases {
         self.limits.iter().filter_map(in_use).collect()
     }
 
-    /// Reserves the permits of cluster-wide concurrency limits that a proxy process was using when it stopped reporting
-    /// its usage, until [`Leases::remove_holder`] is called for that process.
+    /// Keeps the permits of fleet-wide concurrency limits that a proxy process last had in use from being granted to
+    /// other processes, after that process has stopped reporting its usage. The reservation lasts until
+    /// [`Leases::remove_holder`] is called for the process.
     pub(super) fn reserve(&mut self, process: Process, in_use: Vec<LeaseReport>) {
         for report in in_use {
             self.limits

@@ -8,9 +8,9 @@ use flotilla_proxy::shared_limits::{Buckets, KeyReply, RateReply, RateReport, Sh
 use crate::limits::message::BucketCopy;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
-/// Threshold for replicating a token bucket of a fleet-wide rate limit, in nanoseconds. One node keeps these buckets,
-/// and copies a bucket to its standby node only if the bucket needs longer than this to refill. Most buckets never do,
-/// and a failover loses at most this much of a bucket's usage.
+/// The node that keeps the token buckets of fleet-wide rate limits replicates a bucket to its standby node only if the
+/// bucket needs longer than this to refill, in nanoseconds. Most buckets never need that long. A failover loses at most
+/// this much of a bucket's usage.
 const COPIED_DEBT_MIN: u64 = 100 * NANOS_PER_MILLI;
 /// Maximum number of rate limit buckets per replication message from the node that aggregates cluster-wide limits to
 /// its standby node.
@@ -18,19 +18,21 @@ const COPY_KEYS_MAX: usize = 8192;
 /// How long a rate limit's bucket table is kept after all its buckets are fully replenished, so that the table need not
 /// grow again each time the limit is used.
 const IDLE_TIME: u64 = 60_000 * NANOS_PER_MILLI;
-/// Maximum number of rate limit buckets (4 MiB) that are scanned for keys near their limit before a proxy is granted an
-/// escrow: one reserved token per bucket, which it may use without a round trip. The scan blocks all usage reports, so
-/// the escrow is refused if there are more buckets.
+/// Maximum number of buckets (4 MiB) that a fleet-wide rate limit may have for proxies to be granted token leases. Such
+/// a lease (escrow) lets a proxy use one token per bucket without a round trip.
+///
+/// Granting a lease requires a scan of all buckets for keys that are close to the limit. The scan blocks all usage
+/// reports, so its size must be bounded.
 const SCANNED_BUCKETS_MAX: usize = 1 << 18;
 
 /// The token buckets of all fleet-wide rate limits, kept by the node that sums the usage of all nodes.
 #[derive(Default)]
 pub(in crate::limits) struct Rates {
-    /// The token buckets of the fleet-wide rate limits: one table of per-client buckets for each pair of limit id and
-    /// rate (as the interval between requests).
+    /// The token buckets of the fleet-wide rate limits, in one table of per-client buckets for each pair of limit id
+    /// and rate. The rate is stored as the interval between requests.
     ///
-    /// A limit has several tables after its rate has been reconfigured. Nodes report each client's usage together with
-    /// the rate that they apply, and the client's bucket then moves to the table for that rate.
+    /// A limit has several tables after its rate has been reconfigured. A node's usage report names the rate that the
+    /// node applies, and the buckets of the reported clients move to the table for that rate.
     limits: BTreeMap<(u64, u64), Limit>,
     /// Whether changed buckets of cluster-wide rate limits are being replicated to a standby node for failover.
     is_copying: bool,
@@ -46,16 +48,16 @@ struct Limit {
     max_keys: u32,
     /// When the last of the rate limit's buckets is fully replenished, in nanoseconds.
     all_full_at: u64,
-    /// When all token buckets that were charged under a reduced rate limit will be full again, in nanoseconds. A
-    /// fleet-wide rate limit is reduced while some nodes are out of contact with the node that aggregates usage.
+    /// The time, in nanoseconds, by which every token bucket from which tokens were taken under a reduced rate is full
+    /// again. The rate of a fleet-wide limit is reduced while some nodes cannot reach the node that aggregates usage.
     reduced_until: u64,
     /// The fleet-wide rate limit keys whose token buckets have changed since they were last replicated to the standby
     /// node, which takes over the buckets if this node fails.
     changed: Vec<u64>,
 }
 
-/// Whether fleet-wide rate limit buckets that were received from another node are also replicated to the standby, the
-/// node that takes over the buckets if this one fails.
+/// Whether this node passes on the fleet-wide rate limit buckets that it receives from another node to its own standby.
+/// The standby is the node that takes over the buckets if this node fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::limits) enum Forward {
     Yes,
@@ -63,14 +65,15 @@ pub(in crate::limits) enum Forward {
 }
 
 impl Rates {
-    /// Applies a node's usage report to the token buckets of a fleet-wide rate limit: charges the requests that the
-    /// node has already allowed, and allows or rejects those that await a decision.
+    /// Applies a node's usage report to the token buckets of a fleet-wide rate limit. Takes tokens for the requests
+    /// that the node has already allowed, and allows or rejects the requests that await a decision.
     ///
-    /// While some nodes are unreachable, the limit's rate is scaled down. A node's first report is still charged at the
-    /// full rate, because the node was not yet aware of the reduction.
+    /// While some nodes are unreachable, the limit's rate is lowered. The configured rate still applies to the already
+    /// allowed requests in a node's first report, because that node did not have the lowered rate yet.
     ///
-    /// `may_charge` is called for every charge, with the index of the key in the report and the time at which its bucket
-    /// would be full again. If it returns false, a request that awaits a decision is neither allowed nor charged.
+    /// `may_charge` is called before tokens are taken. It gets the index of the rate limit key in the report, and the
+    /// time at which that key's bucket would be full again. If it returns false, a request that awaits a decision is
+    /// not allowed and takes no token.
     pub(super) fn charge(
         &mut self,
         report: &RateReport,
@@ -138,9 +141,9 @@ impl Rates {
             .then(|| tables.flat_map(|(buckets, threshold)| buckets.keys_in_debt_at(threshold)))
     }
 
-    /// Handles a usage `report` whose requests may have been charged twice to a fleet-wide rate limit. Clients may then
-    /// be rejected although they are within the limit, so it is marked as reduced until the token buckets in `reply`
-    /// have refilled. A reduced limit does not ban the clients that it rejects.
+    /// Suspends client bans for a fleet-wide rate limit after the requests in a usage `report` may have been counted
+    /// twice. Double counting can reject clients that are within the limit, and those must not be banned. The limit is
+    /// flagged with `is_reduced` until the token buckets in `reply` have refilled.
     pub(super) fn mark_overcharged(&mut self, report: &RateReport, reply: &mut RateReply, now: Duration) {
         let debt = reply.keys.iter().map(|key| key.debt).max().unwrap_or(0);
         if let Some(limit) = self.limits.get_mut(&(report.id, report.quota.interval)).filter(|_| debt > 0) {
@@ -177,8 +180,8 @@ impl Rates {
         self.limits.insert(table, limit);
     }
 
-    /// Starts replicating the token buckets of all fleet-wide rate limits from scratch, for a standby node that has
-    /// none of them yet.
+    /// Marks all token buckets of the fleet-wide rate limits for replication to the standby node, which takes over
+    /// these limits if this node fails. Used when the standby has none of the buckets yet.
     pub(in crate::limits) fn restart_copying(&mut self, now: Duration) {
         self.is_copying = true;
         self.limits.values_mut().for_each(|limit| limit.mark_all_changed(nanos(now)));
@@ -217,9 +220,8 @@ impl Rates {
         copies.collect()
     }
 
-    /// Whether a fleet-wide rate limit has enough changed token buckets to fill a whole replication message, in which
-    /// case another message may be needed. Buckets are replicated to a standby node, which takes over if this node
-    /// fails.
+    /// Whether the changed token buckets of any fleet-wide rate limit fill at least one whole replication message.
+    /// Changed buckets are replicated to a standby node, which takes over the rate limits if this node fails.
     pub(in crate::limits) fn has_backlog(&self) -> bool {
         self.limits.values().any(|limit| limit.changed.len() >= COPY_KEYS_MAX)
     }

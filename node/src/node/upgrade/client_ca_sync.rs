@@ -1,9 +1,9 @@
 //! Keeps client certificate revocation working for the connections that the old process of a binary upgrade is still
 //! draining.
 //!
-//! The old process is no longer a cluster member, so it gets no new secrets or specs. Instead, the serving process
-//! publishes its client CAs and CRLs on a local socket, as lines of JSON, and draining processes enforce them. After a
-//! further upgrade they reconnect to the next serving process.
+//! The old process is no longer a cluster member, so it gets no new secrets or specs. Instead, the new process
+//! publishes its client CAs and CRLs on a local socket, as lines of JSON, and the old process enforces them. If another
+//! upgrade follows, the old process reconnects to the newest process.
 
 use std::{
     convert::Infallible,
@@ -29,11 +29,11 @@ use tracing::{debug, error, warn};
 use crate::host::local_socket::{address, check_peer_uid, listen};
 
 /// Name of the local socket on which, after a binary upgrade, the new process sends updated client CAs and CRLs to the
-/// old processes that are still draining connections. It is separate from the control socket, because version 0.2
-/// treats any message on that socket as an upgrade request.
+/// old processes that are still draining connections. The socket that is used to start upgrades cannot carry these
+/// updates, because Flotilla 0.2 treats any message on it as an upgrade request.
 const SOCKET: &str = "client-policies";
-/// How often client certificate policies (CAs and CRLs) are checked for changes to send to the draining processes of a
-/// binary upgrade. Also the retry delay after a failure.
+/// How often the new process of a binary upgrade checks whether its client CAs and CRLs have changed. It sends changes
+/// to the old processes that are still draining connections. Also the retry delay after a failure.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The updated mTLS client certificate policy (CAs and CRLs) of one port. After a binary upgrade, the new process sends

@@ -39,8 +39,8 @@ struct Request {
     /// since.
     binary: Option<PathBuf>,
     /// Whether `binary`, the executable path in this upgrade request, is only the CLI's guess at the path from which
-    /// the node was started. Nodes of version 0.2 need the guess: they resolve symbolic links in their own path, and
-    /// would otherwise restart the old binary.
+    /// the node was started. The guess is sent for nodes of version 0.2. They resolve symbolic links in their own path,
+    /// so after the link is changed to a new release they would otherwise run the old binary again.
     is_guess: bool,
 }
 

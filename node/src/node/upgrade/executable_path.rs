@@ -9,7 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// How a process was invoked, from which the path of its executable is determined for an upgrade.
+/// The command, working directory and `PATH` with which this process was started. A binary upgrade uses them to find
+/// the executable to run.
 struct Invocation {
     /// The command by which the process was started (`argv[0]`).
     command: PathBuf,

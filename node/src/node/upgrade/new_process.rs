@@ -1,5 +1,5 @@
-//! The new process's side of a binary upgrade. Until the new process reports that it is serving, it may fail at any
-//! point without affecting clients; only the old process detects the failure.
+//! The part of a binary upgrade that runs in the new process. The old process keeps serving until the new one reports
+//! that it has taken over, so an earlier failure of the new process does not affect clients.
 
 use std::{
     collections::BTreeSet,
@@ -80,14 +80,14 @@ impl OldProcess {
         self.hello.workers.max(1)
     }
 
-    /// The id of the supervisor process, which forwards signals to this process after a binary upgrade (see
-    /// [`Hello::keeper`]); `None` if there is none.
+    /// The process id of the supervisor, if there is one (see [`Hello::keeper`]). The supervisor is the node's original
+    /// process, which stays running after a binary upgrade to forward signals to this process.
     pub(crate) fn supervisor(&self) -> Option<Pid> {
         (self.hello.keeper != 0).then(|| Pid::from_raw(self.hello.keeper))
     }
 
-    /// Whether the old process of a binary upgrade can use its Raft store. If so, the new process must be able to open
-    /// it too.
+    /// Whether the old process of a binary upgrade has a working Raft store. If so, the upgrade succeeds only if the
+    /// new process can open that store too.
     pub(crate) fn has_store(&self) -> bool {
         !self.hello.disk_fails
     }
@@ -201,8 +201,8 @@ fn build_state(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
     LastKnownGood { identity, fleet: Arc::new(fleet) }
 }
 
-/// Returns the config generations that are healthy in the old process of a binary upgrade, but not yet ready in the new
-/// one.
+/// During a binary upgrade, lists the app configuration versions (generations) that are healthy in the old process but
+/// not yet ready in the new one. Fails if the new process has rejected one of them.
 fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();
@@ -249,9 +249,11 @@ fn prepare_only(fleet: &Fleet, me: NodeId) -> Fleet {
     fleet
 }
 
-/// Makes the new process of a binary upgrade exit when the node's supervisor process exits. The new process may start
-/// as a grandchild of the supervisor, so this waits until it has been reparented to the supervisor, and then sets the
-/// parent-death signal.
+/// Makes the new process of a binary upgrade exit when the supervisor exits. The supervisor is the node's original
+/// process, which stays running to forward signals.
+///
+/// This uses the parent-death signal, which works only for a direct child. The new process may start as a grandchild of
+/// the supervisor, so it first waits until it has been reparented to the supervisor.
 pub(crate) async fn exit_with_supervisor(supervisor: Pid) -> anyhow::Result<()> {
     while getppid() != supervisor {
         // Signal 0 only checks that the process exists.

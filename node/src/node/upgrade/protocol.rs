@@ -57,7 +57,8 @@ pub(super) enum ChildMessage {
     /// Message from the new process of a binary upgrade to the old one: it supports the Raft store's format, and is
     /// starting to load the app configurations that the old process serves.
     Understands { version: String },
-    /// The new process of a binary upgrade has prepared all config generations and is ready to take over.
+    /// The new process of a binary upgrade has loaded all app configurations, and is ready to take over traffic from
+    /// the old process.
     Ready,
     /// The new process of a binary upgrade has taken over the Raft store and the listening sockets, and is serving
     /// traffic.
@@ -71,10 +72,11 @@ pub(super) enum ChildMessage {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Handoff {
-    /// The node's current id, which the two processes of a binary upgrade also exchange in the [`Hello`] message.
+    /// The node's id at the time of the handoff in a binary upgrade. The old process also sends the id earlier, in the
+    /// [`Hello`] message.
     pub(super) node: u64,
-    /// Size in bytes of the cluster state that the node served last. The state is sent after this message and before
-    /// the listening sockets.
+    /// Size in bytes of the encoded cluster state that the old process of a binary upgrade was last serving. The old
+    /// process sends that state to the new one after this message, and before the listening sockets.
     pub(super) fleet_bytes: usize,
     /// Listening addresses of apps, each with its number of sockets. In a binary upgrade, their file descriptors are
     /// passed to the new process in this order.

@@ -1,9 +1,9 @@
-//! A local socket over which the old process of a binary upgrade fetches the current cluster state from the new
-//! process.
+//! A local socket over which the old, draining process of a binary upgrade fetches the current cluster state from the
+//! new process. The old process needs the state only to route the queued requests of a paused app to the app's newest
+//! version.
 //!
-//! The old process needs that state only for paused apps. It sends the Raft log index of the cluster state that it
-//! already has, as eight bytes. The new process replies with its encoded cluster state, or with an empty message if the
-//! index is unchanged.
+//! The old process sends the Raft log index of the state that it already has, as eight bytes. The new process replies
+//! with its encoded cluster state, or with an empty message if the index is unchanged.
 
 use std::{
     path::{Path, PathBuf},
@@ -29,8 +29,8 @@ use crate::host::local_socket::{address, check_peer_uid, listen};
 const SOCKET: &str = "served-state";
 /// Timeout for one transfer of the cluster state between the new and the old process of a binary upgrade.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before accepting again after an accept error on the socket that sends the cluster state to the old processes
-/// of a binary upgrade.
+/// Delay before retrying a failed `accept` on the Unix socket over which old processes, still draining after a binary
+/// upgrade, fetch the current cluster state.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends this node's current cluster state on request to the node's old processes, which are still draining after a
@@ -58,8 +58,8 @@ pub(in super::super) async fn publish(
     }
 }
 
-/// Fetches the cluster state from the process that has replaced this one in a binary upgrade; `None` if its Raft log
-/// index is still `known_index`.
+/// Fetches the cluster state from the process that has replaced this one in a binary upgrade. Returns `None` if that
+/// state has not changed, that is, if it is still at the Raft log index `known_index`.
 pub(super) async fn fetch(data_dir: &Path, known_index: u64) -> anyhow::Result<Option<Fleet>> {
     let exchange = async {
         let mut stream = UnixStream::connect_addr(&address(data_dir, SOCKET)?.into()).await?;

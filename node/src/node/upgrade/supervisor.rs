@@ -1,8 +1,8 @@
-//! Keeps the node's first process alive as a supervisor after it has been upgraded and has drained, because systemd, a
-//! shell, a container runtime or `flotilla dev` tracks the node by that process id. The supervisor forwards signals,
-//! and exits when the node does.
+//! Keeps a node's original process alive as a supervisor after a binary upgrade has moved its traffic to a new process.
+//! This is needed because systemd, a shell, a container runtime or `flotilla dev` tracks the node by the original
+//! process id. The supervisor forwards signals, and exits when the node does.
 //!
-//! To free its memory, the process re-executes its own binary as `flotilla node keep`.
+//! To free its memory, the original process re-executes its own binary as `flotilla node keep`.
 
 use std::{
     collections::BTreeMap,
@@ -30,13 +30,14 @@ use tokio::{
 
 /// How often to poll for exited children. When two exit at once, their SIGCHLD signals may be merged.
 pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a late stop signal while this process becomes the supervisor after a binary upgrade. One of its
-/// runtime threads may have received the signal just before exiting.
+/// How long the original process waits for a pending stop signal after a binary upgrade, before it turns into a
+/// supervisor that forwards signals to the new process. One of its runtime threads may have received such a signal just
+/// before exiting, and the signal must not be lost.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_millis(20);
 const FORWARDED_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
 
-/// Makes this process a child subreaper, so that it adopts the new process started by a later binary upgrade once that
-/// process's parent exits.
+/// Makes this process a child subreaper (`PR_SET_CHILD_SUBREAPER`). Each binary upgrade starts the new node process as
+/// a child of the old one. When the old one exits, the new one is then reparented to this process rather than to init.
 pub(in super::super) fn become_subreaper() -> io::Result<()> {
     Ok(set_child_subreaper(true)?)
 }
@@ -57,13 +58,14 @@ impl StopSignals {
     }
 }
 
-/// Forwards stop signals from the supervisor to its children. The supervisor is the node's original process, which
-/// stays alive after a binary upgrade to keep its process id.
+/// Forwards stop signals from the supervisor to its child processes, so that each child gets each signal once. The
+/// supervisor is the node's original process, which stays alive after a binary upgrade to keep its process id.
 ///
-/// In a later upgrade, the old child process exits without forwarding a signal to the new process that it started. The
-/// new process is reparented to the supervisor a moment later, and gets the signals then. A process that has forwarded
-/// a signal waits for its children, so that they are not reparented and signalled again: a second stop signal would
-/// abort their sessions.
+/// Signals are also replayed to children that appear later. In a further upgrade, the child starts a new process and
+/// exits without signalling it, and that process is then reparented to the supervisor.
+///
+/// A process that has forwarded a signal must wait for its children to exit. Otherwise they would be reparented and
+/// signalled again, and a second stop signal aborts their sessions.
 #[derive(Default)]
 pub(super) struct SignalRelay {
     received: Vec<Signal>,
@@ -123,8 +125,9 @@ fn forwarded_set() -> SigSet {
     FORWARDED_SIGNALS.into_iter().collect()
 }
 
-/// Runs the node's original process as a supervisor after a binary upgrade: forwards signals to its child processes
-/// until none is left. Fails if the last child failed.
+/// Runs in the node's original process after a binary upgrade has replaced it, because service managers track the node
+/// by that process id. Forwards signals to its child processes, which now run the node, until none is left. Fails if
+/// the last child failed.
 pub fn supervise() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {

@@ -8,8 +8,9 @@ use super::decide::Difference;
 use crate::raft::replica::Replica;
 
 impl Replica {
-    /// Returns the replica consistency alarms: first the stored ones, which an operator must clear, then the active
-    /// ones, which end when their cause does.
+    /// Returns the alarms about Raft replicas whose state has diverged. Alarms about past divergence come first; they
+    /// are stored until an operator clears them. Alarms about current problems follow; they disappear once the problem
+    /// is resolved.
     pub(crate) fn alarms(&self) -> Vec<v1::Alarm> {
         let fleet = self.fleet();
         let raised = fleet.recovery.alarms.iter().map(|(id, Alarm { node, store, time })| v1::Alarm {

@@ -80,8 +80,8 @@ pub(crate) struct PeerState {
     pub(crate) keeps_history: bool,
 }
 
-/// A node of another cluster that was the same cluster as this one until disaster recovery (`cluster recover`) split
-/// them.
+/// A node of a related cluster: that cluster and this one were a single cluster until a disaster recovery (`cluster
+/// recover`) split them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RelatedNode {
     pub(crate) relation: ClusterRelation,
@@ -90,15 +90,14 @@ pub(crate) struct RelatedNode {
     pub(crate) is_leader: bool,
     pub(crate) is_read_only: bool,
     pub(crate) keeps_history: bool,
-    /// Whether the peer's cluster has removed this node from its members, and so would not let it join. This applies
-    /// when disaster recovery (`cluster recover`) has split one cluster into two, and this node and the peer are in
-    /// different ones.
+    /// Whether the peer's cluster has removed this node from its members, and so would not let it join. The two nodes
+    /// can be in different clusters after disaster recovery (`cluster recover`) has split the original cluster in two.
     pub(crate) has_removed_us: bool,
     pub(crate) lacks_our_history: bool,
     pub(crate) lacks_our_write: bool,
     pub(crate) has_write_we_lack: bool,
-    /// Whether this node's cluster kept running after disaster recovery (`cluster recover`) created a second cluster
-    /// from its state.
+    /// Whether this node's cluster, the original, kept running after a disaster recovery (`cluster recover`) had
+    /// created a new cluster from a copy of its state.
     pub(crate) we_ran_after_recovery: bool,
 }
 
@@ -114,7 +113,7 @@ pub(crate) enum ClusterRelation {
     Sibling,
 }
 
-/// The membership status that a peer reports for this node's id.
+/// This node's membership status in the cluster, according to a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MembershipStatus {
     #[default]
@@ -130,7 +129,7 @@ pub(crate) enum MembershipStatus {
 pub(crate) enum Difference {
     /// The two replicas have different state digests at the same Raft log index.
     Digest,
-    /// The two Raft replicas have committed different log entries.
+    /// The Raft logs of the two replicas have diverged: they contain different committed entries.
     History,
 }
 
@@ -141,8 +140,8 @@ pub(crate) enum Participation {
     /// The node's Raft store has lost log entries that the node acknowledged, so the node neither votes nor accepts new
     /// entries.
     Stale,
-    /// The node has resumed voting after its Raft store lost acknowledged entries, but votes only for candidates whose
-    /// log reaches the log id `floor`.
+    /// The node's Raft store had lost acknowledged entries, and the node now votes again. To protect those entries, it
+    /// votes only for candidates whose log reaches `floor`, the newest log id on any member when it resumed.
     Resumed { floor: Option<LogId> },
 }
 
@@ -152,8 +151,8 @@ pub(crate) struct Decision {
     pub(crate) is_stale: bool,
     /// Whether this node is read-only, and so rejects users' requests to change the cluster state.
     pub(crate) is_read_only: bool,
-    /// Whether this node holds acknowledged writes that are missing from the new cluster created by a disaster
-    /// recovery. If so, it does not join that cluster automatically.
+    /// Whether this node has acknowledged writes that are missing from the cluster that a disaster recovery has since
+    /// created from another node's state. If so, this node does not join that cluster automatically.
     pub(crate) keeps_history: bool,
     /// Messages about problems that were found by comparing this Raft replica with its peers and that an operator must
     /// resolve, each with the steps to take.
@@ -164,10 +163,11 @@ pub(crate) struct Decision {
 pub(crate) enum Action {
     #[default]
     None,
-    /// Advance to the Raft term `term`, and resume voting and accepting log entries.
+    /// After a consistency check against the other members, this node advances to the Raft term `term`, and resumes
+    /// voting and accepting log entries.
     Resume { floor: Option<LogId>, term: u64 },
-    /// Step down by advancing to the Raft term `term`, because this node is the leader but its state differs from the
-    /// majority's.
+    /// This node must give up Raft leadership by advancing to the term `term`, because its replicated state differs
+    /// from that of the majority.
     StepDown { term: u64 },
     /// Move the node's Raft store aside, and join the cluster under a new node id.
     Rejoin(Destination),
@@ -183,7 +183,8 @@ pub(crate) struct Destination {
     pub(crate) cluster: ClusterRef,
     /// Candidate member addresses of the cluster that this node will rejoin.
     pub(crate) addresses: Vec<String>,
-    /// Whether this node's Raft store has committed entries that the cluster it rejoins lacks.
+    /// Whether this node's Raft store has committed log entries that are missing from the cluster that the node is
+    /// about to rejoin.
     pub(crate) has_diverged: bool,
 }
 
@@ -216,8 +217,9 @@ pub(super) fn decide(view: &ClusterView) -> Decision {
 }
 
 impl ClusterView {
-    /// Returns the cluster that the `cluster rejoin` command makes this node join. If a disaster recovery has split the
-    /// cluster in two and the other part has a leader, it is that part; otherwise it is this node's own cluster.
+    /// Returns the cluster that this node joins when an operator runs `cluster rejoin`. Normally this is the node's own
+    /// cluster. If a disaster recovery has split the cluster in two and the other cluster has a leader, the other
+    /// cluster is returned.
     pub(crate) fn manual_destination(&self) -> Option<Destination> {
         if let Some(related) =
             self.related_nodes.iter().find(|related| related.is_leader && !related.has_removed_us)
@@ -236,9 +238,10 @@ impl ClusterView {
         self.peers.iter().find(|peer| peer.is_leader)
     }
 
-    /// Returns the peers whose responses are used to detect that this node has lost Raft log entries. A node that
-    /// follows a leader with a quorum trusts only that leader, because the quorum's history is authoritative. Peers
-    /// with a divergent history are ignored, because their log indexes are not comparable.
+    /// Returns the peers whose records of this node's Raft log are used to detect that this node has lost entries. If
+    /// this node follows a leader that has a quorum, only that leader is used, because the quorum's history is
+    /// authoritative. Peers whose log history has diverged from this node's are ignored, because their log indexes are
+    /// not comparable.
     fn trusted_peers(&self) -> impl Iterator<Item = &PeerState> {
         let shares_history = |peer: &&PeerState| peer.difference != Some(Difference::History);
         self.peers.iter().filter(shares_history).filter(|peer| peer.is_leader || self.me.leader.is_none())
@@ -297,8 +300,8 @@ fn check_successor(view: &ClusterView, decision: &mut Decision) {
     ));
 }
 
-/// Decides how this node reacts if its cluster was created by disaster recovery (`cluster recover`) and the original
-/// cluster is still running.
+/// Decides what this node does if its cluster was created by disaster recovery (`cluster recover`) and the cluster that
+/// it was meant to replace turns out to be still running.
 fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Predecessor) else { return };
     let is_about_to_join = !related.has_write_we_lack && related.lacks_our_write;
@@ -319,8 +322,9 @@ fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
     }
 }
 
-/// Decides what this node does if disaster recovery (`cluster recover`) was run separately on two members, creating two
-/// clusters. Only the cluster with the lower id accepts changes.
+/// Handles the case that disaster recovery (`cluster recover`) was run separately on two members, which created two
+/// clusters. Raises an alarm, and makes this node's cluster read-only if it has the higher cluster id, so that only one
+/// of the two accepts writes.
 fn check_sibling(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Sibling) else { return };
     decision.is_read_only |= view.me.cluster.id.0 > related.cluster.id.0;
@@ -388,9 +392,11 @@ fn has_diverged(view: &ClusterView) -> bool {
     has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count())
 }
 
-/// Decides whether a node whose store has lost acknowledged log entries may take part in Raft again. While a voter is
-/// unreachable, it may hold the only remaining copy of those entries. If all voters are reachable, the newest of their
-/// logs contains every surviving committed entry (Raft §5.4.1), and electing the voter with that log is safe.
+/// Decides whether a node whose store has lost acknowledged log entries may take part in Raft again.
+///
+/// The node must wait while any voter is unreachable, because that voter may hold the only remaining copy of those
+/// entries. Once all voters are reachable, the newest of their logs contains every surviving committed entry (Raft
+/// §5.4.1), so it is safe to elect the voter with that log.
 fn resume(view: &ClusterView) -> Option<Action> {
     if view.peers.iter().any(|peer| peer.difference.is_some()) {
         return None;

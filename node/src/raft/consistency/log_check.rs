@@ -1,8 +1,8 @@
-//! Rejects Raft messages that contradict a node's log, before they reach openraft.
+//! Rejects Raft messages that contradict this node's log, before they reach openraft.
 //!
-//! openraft assumes that committed entries never differ and that a log never loses acknowledged entries. If either
-//! assumption fails, it panics in a debug build, and appends entries from one history to a diverged log in a release
-//! build.
+//! openraft assumes that committed entries are the same on all nodes, and that a log never loses acknowledged entries.
+//! If either assumption is violated, a debug build of openraft panics, and a release build appends the leader's entries
+//! to a log that has diverged from the leader's.
 
 use std::{
     collections::BTreeMap,
@@ -83,8 +83,8 @@ impl Replica {
         )
     }
 
-    /// Rejects a Raft snapshot that ends at the log id `last` if this node's store has lost acknowledged entries, or
-    /// its log history differs from the sender's.
+    /// Rejects an incoming Raft snapshot if this node's store has lost entries that it had acknowledged, or if this
+    /// node's log history differs from the sender's. `last` is the id of the last log entry that the snapshot covers.
     pub(crate) fn check_snapshot(&self, vote: &Vote, last: Option<LogId>) -> Result<(), ApiError> {
         self.check_leader(vote, last, std::iter::empty())
     }

@@ -1,5 +1,5 @@
-//! Client and server side of the `Recall` RPC, which is used for Raft consistency checks. A member calls it to get each
-//! peer's Raft state, and what the peer has recorded about the caller.
+//! Client and server side of the `Recall` RPC, with which a node checks that its Raft store has not lost entries or
+//! diverged. Each peer replies with its own Raft state, and with what it has recorded about the calling node.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,15 +13,15 @@ use super::decide::{
 };
 use crate::raft::{convert, peer, replica::Replica};
 
-/// How long a Raft consistency check waits for a peer's response. The timeout is short because no peer may be running
-/// yet when the cluster starts.
+/// How long a node waits for a peer's response when it checks that its Raft log is consistent with those of its peers.
+/// The timeout is short, because the peers may not be running yet when the whole cluster starts.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of nodes that a member polls from each group (current members, seed addresses, former members) to
-/// check that its Raft store is consistent with theirs. Polling a subset is enough, because every member records how
-/// far each voter's log has progressed, and the leader records this for every member.
+/// check that its own Raft log has not lost entries or diverged. It need not poll every node to learn how far its log
+/// should reach: every member records that for each voter, and the leader records it for every member.
 const POLLED_MAX: usize = 32;
-/// Maximum number of earlier cluster ids, from before disaster recoveries, that a Raft consistency check tries when it
-/// polls former members.
+/// Maximum number of the cluster's earlier ids that a node tries when it polls former members to compare Raft states.
+/// Each disaster recovery gives the cluster a new id, and a former member may still use an old one.
 const PREDECESSORS_MAX: usize = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -52,8 +52,9 @@ pub(crate) struct PollTarget {
     /// The id that this node's Raft store has on record for the peer at `address`, whose Raft state is to be queried.
     /// The id may be out of date, because the peer may since have rejoined the cluster under a new one.
     node: Option<NodeId>,
-    /// The cluster id to send when querying this peer's Raft state. Normally this is the current id; for a member that
-    /// disaster recovery (`cluster recover`) removed, it is the id from before the recovery.
+    /// The cluster id to send when querying this peer's Raft state. Normally this is the current id. Disaster recovery
+    /// (`cluster recover`) changes the cluster id, so for a member that the recovery removed, it is the old id that the
+    /// member still uses.
     cluster: ClusterId,
 }
 
@@ -198,8 +199,9 @@ async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
     }
 }
 
-/// Converts a peer's reply to a Raft consistency query, which detects stale or diverged stores, into this node's view
-/// of that peer. `fleet` is the local cluster state, whose history the query carried for comparison.
+/// Converts a peer's reply to a Raft consistency query into this node's record of that peer's state. The query detects
+/// stale or diverged Raft logs by comparing the two nodes' histories. `fleet` is the local cluster state whose history
+/// was sent in the query.
 fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::RecallReply) -> PeerState {
     let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
     let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
@@ -241,9 +243,9 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     }
 }
 
-/// Describes how a peer's cluster relates to this one after a disaster recovery has split them, such as which was
-/// recovered from which. Returns `None` if the peer has since rejoined this cluster, so that nothing needs to be
-/// reported.
+/// Determines how a peer's cluster is related to this node's cluster after a disaster recovery, which creates a new
+/// cluster from an old one: for example, which of the two is the new one. Returns `None` if the peer has since rejoined
+/// this cluster.
 fn related_node(
     replica: &Replica,
     fleet: &Fleet,
@@ -293,9 +295,9 @@ fn related_node(
 }
 
 impl Replica {
-    /// Handles a `Recall` request, with which a peer queries this node's Raft state to detect lost or divergent data.
-    /// Returns `None` unless the peer belongs to this cluster, or to one from which disaster recovery created this
-    /// cluster.
+    /// Handles a `Recall` request, with which a peer fetches this node's Raft state to detect lost log entries or
+    /// diverged replicas. The peer must belong to this cluster, or to an earlier cluster from which this one was
+    /// created by disaster recovery; otherwise the result is `None`.
     pub(crate) async fn handle_recall(&self, request: v1::RecallRequest) -> Option<v1::RecallReply> {
         let envelope = request.envelope?;
         let (from, cluster) = (NodeId(envelope.from), ClusterId(envelope.cluster_id));

@@ -1,9 +1,11 @@
-//! Tracks the highest committed log index that each Raft voter has acknowledged (its high-water mark), as recorded by
-//! the other members.
+//! Records, for each Raft voter, the highest committed log index that it has acknowledged. The other members keep this
+//! record.
 //!
-//! A Raft store restored from a disk snapshot is internally consistent, so only its peers can detect that it is stale.
-//! Raft never truncates a log below its high-water mark, so a shorter log has lost entries. The marks are persisted,
-//! because the peers may be restarted or restored at the same time.
+//! It detects a voter whose Raft store was restored from an old disk snapshot. Such a store is internally consistent,
+//! so the voter cannot detect this alone. Raft never removes committed entries from the end of a log, so a log that
+//! ends before the recorded index has lost data.
+//!
+//! The indexes are persisted, because the other members may be restarted or restored at the same time.
 
 use std::{
     collections::BTreeMap,
@@ -34,9 +36,8 @@ pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
 
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
-    /// The cluster id and node id of the node that wrote this file. The file records the highest committed Raft index
-    /// that each voter has acknowledged. If it was written under other ids, those indexes may refer to a different Raft
-    /// log.
+    /// The cluster id and node id of the node that wrote this file of each voter's highest acknowledged Raft index. If
+    /// these ids differ from the node's current ones, the indexes may refer to a different Raft log.
     owner: (String, NodeId),
     indexes: BTreeMap<NodeId, u64>,
 }

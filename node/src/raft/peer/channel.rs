@@ -11,8 +11,8 @@ const SMALL_BYTES_MAX: usize = 16 << 10;
 /// Minimum supported bandwidth between cluster members, in bytes per second. A slower transfer times out and is
 /// restarted.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
-/// Number of connections per peer over which forwarded watch streams are spread at random. A stream waits if its
-/// connection has reached the stream limit.
+/// Number of connections to each peer node for long-lived watch streams that this node forwards for API clients. Each
+/// stream is assigned to one of them at random, and waits if that connection is at its limit of concurrent streams.
 const WATCH_CHANNELS: u8 = 8;
 
 /// Identifies one of the connections to a peer node. Each connection is opened on first use.

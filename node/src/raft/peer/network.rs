@@ -1,9 +1,9 @@
 //! openraft's network layer, implemented over the connections of [`Peers`].
 //!
-//! openraft 0.9 times out every append after one heartbeat interval, and then sends it again. Entries that take longer
-//! to transfer or to read would never arrive, and would block all later ones. So large entries are sent as an
-//! [`InflightAppend`], which outlives the call. Until it completes, openraft's retries for these entries are sent as
-//! heartbeats.
+//! openraft 0.9 cancels every AppendEntries call after one heartbeat interval, and then retries it. Log entries that
+//! take longer to transfer or to read would never arrive, and would block all later entries. Large entries are
+//! therefore sent as an [`InflightAppend`], a transfer that continues after openraft cancels the call. Until that
+//! transfer completes, each retry by openraft is sent as an empty heartbeat.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -89,8 +89,8 @@ struct InflightAppend {
 type RpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
 
 impl InflightAppend {
-    /// Whether the new AppendEntries request `rpc` begins with the same entries as this request, which is already in
-    /// flight to the peer. `rpc` may contain further entries, because the log may have grown since.
+    /// Whether the entries of this in-flight AppendEntries request are a prefix of those in the new request `rpc`. The
+    /// new request may have more entries, because the log may have grown in the meantime.
     fn is_prefix_of(&self, rpc: &AppendRequest) -> bool {
         (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.prev_log_id))
             && rpc.entries.iter().any(|entry| entry.log_id == self.last_log_id)
@@ -163,8 +163,9 @@ impl PeerConnection {
         Ok(self.wait_for_inflight(&rpc, time_limit).await?)
     }
 
-    /// Sends a Raft heartbeat, waits up to half of the RPC timeout for the AppendEntries request that is already in
-    /// flight, and returns how far the peer's log matches the leader's.
+    /// Waits for the response to an earlier AppendEntries request that is still in flight to the peer, and sends a Raft
+    /// heartbeat meanwhile. Returns how far the peer's log is known to match the leader's. If the heartbeat succeeds,
+    /// the wait ends after half of the RPC timeout.
     async fn wait_for_inflight(
         &mut self,
         rpc: &AppendRequest,

@@ -1,6 +1,7 @@
 //! Tracks which followers do not respond to the leader's Raft messages.
 //!
-//! Status reports travel in the other direction, so they still arrive from a node whose firewall blocks the cluster port.
+//! The nodes' periodic status reports cannot reveal this, because they are sent from the follower to the leader. They
+//! still arrive from a follower whose firewall blocks incoming connections to the cluster port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

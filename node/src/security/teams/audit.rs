@@ -1,5 +1,5 @@
-//! Rechecks the resources that teams already own against the teams' current grants and against the other apps. Both can
-//! change after an app was applied.
+//! Checks whether each team's existing apps and certificates still comply with the team's permissions and still do not
+//! conflict with other apps. The permissions and the other apps may have changed since an app was applied.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use flotilla_spec::AppSpec;
 
 use super::{Denial, check_grants, conflicts::Conflicts, keys::check_host_grants};
 
-/// Returns the existing apps and certificates that violate the current permissions of the team that owns them, or
-/// conflict with other apps, each with the reason.
+/// Returns the existing apps and certificates of teams that would be rejected if they were submitted now, each with the
+/// reason. Either the team's current permissions do not allow them, or they conflict with other apps.
 pub(crate) fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
     let mut by_team = BTreeMap::<_, Vec<_>>::new();
     for (object, team) in fleet.teams.objects() {

@@ -1,5 +1,5 @@
-//! Prevents a team, or a deployer whose access is limited to some apps with `--app`, from claiming or using resources
-//! that belong to others.
+//! Prevents an API caller with limited access from claiming or using resources that belong to others. Such a caller is
+//! a team member, or a user with the deployer role who is limited to some apps with `--app`.
 //!
 //! A resource that the caller's apps already use in the same way stays allowed: either a more privileged user
 //! configured it, or the caller's app used it first.
@@ -22,9 +22,8 @@ const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app on
 /// detecting conflicts between them.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
-    /// The name and settings of the team whose apps are checked for conflicts with other apps, such as using the same
-    /// host name; `None` if the apps being checked are not a team's, but those of a user who is restricted to certain
-    /// apps.
+    /// The name and settings of the team whose apps are being checked for conflicts with other apps, such as a shared
+    /// host name. `None` if the check is instead for a user whose access is restricted to certain apps.
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
@@ -44,9 +43,9 @@ struct UsedResources<'a> {
 }
 
 impl<'a> Conflicts<'a> {
-    /// Collects the hosts, ports and other resources in use for conflict checks, split between the apps that the
-    /// predicate `is_own` selects and all other apps. `changed` holds the new app specs that the caller is applying
-    /// together.
+    /// Collects the hosts, ports and other resources that apps use, in order to check new specs for conflicts. The
+    /// resources of the caller's own apps, selected by `is_own`, are kept separate from those of all other apps.
+    /// `changed` holds the new app specs that the caller is applying together.
     pub(super) fn new(
         fleet: &'a Fleet,
         team: Option<&'a str>,
@@ -103,8 +102,8 @@ impl<'a> Conflicts<'a> {
         Self::new(fleet, Some(team), &[], |spec| fleet.teams.team_of_app(&spec.name) == Some(team))
     }
 
-    /// Makes the check for conflicts with other teams treat every resource, such as a host name or port, as newly
-    /// requested, even if the checked apps already use it.
+    /// Makes this conflict check treat every resource in a spec, such as a host name or port, as newly requested.
+    /// Resources that the caller's apps already use are then also checked against those of other teams.
     pub(super) fn ignoring_existing_use(self) -> Self {
         Self { own: UsedResources::default(), ..self }
     }
@@ -200,9 +199,9 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks that a host name in an app's spec is not owned by another app or team. The name belongs to the owner of
-    /// the most specific host pattern that matches it. A team owns the patterns that were granted to it; a user who is
-    /// restricted to certain apps owns the wildcard hosts of those apps.
+    /// Checks that a host name in an app's spec does not belong to someone else. A host name belongs to the owner of
+    /// the most specific host pattern that matches it. A team owns the patterns that were granted to it. A user whose
+    /// access is limited to certain apps owns the wildcard hosts of those apps.
     pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
         if identified_app(host).is_some() {
             return reject(
@@ -243,8 +242,8 @@ impl<'a> Conflicts<'a> {
         Ok(())
     }
 
-    /// Rejects a host name that is covered by a certificate that another team has imported. Nodes prefer imported
-    /// certificates, so they would serve the host with a private key that the other team holds.
+    /// Rejects a host name if another team has imported a certificate that covers it. Nodes prefer imported
+    /// certificates to others, so the host would be served with a private key that the other team holds.
     fn check_certificate_owner(&self, spec: &AppSpec, host: &str) -> Result<(), ConflictError> {
         let terminates_tls = spec.listen.iter().any(|listen| listen.tls.is_some());
         let mut foreign =
@@ -264,8 +263,8 @@ impl<'a> Conflicts<'a> {
         self.team.is_some_and(|(_, team)| team.grants.contains(&grant))
     }
 
-    /// Rejects an app that lists no host names on a port shared with other teams: it would receive the requests for
-    /// every host that no other app on the node serves.
+    /// Rejects an app without host names on a port that is shared with other teams. Such an app would be the port's
+    /// catch-all, and would receive the requests for all hosts that no other app on the node serves.
     fn check_default_host(&self, port: u16) -> Result<(), ConflictError> {
         let is_granted_to_others = self.other_teams().any(|(_, team)| has_port(team, port));
         let is_shared = match self.team {
@@ -280,8 +279,8 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks that a team may use a certificate that the cluster issues and renews: the team must have been granted
-    /// that certificate, or be allowed to request one for its host.
+    /// Checks that a team may use a certificate that the cluster issues and renews. The team needs either permission to
+    /// use that certificate, or permission to request a certificate for the same host name.
     fn check_managed_certificate(&self, name: &str) -> Result<(), ConflictError> {
         let is_managed = self
             .fleet
@@ -296,9 +295,9 @@ impl<'a> Conflicts<'a> {
         }
     }
 
-    /// Checks that the caller may reference the TLS certificate `name` in an app spec. If the caller may deploy only
-    /// certain apps and other apps also use the certificate, the caller may use it only to serve the hosts of the
-    /// caller's own apps.
+    /// Checks that the API caller may reference the TLS certificate `name` in an app spec. An extra rule applies to a
+    /// caller who may deploy only certain apps: if other apps also use the certificate, the caller may use it only for
+    /// the hosts of the caller's own apps.
     fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), ConflictError> {
         self.check_unowned(&Object::Certificate(name.to_owned()))?;
         let info =

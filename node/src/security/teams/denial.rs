@@ -70,7 +70,7 @@ impl Denial {
         Self { code: "E0604", message, help: help.to_owned() }
     }
 
-    /// Creates the authorization error for a change that would take or use a resource of another team or app.
+    /// Creates the authorization error for an API call that would take over or use a resource of another team or app.
     pub(super) fn conflict(message: String, help: &str) -> Self {
         Self { code: "E0621", message, help: help.to_owned() }
     }

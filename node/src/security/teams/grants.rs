@@ -153,8 +153,9 @@ impl<'a> Grants<'a> {
         })
     }
 
-    /// Whether the team is permitted to use a host name. A name of the form `APP.app.internal`, which identifies an app
-    /// in its client certificate, always passes; the `conflicts` module checks separately that the team owns that app.
+    /// Whether the team is permitted to use a host name. Always true for a name of the form `APP.app.internal`, which
+    /// identifies an app in the app's client certificate. The `conflicts` module checks separately that the team owns
+    /// that app.
     fn has_host(&self, host: &str) -> bool {
         identified_app(host).is_some() || granted_hosts(self.team).any(|pattern| covers(pattern, host))
     }

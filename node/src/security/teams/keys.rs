@@ -90,8 +90,9 @@ impl Scope {
         })
     }
 
-    /// Checks that the caller's team may remove a certificate. A team cannot force the removal, because an app that
-    /// still refers to the certificate would fall back to the file of that name on its node.
+    /// Checks that the caller's team may remove a certificate from the cluster. A team may not force the removal of a
+    /// certificate that an app still uses. The app would then treat the certificate's name as a file path, and read
+    /// that file on the node.
     pub(crate) fn check_remove_certificate(
         &self,
         fleet: &Fleet,

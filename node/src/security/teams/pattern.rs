@@ -1,4 +1,5 @@
-//! Matches names against the patterns that define which resources a team is granted, and which apps a user may change.
+//! Matches names against permission patterns. These patterns define which resources a team may use, and which apps a
+//! user may change.
 
 use std::path::{Component, Path};
 

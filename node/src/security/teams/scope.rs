@@ -19,8 +19,8 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// Returns the scope of an API caller: the team and the apps that its changes are restricted to. Fails if the
-    /// caller has the deployer role and its user was removed after the request was authenticated.
+    /// Returns the team and the apps that an API caller is restricted to. Fails if the caller has the deployer role,
+    /// and its user account was removed after the request was authenticated.
     pub(crate) fn of(fleet: &Fleet, principal: Option<&Principal>) -> Result<Self, Denial> {
         let Some(Caller::User { name, role, team }) = principal.map(|principal| &principal.caller) else {
             return Ok(Self::default());

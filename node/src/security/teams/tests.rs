@@ -14,8 +14,8 @@ use crate::coordinator::plan::testing::{TestLog, app, member};
 /// team. Resources named `nobody` are neither owned by nor granted to any team.
 pub(crate) struct TestFleet(pub(crate) TestLog);
 
-/// A test case for one way in which an app spec can refer to a resource: a label, and a function that builds the spec
-/// fields for the resource of a given team.
+/// A test case for one way in which an app spec can refer to a resource that a team owns. It consists of a label, and a
+/// function that takes the owning team's name and returns the spec fields with the reference.
 type ResourceUse = (&'static str, fn(&str) -> Value);
 
 fn net(owner: &str) -> usize {

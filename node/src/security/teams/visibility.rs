@@ -33,21 +33,20 @@ impl Visibility {
         self.shows_entry(fleet, app, u64::MAX)
     }
 
-    /// Whether the caller may see an event or access log record of `app`. A caller in a team sees only entries created
-    /// since that team became the app's owner, because a deleted app of the same name may have belonged to another
-    /// team.
+    /// Whether the API caller may see an event or access log record of `app`. A caller in a team sees only those
+    /// created since that team became the app's owner, because a deleted app of the same name may have belonged to
+    /// another team.
     ///
-    /// `index` is the Raft log index that dates the entry: that of the event, or the id of the record's config
-    /// generation.
+    /// `index` is the Raft log index that serves as the creation time. For an event, it is the event's own index. For
+    /// an access log record, it is the index at which the app configuration that handled the request was created.
     pub(crate) fn shows_entry(&self, fleet: &Fleet, app: &str, index: u64) -> bool {
         let Some(team) = self.team() else { return true };
         let owner = AppName::parse(app).ok().and_then(|app| fleet.teams.owner(&Object::App(app)));
         owner.is_some_and(|Owner { team: owner, since }| owner == team && *since <= index)
     }
 
-    /// Prepends the caller's team to `source`, the name by which the event log identifies a `flotilla sync` run, which
-    /// applies app specs from a directory. Sync events name no app, so nothing else would show which team they belong
-    /// to.
+    /// Prefixes the source name of a cluster event with the caller's team. Such events come from `flotilla sync`, which
+    /// applies app specs from a directory. They name no app, so only this prefix shows which team they belong to.
     pub(crate) fn event_source(&self, source: String) -> String {
         self.team().map(|team| format!("team {team}/{source}")).unwrap_or(source)
     }

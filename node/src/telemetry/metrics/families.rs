@@ -392,8 +392,8 @@ of objects that were removed disappear within seconds. An app's traffic series a
         );
     }
 
-    /// Tests that every documented metric is recorded somewhere. A metric that is recorded but not documented fails an
-    /// assertion on first use instead.
+    /// Tests that the code records every documented metric. The reverse needs no test: recording an undocumented metric
+    /// fails an assertion.
     #[test]
     fn every_metric_is_recorded_somewhere() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -20,8 +20,8 @@ const GC_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of apps that are checked for stale metric series before yielding to other control plane tasks.
 const APPS_PER_BATCH: usize = 100;
 
-/// Periodically removes the stale metric series of apps that have changed. Series to which a handle is still held are
-/// checked again in the next round.
+/// Periodically removes the metric series that an app no longer needs after it has changed. A series that is still
+/// referenced by a metric handle is checked again in the next round.
 pub(super) async fn run(exporter: &Exporter, proxy: &Proxy, fleet: impl Fn() -> Option<Arc<Fleet>>) {
     let mut interval = tokio::time::interval(GC_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -107,9 +107,9 @@ impl LiveLabels {
     }
 }
 
-/// Whether a metric series that is not specific to an app should still be exported. Fleet health series are exported
-/// only by the Raft leader. So are series labelled with an external load balancer or a Raft peer, and only while that
-/// balancer or peer exists. Performs no I/O.
+/// Whether a metric series that is not specific to an app should still be exported. Only the Raft leader exports series
+/// about fleet health, external load balancers and Raft peers. A series for a load balancer or peer is also dropped
+/// once that load balancer or peer no longer exists. Performs no I/O.
 pub(super) fn is_live(fleet: &Fleet, is_leader: bool, key: &Key) -> bool {
     if health::is_health_metric(key.name()) {
         return is_leader;

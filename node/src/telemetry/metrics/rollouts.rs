@@ -11,8 +11,8 @@ use flotilla_spec::AppName;
 use metrics::{counter, gauge, histogram};
 
 pub(super) const DURATION: &str = "flotilla_rollout_duration_seconds";
-/// Bucket bounds of the rollout duration histogram, in seconds. For scale: monitoring a new config generation after a
-/// traffic shift takes ten seconds by itself.
+/// Bucket bounds of the rollout duration histogram, in seconds. For scale, a rollout spends ten seconds just on
+/// monitoring the new config generation after moving traffic to it.
 pub(super) const DURATION_BUCKETS: [f64; 10] =
     [1.0, 5.0, 15.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1_800.0, 3_600.0];
 pub(super) const PHASES: [&str; 5] = ["preparing", "shifting", "monitoring", "paused", "rolling_back"];
@@ -103,8 +103,8 @@ impl RolloutOutcome {
         Some(Self { app: app.clone(), result, duration: now.since(started) })
     }
 
-    /// Returns the app rollouts that a user's change to the cluster state would supersede, unless the change turns out
-    /// to be a no-op.
+    /// Returns the app rollouts that `change` would supersede. `change` is a user's command that modifies the cluster
+    /// state, such as applying or deleting an app. The result does not account for commands that turn out to be no-ops.
     pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<SupersededRollout> {
         let apps: Vec<&AppName> = match change {
             Change::ApplyApps { apps } => apps.iter().map(|app| &app.spec.name).collect(),
@@ -157,8 +157,8 @@ impl RolloutOutcome {
     }
 }
 
-/// A rollout that a proposed Raft change may supersede. Whether it was superseded is known only after the change is
-/// applied.
+/// An app's rollout in progress, recorded before a Raft command is applied. If the command turns out to supersede the
+/// rollout, this record is used to count the outcome in the metrics.
 pub(crate) struct SupersededRollout {
     generation: GenerationId,
     outcome: RolloutOutcome,

@@ -77,8 +77,10 @@ fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
     }
 }
 
-/// Returns the UCUM unit that a metric's name ends with, or an empty string. Prometheus appends the unit to a name that
-/// lacks it, and reads the unit `1` of a gauge as `ratio`.
+/// Returns the UCUM unit that matches a metric name's suffix, such as `s` for `_seconds`, or an empty string.
+///
+/// The unit must match the name, because Prometheus renames an OTLP metric whose name lacks its unit suffix. For a
+/// gauge, it maps the unit `1` to the suffix `ratio`.
 fn unit(name: &str) -> &'static str {
     match name.trim_end_matches("_total").rsplit('_').next() {
         Some("seconds") => "s",

@@ -49,8 +49,8 @@ pub(super) struct Series {
 struct Step {
     /// How long traffic was actually measured during this time step of the traffic history.
     duration: Duration,
-    /// The traffic of each app in this sampling interval of the traffic history, with the oldest config generation that
-    /// served it. The generation distinguishes the app from a deleted app of the same name, which may have belonged to
+    /// The traffic of each app in this sampling interval, with the oldest config generation that served the traffic.
+    /// The generation tells an app apart from an earlier, deleted app of the same name, whose traffic may belong to
     /// another team.
     apps: BTreeMap<AppName, (GenerationId, StepStats)>,
     /// The combined traffic of the apps that exceed the limit of [`APPS_MAX`] separately recorded apps per time step.
@@ -99,9 +99,9 @@ impl Series {
         (self.steps.keys().next_back().copied().unwrap_or(0), steps.collect())
     }
 
-    /// Returns the traffic per time step, summed over the selected apps that the caller may see. A step stores separate
-    /// counts for only a limited number of apps. It is omitted if it exceeded that limit and the selected app's counts
-    /// may be missing.
+    /// Returns the traffic per time step, summed over the selected apps that the caller may see. Each step stores
+    /// separate counts for only a limited number of apps. A step that exceeded this limit is left out of the result if
+    /// the selected app's counts may be missing from it.
     pub(super) fn points(
         &self,
         selection: &Selection,
@@ -135,8 +135,8 @@ impl Series {
     }
 }
 
-/// Sums the traffic histories of several nodes, given by node name. The result ends with the time step that contains
-/// the last sampling interval completed by `until_ms`.
+/// Sums the traffic time series of several nodes, keyed by node name, into one series. The last point of the result
+/// covers the last sampling interval that was complete at the time `until_ms`.
 pub(crate) fn sum_nodes(
     resolution: Resolution,
     until_ms: u64,

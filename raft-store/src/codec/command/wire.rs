@@ -110,8 +110,8 @@ pub(crate) struct Module {
     pub(crate) change: Option<ModuleChange>,
 }
 
-/// A Raft command that changes a stored WebAssembly module. Where a variant holds a `u64`, that value is the log index
-/// at which the module's upload started.
+/// A Raft command that operates on a stored WebAssembly filter module, for example by adding an uploaded chunk. Where a
+/// variant holds a `u64`, that value is the log index at which the module's upload started.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ModuleChange {
     #[prost(message, tag = "2")]
@@ -194,8 +194,8 @@ pub(crate) struct FoundCluster {
 pub(crate) struct AdmitMember {
     #[prost(message, optional, tag = "1")]
     pub(crate) member: Option<Member>,
-    /// The joining node's key record as JSON, including its key digest and the X25519 public key with which the
-    /// cluster's data encryption key is wrapped for it.
+    /// The joining node's public key information, as JSON. It includes the digest of the node's key, and the X25519
+    /// public key that is used to encrypt the cluster's data key for the node.
     #[prost(bytes = "vec", tag = "2")]
     pub(crate) key: Vec<u8>,
     #[prost(string, optional, tag = "3")]
@@ -506,8 +506,9 @@ pub(crate) struct TakeControl {
     pub(crate) term: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) node: u64,
-    /// Offset from the cluster's monotonic clock to wall-clock time, in milliseconds. Written at every schema version:
-    /// a binary that skips this field (after a downgrade, for example) only shows users timestamps without the offset.
+    /// Offset from the cluster's monotonic clock to wall-clock time, in milliseconds. It is written even if older nodes
+    /// may read the log: an older binary ignores the field, and the only effect is that the timestamps it shows to
+    /// users lack the offset.
     #[prost(sint64, tag = "70")]
     pub(crate) day_offset_ms: i64,
 }

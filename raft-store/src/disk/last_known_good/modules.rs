@@ -35,9 +35,9 @@ impl ModuleFiles {
         Self { dir: dir.join("served.modules"), referenced: Default::default() }
     }
 
-    /// Records the WebAssembly modules that `fleet` refers to. `fleet` is the last known good cluster state (the state
-    /// that this node last served), which is saved alternately to two files; `slot` is the index of the file that holds
-    /// it.
+    /// Records which WebAssembly modules a saved cluster state refers to, so that their files are kept. The node saves
+    /// its last known good cluster state alternately to two files, and `slot` is the index of the file that holds
+    /// `fleet`.
     pub(super) fn set_referenced(&mut self, slot: usize, fleet: &Fleet) {
         self.referenced[slot] = fleet.modules.keys().copied().collect();
     }

@@ -245,8 +245,8 @@ fn slow_body(chunks: Vec<Bytes>) -> Body {
     }
 }
 
-/// Makes a test client read from its TCP socket at the pace of a slow link, below TLS, so that data queues up in the
-/// external load balancer and the proxy node.
+/// Limits the rate at which a test client reads from its TCP socket, to simulate a slow link. The limit applies below
+/// TLS, so that data queues up in the external load balancer and the proxy node.
 fn throttle(stream: TcpStream, tasks: &mut JoinSet<()>) -> DuplexStream {
     let (near, far) = tokio::io::duplex(CHUNK);
     let ((mut from_server, mut to_server), (mut from_client, mut to_client)) =

@@ -24,8 +24,8 @@ use crate::production::{
 
 const PUBLIC_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 100);
 const PRIVATE_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
-/// The address of the test deployment's standby load balancer. Nodes accept PROXY protocol headers from it, so test
-/// clients use it as their source address when they connect to a node directly.
+/// The address of the test deployment's standby load balancer. Nodes accept PROXY protocol headers from this address.
+/// Test clients that connect directly to a node use it as their source address, so that they can send such a header.
 const STANDBY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 8);
 /// The number of requests, messages or body chunks in each session of a background test client.
 const ROUNDS: usize = 7;

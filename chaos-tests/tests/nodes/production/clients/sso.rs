@@ -1,4 +1,5 @@
-//! The client of the app `wiki`, which has an OpenID Connect login. All its requests share one user's session.
+//! The test client that sends requests to the app `wiki`, which requires an OpenID Connect login. All requests use the
+//! same user's session.
 
 use anyhow::Result;
 use tokio::sync::Mutex;
@@ -19,9 +20,9 @@ const HOME: &str = "https://wiki.example.com/";
 /// The simulated browser of the test user who is signed in to the app `wiki` with OpenID Connect; `None` until the app
 /// is deployed.
 ///
-/// The test holds this mutex during each request and while it kills nodes, so that the two never overlap. Otherwise a
-/// refresh token could be used twice, which ends the user's session. That happens if a node crashes during a token
-/// refresh, or if nodes that cannot reach each other receive the same session cookie.
+/// The test holds this mutex during each request and while it kills nodes, so that the two never overlap. An overlap
+/// could end the user's session by using a refresh token twice: either a node crashes in the middle of a token refresh,
+/// or two nodes that cannot reach each other both refresh the session.
 pub(in crate::production) type WikiUser = Mutex<Option<UserAgent>>;
 
 /// Logs the test user `ann` in to the test app `wiki` with OIDC, through the load balancer.

@@ -1,4 +1,4 @@
-//! The clients of the HTTP and gRPC apps.
+//! The test clients that send traffic to the test deployment's HTTP and gRPC apps.
 
 use std::{io::Read as _, sync::LazyLock};
 

@@ -9,9 +9,9 @@ use crate::production::{
     shell::try_sh,
 };
 
-/// Checks that the newest time step of the traffic history lacks exactly the nodes that are down or run version 0.2,
-/// and that the last hour has requests. Retries, because a node that has just started takes up to 5 s to record its
-/// first step.
+/// Checks the cluster's traffic history. Its newest sample must include every node except those that are down or run
+/// version 0.2, and the last hour must contain requests. The check is retried, because a node takes up to 5 s after
+/// startup to record its first sample.
 pub(super) async fn check(deployment: &Deployment) {
     wait_until("the traffic history includes all running nodes", async || query(&deployment.nodes).await)
         .await;

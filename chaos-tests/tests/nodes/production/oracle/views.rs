@@ -239,7 +239,8 @@ async fn applied_index(node: &Machine) -> Result<String> {
     line.map(str::to_owned).context("no applied index")
 }
 
-/// Checks that `flotilla status` reports each faulty node exactly once, and no app as impaired by it.
+/// Checks that `flotilla status` reports each faulty node exactly once, and does not report any app as impaired because
+/// of such a node.
 async fn status_command(nodes: &[Machine], placement: &Placement, expected: &ExpectedState) -> Result<()> {
     if !expected.has_quorum {
         for node in nodes.iter().filter(|node| node.is_running()) {

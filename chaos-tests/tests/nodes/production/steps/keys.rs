@@ -27,8 +27,8 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     deployment.dashboard.check(&deployment.nodes).await;
 }
 
-/// Waits until every node serves the reissued certificates: the first leader that runs version 0.3 re-signs the
-/// internal certificates issued by version 0.2.
+/// Waits until every node serves the reissued certificates after an upgrade from Flotilla 0.2 to 0.3. The first leader
+/// that runs 0.3 re-signs the certificates that the fleet's internal CA issued under 0.2.
 pub(super) async fn expect_reissued_certificates(deployment: &mut Deployment) {
     // A leader may be elected and sign them at any time, so they are read again for each probe.
     wait_until("all nodes serve the stored certificates", async || {

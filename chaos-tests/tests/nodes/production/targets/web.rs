@@ -1,4 +1,4 @@
-//! The request handlers of the HTTP targets.
+//! The request handlers of the test deployment's upstream HTTP servers.
 
 use std::{
     sync::{

@@ -43,8 +43,8 @@ struct CacheEntry {
     /// The HPACK dynamic table's insertion count right after this header was inserted, which identifies its entry; 0 if
     /// the header is not in the table.
     inserted_at: u32,
-    /// Whether this entry of the HPACK encoder's header cache has been used again since another header last hashed to
-    /// the same slot.
+    /// The reference bit of an entry in the HPACK encoder's header cache: whether the entry has been used since a
+    /// different header last collided with its slot.
     is_referenced: bool,
 }
 

@@ -285,8 +285,8 @@ impl Mux {
         }
     }
 
-    /// Returns the memory reserved for an HTTP/2 stream's enlarged receive window to the memory budget, once the body
-    /// is fully received and read from the buffer. The stream itself may stay open for much longer.
+    /// Releases the memory reserved for an HTTP/2 stream's enlarged receive window, once the body has been fully
+    /// received and read from the buffer. This does not wait for the stream to close, which may happen much later.
     pub(super) fn release_if_drained(&mut self, slot: usize) {
         let stream = &mut self.streams[slot];
         if stream.growth > 0 && stream.recv_buf.is_empty() {

@@ -37,8 +37,8 @@ pub(super) struct PeekedHello {
 pub(super) struct PeekError {
     pub(super) close_reason: CloseReason,
     pub(super) read: Bytes,
-    /// Whether the client is still connected after reading its ClientHello failed, because it sent other data or did
-    /// not complete the ClientHello in time.
+    /// Whether the client is still connected after the proxy failed to read a TLS ClientHello from it. This is true if
+    /// the client sent something else, or did not complete the ClientHello in time.
     pub(super) is_open: bool,
 }
 
@@ -184,8 +184,8 @@ struct HandshakeProgress {
 enum HandshakeError {
     Failed(io::Error),
     UnknownName,
-    /// The TLS connection needs no further handling: it was an ACME challenge, or admission control has already
-    /// rejected and counted it.
+    /// The TLS connection needs no further handling. Either it only served an ACME challenge, or admission control has
+    /// already rejected the connection and counted the rejection.
     AlreadyHandled,
 }
 

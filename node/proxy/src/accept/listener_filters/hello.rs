@@ -14,8 +14,8 @@ const PLAIN_HTTP_RESPONSE: &[u8] =
 /// data would send a reset, which could discard the response.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024;
 
-/// Reads the ClientHello. Any other data fails with `InvalidData`; the client then gets a TLS alert, or a 400 response
-/// if it sent a plain HTTP request to an HTTP port.
+/// Reads the TLS ClientHello, and fails with `InvalidData` if the client sends anything else. The client is then sent a
+/// TLS alert, except that a plaintext HTTP request to an HTTPS port (`is_http`) gets a 400 response.
 pub(super) async fn read(stream: &TcpStream, is_http: bool) -> io::Result<Accepted> {
     let mut acceptor = Acceptor::default();
     let mut recording = RecordingStream { stream, prefix: [0; 6], length: 0 };
@@ -66,8 +66,9 @@ impl io::Read for RecordingStream<'_> {
 }
 
 impl RecordingStream<'_> {
-    /// Whether the client sent an HTTP request: a method begins with an upper-case letter, and a TLS record does not.
-    /// A PROXY v1 header also begins with an upper-case letter, so it is excluded.
+    /// Whether the client sent a plaintext HTTP request instead of a TLS handshake, judging by its first bytes. An HTTP
+    /// method begins with an upper-case letter, and a TLS record does not. A PROXY protocol v1 header, which also
+    /// begins with an upper-case letter, is excluded.
     fn is_http_request(&self) -> bool {
         self.prefix[0].is_ascii_uppercase() && &self.prefix != b"PROXY "
     }

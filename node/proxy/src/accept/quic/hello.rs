@@ -1,7 +1,8 @@
 //! Selects the TLS settings of a QUIC connection by SNI.
 //!
-//! As on TCP, the ClientHello is read first. Its server name selects the app, and the app has the certificates. quinn
-//! requires the settings before the ClientHello is parsed, so it gets a session that selects them lazily.
+//! As on TCP, the server name in the ClientHello selects the app, and with it the certificates. However, quinn requires
+//! a TLS session before the ClientHello is parsed. It is therefore given a wrapper session that selects the settings
+//! once the ClientHello has arrived.
 
 use std::{
     any::Any,

@@ -1,5 +1,6 @@
-//! Reads the files that an app's configuration refers to while the configuration is compiled and no lock is held, to
-//! detect a hung mount early. Preparing the config generation later loads the same files under the proxy's state lock.
+//! Reads the files that an app's configuration refers to in advance, while no lock is held, to detect a hung mount. The
+//! proxy later loads the same files while it holds its state lock, where a hung read would block other configuration
+//! changes.
 
 use std::{io, path::Path};
 
@@ -8,8 +9,9 @@ use crate::{
     files::watch::{self, DisplayPath},
 };
 
-/// Reads the files that an app's configuration refers to, and fails only if a read times out. Other errors are reported
-/// later when the file is loaded, where its purpose is known.
+/// Checks that the files that an app's configuration refers to can be read without hanging. Only a read timeout is an
+/// error here. Other read errors are reported when the file is actually loaded, where the message can name the file's
+/// purpose.
 pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
     let mut paths: Vec<&Path> = Vec::new();
     for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {

@@ -11,14 +11,16 @@ use crate::{
     tls::client_auth,
 };
 
-/// Checks that an app can load `file` in every role in which its configuration refers to it by path.
+/// Checks that an app can load `file` for each purpose for which the app's configuration names it, such as a
+/// certificate, a key or a CA bundle.
 ///
-/// A certificate and its key are checked against each other if both are in the same directory, and so are a client CA and
-/// its revocation lists. No other file is read, so the check does not depend on the machine that runs it.
+/// A certificate and its key are checked against each other if both are in the same directory. The same holds for a
+/// client CA and its revocation lists. No other file is read, so the result does not depend on the machine that runs
+/// the check.
 ///
 /// # Errors
 ///
-/// The error names the role and the problem, and contains no key or password.
+/// The error names the file's purpose and the problem. It contains no key or password.
 pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
     let role = |role: &'static str| move |error: String| format!("as {role}: {error}");
     let ca = |path: Option<&Path>| match path == Some(file) {

@@ -27,8 +27,8 @@ use crate::{
 const CONCURRENT_HASHES_MAX: usize = 2;
 /// How many password checks may be pending, including those whose hash is being computed.
 const PENDING_CHECKS_MAX: usize = 256;
-/// Maximum number of cached password verification results for Basic authentication, counting both the newer and the
-/// older half of the cache.
+/// Maximum number of cached password verification results for Basic authentication, in total over both halves of the
+/// cache (recent and older entries).
 const CACHE_ENTRIES_MAX: usize = 10_000;
 /// How long the result of a Basic auth password check is cached. After that the password is verified again, even though
 /// its stored hash is unchanged.

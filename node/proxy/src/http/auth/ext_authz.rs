@@ -220,10 +220,12 @@ fn build_check_request(request: &Head, client_info: &ClientInfo) -> CheckRequest
     CheckRequest { attributes: Some(attributes) }
 }
 
-/// Applies the authorization service's changes to the request, and collects its response headers in `auth_headers`.
-/// Returns `Err` with the response for the client if the request is denied. If the `CheckResponse` has no status, the
-/// request is allowed only if there is an `ok` part. Where Envoy's documentation is unclear, this follows Envoy 1.40:
-/// by default headers are overwritten on requests and appended to responses, and removals are applied last.
+/// Applies the `CheckResponse` of an `ext_authz` service: edits the request's headers, and collects the headers for the
+/// client's response in `auth_headers`. Returns `Err` with the response for the client if the request is denied. If the
+/// `CheckResponse` has no status, the request is allowed only if its `ok` field is set.
+///
+/// Where Envoy's documentation is unclear, this follows Envoy 1.40: by default headers are overwritten on requests and
+/// appended to responses, and removals are applied last.
 fn apply_check_response(
     verdict: CheckResponse,
     request: &mut Head,

@@ -18,10 +18,11 @@ use crate::config::{JwtAlgorithm, JwtConfig};
 const CANDIDATE_KEYS_MAX: usize = 16;
 /// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
-/// Minimum length of an RSA modulus in base64 characters: 2048 bits, less a leading zero or two. Shorter keys are not used.
+/// Minimum length of the modulus of an RSA key in a JWKS, in base64 characters. It corresponds to 2048 bits, with a
+/// small margin for omitted leading zeros. Shorter keys are not used.
 const MODULUS_CHARS_MIN: usize = 340;
-/// JWT `typ` values of tokens that are not access tokens. An issuer may sign such tokens with the same keys as its
-/// access tokens (RFC 8725 §3.11).
+/// JWT `typ` values that identify tokens other than access tokens. Such tokens must be rejected by type, because an
+/// issuer may sign them with the same keys as its access tokens (RFC 8725 §3.11).
 const NON_ACCESS_TYPES: [&str; 8] = [
     "dpop+jwt",
     "entity-statement+jwt",

@@ -187,8 +187,9 @@ fn environment(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<E
     })
 }
 
-/// Returns the HTTP client for calls to an OpenID provider. The calls run on the proxy's control thread, and connect only
-/// to the networks that are granted to the app. An `https` issuer cannot name endpoints without TLS.
+/// Returns the HTTP client for calls to an OpenID provider. The calls run on the proxy's control thread, not on a
+/// worker, and connect only to networks that the app is allowed to reach. If the issuer URL uses `https`, calls to
+/// plain `http` endpoints fail.
 fn provider_client(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<HttpClient, String> {
     let requires_tls = config.issuer.starts_with("https:");
     let roots = requires_tls.then(|| RootCerts::load(config.ca.clone().unwrap_or_default(), "OIDC provider"));

@@ -29,8 +29,8 @@ fn decoded_name(pair: &str) -> Vec<u8> {
     form_decoded(pair.split('=').next().unwrap_or_default().as_bytes()).collect()
 }
 
-/// Percent-encodes a query name or value. Existing escapes are kept, because services written for Envoy encode values
-/// themselves.
+/// Percent-encodes the name or value of a query parameter that an external authorization service adds to a request.
+/// Existing escapes are kept, because services written for Envoy encode their values themselves.
 fn percent_encode(text: &str) -> String {
     let bytes = text.as_bytes();
     let is_escape =

@@ -29,8 +29,8 @@ use crate::{
 /// the request bypasses the filter.
 const FAIL_OPEN_STARTS_MAX: u64 = 3;
 
-/// A shared handle to a WebAssembly filter instance. A request keeps the instance that it started with, even if that
-/// instance has failed.
+/// A shared handle to a WebAssembly filter instance. A request uses the same instance from start to end, even if that
+/// instance fails in the meantime.
 pub(super) type InstanceHandle = Rc<RefCell<Instance>>;
 
 /// The state of one WebAssembly filter on one worker thread.

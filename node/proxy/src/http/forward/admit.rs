@@ -1,8 +1,8 @@
-//! The phases of a request before it is sent upstream. [`super::serve_request`] calls them in the order in which this
-//! file defines them.
+//! The processing phases that a request passes through before it is sent upstream. [`super::serve_request`] calls them
+//! in the order in which this file defines them.
 //!
-//! The decisions that depend only on the configuration and the request are in [`super::phases`]. This file adds their
-//! side effects, and the phases that need shared state.
+//! [`super::phases`] makes the decisions that depend only on the configuration and the request. This file carries out
+//! those decisions, and implements the phases that need shared state.
 
 use std::rc::Rc;
 

@@ -68,8 +68,9 @@ const BYPASS_HEADERS: [&[u8]; 7] = [
 /// The state of a request to an app that has a cache.
 #[derive(Default)]
 pub(super) struct CacheExchange {
-    /// The cache key of the request's URL. Once the secondary key (selector) is known, it is appended; it covers the
-    /// route, the pool and the form in which the request is sent upstream.
+    /// The bytes that identify the request's response in the cache. They start with the cache key of the URL. A
+    /// secondary key is appended once it is known, and covers the route, the upstream pool and the form in which the
+    /// request is sent upstream.
     identity: Vec<u8>,
     key_len: usize,
     /// Whether the request's method is not known to be safe (RFC 9110 §9.2.1).
@@ -88,7 +89,7 @@ pub(super) struct CacheExchange {
     body: BodyCursor,
     /// The upstream endpoint that responded to the request; `None` if no endpoint has responded.
     pub(super) endpoint: Option<Address>,
-    /// How the cache has handled the request; `None` if it has not.
+    /// The cache status of the request, such as hit or miss; `None` if the cache has not handled the request.
     pub(super) result: Option<CacheResult>,
 }
 
@@ -324,7 +325,7 @@ pub(super) fn handle_response<C: Downstream>(
 
 impl CacheExchange {
     /// Records the request's credentials, preconditions and byte range for the cache lookup. Returns false if the
-    /// request must bypass the cache, because only an upstream target can evaluate it.
+    /// request must bypass the cache because it has a header that only the upstream server can evaluate.
     fn read_headers(&mut self, request: &Head) -> bool {
         let mut has_conditions = false;
         for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {

@@ -1,4 +1,5 @@
-//! The OpenID Connect part of the access phase: serves the login endpoints, and requires a session where the route does.
+//! The OpenID Connect step of request processing: serves the login endpoints, and checks for a valid session on routes
+//! that require one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -173,9 +174,9 @@ fn header_list(head: &Head) -> Vec<(&[u8], &[u8])> {
     head.iter().map(|header| (header.name, header.value)).collect()
 }
 
-/// Converts an HTTP response that the proxy's OpenID Connect handler has generated, such as a login redirect, into a
-/// `ProxyError`, which stops forwarding and sends the response to the client. `None` means that the handler timed out,
-/// and becomes `AuthUnavailable`.
+/// Wraps a response from the proxy's OpenID Connect handler, such as a login redirect, in a `ProxyError`. Returning
+/// that error stops forwarding and sends the response to the client. A `response` of `None` means that the handler
+/// timed out, and yields `AuthUnavailable`.
 fn respond(response: Option<Response>) -> ProxyError {
     let Some(Response { status, headers, body }) = response else { return ProxyError::AuthUnavailable };
     let mut header_lines = Vec::new();

@@ -77,7 +77,8 @@ pub(crate) struct RouteMatch {
     pub(crate) route: Option<usize>,
     /// The request path as the client sent it, if it differs from the normalised path and is safe to forward upstream.
     pub(crate) original_path: Option<Box<OriginalPath>>,
-    /// Whether this is a CORS preflight request, whose response gets no further CORS headers.
+    /// Whether this is a CORS preflight request. If so, the CORS headers that are added to ordinary responses are not
+    /// added to its response.
     pub(crate) is_preflight: bool,
 }
 
@@ -263,8 +264,9 @@ pub(crate) fn rewrite(
     route_filters.rewrite.apply_normalized(request, original_path).map_err(ProxyError::BadRequest)
 }
 
-/// Sets the request path and `Host` header that the pool's targets receive: restores the client's original path if one
-/// is given, and applies the pool's host override. Runs after all decisions based on the path and host.
+/// Prepares a request for the targets of an upstream pool: restores the path as the client sent it, if `original_path`
+/// is given, and applies the pool's `Host` override. Call it only after all decisions that depend on the path or the
+/// host, such as routing.
 #[inline(always)]
 pub(crate) fn address_to_pool(pool: &PoolConfig, original_path: Option<&OriginalPath>, request: &mut Head) {
     if let Some(original) = original_path {
@@ -290,8 +292,9 @@ fn check_address(rules: Rules<'_>, client_info: &ClientInfo, route: Option<usize
     if is_allowed || rules.skips_route_address_rules { Ok(()) } else { Err(ProxyError::AddressDenied) }
 }
 
-/// Converts a route's direct response or redirect into the error value that ends request processing. `response` is
-/// `None` if it could not be built because the request has no host, which results in a 400.
+/// Wraps a route's direct response or redirect in a `ProxyError`, which ends request processing and sends that response
+/// to the client. `response` is `None` if it could not be built because the request has no host; the client then gets a
+/// 400.
 fn direct_response(response: Option<Arc<LocalResponse>>) -> ProxyError {
     response.map_or(ProxyError::BadRequest(BadRequest::MissingHost), ProxyError::LocalResponse)
 }

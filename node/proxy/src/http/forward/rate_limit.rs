@@ -26,9 +26,9 @@ pub(super) struct PendingRateLimit(usize, PendingCheck);
 #[derive(Default)]
 pub(super) struct RateLimitHeaders(Vec<[(&'static str, String); 2]>);
 
-/// Counts a request against the list of rate limits of its route and its app, starting at index `first`, and rejects
-/// the request if it exceeds one. Returns early at a fleet-wide limit whose decision is still pending, which the caller
-/// must await.
+/// Counts a request against each rate limit of its route and its app, starting with the limit at index `first`, and
+/// rejects the request if it exceeds one. If a fleet-wide limit needs a decision from another node, stops there and
+/// returns the pending decision for the caller to await.
 pub(super) fn limit_rate<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
@@ -63,8 +63,10 @@ pub(super) async fn wait_for_rate_limits<C: Downstream>(
     Ok(())
 }
 
-/// Returns the key under which a rate limit counts a request. `None` if the key is the client's address and the load
-/// balancer did not provide it, because all of its clients would then share one limit.
+/// Returns the key under which a rate limit counts a request.
+///
+/// Returns `None` if the limit is keyed by client address and the load balancer in front did not forward that address.
+/// Using the load balancer's own address would make all of its clients share one limit.
 #[inline]
 fn key<'a, C: Downstream>(
     limiter: &'a RateLimiter,
@@ -136,7 +138,8 @@ impl RateLimitHeaders {
         self.0.is_empty()
     }
 
-    /// Adds the `RateLimit` headers to a response. Both headers are lists, so those that the target sent stay valid.
+    /// Adds the `RateLimit` and `RateLimit-Policy` headers to a response. Both are defined as lists, so any values that
+    /// the upstream server has sent for them are kept and remain valid.
     pub(super) fn apply(&self, response: &mut Head) {
         self.0.iter().flatten().for_each(|(name, value)| response.add(name, &[value.as_bytes()]));
     }

@@ -306,8 +306,8 @@ pub(super) fn stream_body<C: Downstream>(
     }
 }
 
-/// Returns the access log's reason for the end of a response. `abort` is how the client connection is closed if the
-/// response is incomplete.
+/// Returns the reason that the access log records for the end of a response. `abort` is `None` for a complete response,
+/// and otherwise says how the client connection is closed.
 pub(super) fn log_reason(abort: Option<&CloseAction>) -> Reason {
     match abort {
         None => Reason::Done,
@@ -474,9 +474,11 @@ pub(super) async fn send_local_response<C: Downstream>(
     if keep_alive { KeepAlive::Reuse } else { KeepAlive::Close(CloseAction::Linger) }
 }
 
-/// Passes a proxy-generated error response through the WebAssembly filters: the custom error page `page` if there is
-/// one, otherwise the default response for `error`. Returns the response to send instead of that default, if any. If a
-/// filter fails or sends its own response, `error` is updated accordingly.
+/// Passes a proxy-generated error response through the WebAssembly filters, and returns the response to send. `None`
+/// means that the caller sends the default response for `error`.
+///
+/// The filters receive the custom error page `page` if there is one, and otherwise the default response. If a filter
+/// fails or sends its own response, `error` is replaced by that outcome.
 async fn filter_local_response<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,

@@ -22,12 +22,13 @@ use crate::{
 /// How long the proxy reads and discards the rest of an HTTP/2 request body after sending an early response, before it
 /// resets the stream. It is short, because browsers report the response only once their upload has ended.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of request body bytes to discard when an HTTP/2 response was sent before the request ended. This
-/// exceeds what a client can send before it receives the response.
+/// Maximum number of request body bytes that the proxy reads and discards after it has sent an early HTTP/2 response.
+/// The limit is larger than the amount that a client can send before the response reaches it.
 const DISCARD_BYTES_MAX: u64 = 2 * GROWN_BYTES_MAX;
 
-/// Discards the rest of a request whose response was already sent, up to a time and size limit. RFC 9113 §8.1
-/// allows an immediate RST_STREAM(NO_ERROR), but curl 7 drops a response that it reads together with the reset.
+/// Reads and discards the rest of an HTTP/2 request body after the response was sent, up to a time and size limit. RFC
+/// 9113 §8.1 would allow an immediate RST_STREAM(NO_ERROR) instead, but curl 7 drops a response if it receives the
+/// reset in the same read.
 pub(super) async fn discard_request(stream: &ServerStream, worker: &Worker, timer: &Timer) {
     let mut discarded = 0;
     let discard = poll_fn(|cx| {

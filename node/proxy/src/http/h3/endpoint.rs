@@ -22,8 +22,9 @@ pub(crate) const UNI_STREAMS_MAX: u32 = 16;
 /// middle of a request.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Bytes that may be buffered for incoming QUIC connection attempts that are not yet accepted: per attempt, and in
-/// total per worker. Attempts are accepted or refused immediately.
+/// Maximum number of bytes that are buffered for incoming QUIC connections that have not been accepted yet: first the
+/// limit per connection, then the total per worker. The limits can be small, because connections are accepted or
+/// refused immediately.
 pub(crate) const INCOMING_BUFFER_BYTES: [u64; 2] = [16 * 1024, 4 * 1024 * 1024];
 
 /// QUIC keys and settings that all workers share.

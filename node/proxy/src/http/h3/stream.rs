@@ -1,6 +1,8 @@
-//! Adapts one downstream HTTP/3 request stream to the interface of a connection, as is done for HTTP/2.
+//! Adapts one downstream HTTP/3 request stream to the interface through which the proxy reads requests from client
+//! connections. HTTP/2 streams have a similar adapter.
 //!
-//! The same code therefore handles the request, with the same checks, limits, deadlines, routes and metrics.
+//! All HTTP versions therefore share the request handling code, with the same checks, limits, deadlines, routes and
+//! metrics.
 
 use std::{
     future::poll_fn,
@@ -47,9 +49,9 @@ pub(crate) const TRAILER_BYTES_MAX: usize = 8 * 1024;
 const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long an HTTP/3 client may pause in a request body that is being discarded, before the proxy sends STOP_SENDING.
 const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Maximum size, in bytes, of an HTTP/3 response that counts as delivered as soon as it is written. For a larger
-/// response, the proxy waits for the client's acknowledgement. A small one needs no wait, because QUIC sends it at
-/// once, and retransmits it at once if it is lost.
+/// Maximum size, in bytes, of an HTTP/3 response that counts as delivered as soon as it is written. QUIC sends a
+/// response this small at once, and retransmits it at once if it is lost. For a larger response, the proxy waits for
+/// the client's acknowledgement.
 const SMALL_RESPONSE_BYTES: u64 = 12 * 1024;
 /// How long to wait for an incomplete HTTP/3 response to be delivered before its stream is reset, which discards unsent
 /// data.
@@ -302,8 +304,8 @@ impl StreamIo {
 }
 
 impl RecvHalf {
-    /// Reads the next item from the HTTP/3 request stream. Body bytes stay in the receive buffer, and count as part of
-    /// the current frame until they are consumed.
+    /// Reads the next event, such as body data or the end of the request, from the HTTP/3 request stream. Body bytes
+    /// stay in the receive buffer, and count as part of the current frame until they are consumed.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<RecvEvent, RequestError>> {
         loop {
             if self.state == RecvState::Done {
@@ -353,8 +355,8 @@ impl RecvHalf {
         }
     }
 
-    /// Reads and discards the rest of a request that already has its response. RFC 9114 §4.1 also allows STOP_SENDING,
-    /// but Chromium then never finishes its upload, and never reports the response.
+    /// Reads and discards the rest of an HTTP/3 request body after the response was sent. RFC 9114 §4.1 would allow
+    /// sending STOP_SENDING instead, but Chromium then never finishes its upload and never delivers the response.
     async fn discard(&mut self, share: &mut WindowShare) {
         while let Ok(read) = timeout(DISCARD_PAUSE_MAX, self.recv.read_chunk(CHUNK_BYTES, true)).await {
             let Ok(Some(chunk)) = read else {

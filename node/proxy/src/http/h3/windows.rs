@@ -1,9 +1,9 @@
 //! The flow-control windows of an HTTP/3 connection (RFC 9000 §4), within the memory budget of the process.
 //!
-//! quinn fixes the per-stream receive window at the handshake, so it is large from the start, and the connection's
-//! receive window bounds memory use instead. The connection window grows by the amount that each upload can buffer, so
-//! uploads that are waiting for their target never block other streams. The send window follows the congestion window,
-//! which is quinn's estimate of the bandwidth-delay product.
+//! quinn cannot change the per-stream receive window after the handshake. That window is therefore large from the
+//! start, and the connection's receive window bounds memory use instead. For each upload, the connection window grows
+//! by the amount that the upload can buffer, so an upload that is waiting for its upstream target never blocks other
+//! streams. The send window follows the congestion window, which is quinn's estimate of the bandwidth-delay product.
 
 use std::{
     cell::{Cell, RefCell},
@@ -20,9 +20,10 @@ use crate::config::Http2Limits;
 /// headroom, and allows 150 Mbit/s at a round-trip time of 100 ms.
 const MEDIUM_BYTES: u32 = 2 << 20;
 /// The largest receive window of an HTTP/3 stream, in bytes. It is used while the flow-control memory budget has room
-/// for a window of this size on every stream of a connection. Linux limits a TCP sender to the same size. A larger
-/// window is not safe: packet loss at the end of slow start could then leave 1,024 gaps in a stream's received data, at
-/// which quinn closes the connection.
+/// for a window of this size on every stream of a connection. Linux limits a TCP sender to the same size.
+///
+/// A larger window is not safe. quinn closes a connection when a stream's received data has 1,024 gaps, and with a
+/// larger window, packet loss at the end of slow start could cause that many.
 const LARGE_BYTES: u32 = 4 << 20;
 /// The initial and the maximum send window of an HTTP/3 connection: how many response bytes may be unsent or
 /// unacknowledged.
@@ -42,8 +43,9 @@ pub(crate) enum StreamWindow {
 }
 
 impl StreamWindow {
-    /// Chooses the stream receive window size for a new HTTP/3 connection. Half of the process's memory budget for
-    /// flow-control windows is left to the connections that are already open.
+    /// Chooses the stream receive window size for a new HTTP/3 connection. It gets only the initial size unless more
+    /// than half of the process's memory budget for flow-control windows is free. That leaves room for the windows of
+    /// open connections to grow.
     pub(crate) fn choose(budget: &WindowBudget, limits: &Http2Limits) -> StreamWindow {
         if !budget.has_headroom() {
             StreamWindow::Initial
@@ -115,8 +117,9 @@ impl Windows {
         }
     }
 
-    /// Adjusts the connection's receive window to the total that request bodies have reserved. Advertised flow-control
-    /// credit cannot be revoked, so the window shrinks by at most the `read` bytes just consumed.
+    /// Resizes the QUIC connection's receive window to fit the buffer space that its request bodies have reserved.
+    /// `read` is the number of bytes just consumed. The window shrinks by at most that amount, because flow-control
+    /// credit that was already advertised cannot be revoked.
     fn adjust_receive_window(&self, read: u64) {
         let mut growth = self.receive_growth.borrow_mut();
         let before = growth.bytes();

@@ -14,8 +14,9 @@ use crate::{
     net::ip_rules::Networks,
 };
 
-/// A client's address and scheme, preformatted for headers. Built once per connection, and per request only if the peer
-/// is a trusted proxy: formatting an address costs as much as parsing a small request.
+/// A client's address and scheme, preformatted for headers. Formatting an address costs as much as parsing a small
+/// request, so this is normally built once per connection. It is built per request only if the peer is a trusted proxy,
+/// whose requests may come from different clients.
 #[derive(Clone, Copy)]
 pub(crate) struct ClientInfo {
     /// The client address used by access rules, rate limits and routes.
@@ -55,7 +56,8 @@ impl ClientInfo {
         ClientInfo::with_address_kind(client, AddressKind::Peer, local_port, is_secure)
     }
 
-    /// Like [`ClientInfo::new`], but the caller states whether the address belongs to a client or to a load balancer.
+    /// Creates the information about a connection's client, like [`ClientInfo::new`]. In addition, `address_kind`
+    /// states whether the address `client` belongs to the actual client or to a load balancer in front of the proxy.
     pub(crate) fn with_address_kind(
         client: SocketAddr,
         address_kind: AddressKind,

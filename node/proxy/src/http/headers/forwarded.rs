@@ -47,10 +47,11 @@ pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> Forward
     info
 }
 
-/// Finds the client address in a forwarding header by searching backwards from the last proxy. Returns the first
-/// address that is not a trusted proxy, or the earliest address if all are trusted, and whether it is the client's. An
-/// entry that is not an address ends the search, because the hops before it cannot be trusted; the last trusted proxy
-/// is then returned with `false`.
+/// Finds the client address in a forwarding header, searching backwards from the last hop. The result is the first
+/// address that is not a trusted proxy, or the earliest address if all are trusted.
+///
+/// The flag is `true` if the client was found. An entry that is not an IP address ends the search, because the hops
+/// before it cannot be trusted. The last trusted proxy visited is then returned with `false`.
 fn find_client(
     addresses: impl Iterator<Item = Option<IpAddr>>,
     trusted: &Networks,
@@ -103,8 +104,9 @@ fn parse_address(text: &[u8]) -> Option<IpAddr> {
     (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port)).then(|| ip.to_canonical())
 }
 
-/// The elements of one `Forwarded` line, last one first. This way the element that a trusted proxy appended is parsed
-/// before any unterminated quote from a client.
+/// Iterates over the elements of one `Forwarded` header line, last one first. A trusted proxy appends its element after
+/// those from the client. Parsing from the end keeps an unterminated quote in the client's part from hiding that
+/// element.
 fn elements(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(line);
     std::iter::from_fn(move || {
@@ -170,8 +172,8 @@ pub(super) fn host<'a>(request: &'a Head, client_info: &ClientInfo) -> Option<&'
 }
 
 /// Whether an `X-Forwarded-*` header from a trusted proxy is forwarded unchanged. This is true only for
-/// `X-Forwarded-Prefix`. All others are regenerated or removed, because no downstream peer may set a header such as
-/// `X-Forwarded-User`.
+/// `X-Forwarded-Prefix`. All others are regenerated or removed, because not even a trusted proxy may set an identity
+/// header such as `X-Forwarded-User`.
 pub(super) fn is_preserved(header: &HeaderField<'_>) -> bool {
     header.name.eq_ignore_ascii_case(b"x-forwarded-prefix")
 }

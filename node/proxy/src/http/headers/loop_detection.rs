@@ -12,12 +12,13 @@ use super::super::direct_response::LocalResponse;
 
 const MAX_FORWARDS: &str = "Max-Forwards";
 
-/// The name of the header that lists the proxies a request has passed through, for loop detection. `Via` would work
-/// too, but nginx disables compression for requests with it.
+/// The name of the header (`CDN-Loop`) that lists the proxies a request has passed through, for loop detection. `Via`
+/// would work too, but an upstream nginx disables compression for requests that carry `Via`.
 const CDN_LOOP: &str = "CDN-Loop";
 /// This proxy's identifier in `CDN-Loop`. It is the same for all clusters, because a loop may pass through any of them.
 const CDN_ID: &[u8] = b"flotilla";
-/// Number of earlier Flotilla hops at which a request counts as a loop. No real deployment chains that many.
+/// Number of times that a request must already have passed through Flotilla to count as being in a forwarding loop. No
+/// real deployment chains that many proxies.
 const HOPS_MAX: usize = 10;
 
 /// Whether the request is in a forwarding loop: its `CDN-Loop` header shows that it has already passed through Flotilla

@@ -1,5 +1,5 @@
-//! Matches routes whose path condition contains a percent-encoding that path normalisation changes, such as `%2f`. Such
-//! a condition would never match the normalised request path. Performs no I/O.
+//! Route matching for path conditions that contain a percent-encoding which path normalisation changes, such as `%2f`.
+//! They need special handling, because they would never match the normalised request path. Performs no I/O.
 
 use super::{PathForm, RouteRequest};
 use crate::http::path;
@@ -13,8 +13,8 @@ pub(crate) enum Spellings {
     /// the client sent it and its other percent-encodings from [`path::alternate_spellings`].
     Encoded,
     /// Matching mode for a route's path condition that contains `%7E` (an encoded `~`). The condition is tried against
-    /// the normalised request path, the raw path and its alternative percent-encodings. Each of these is also tried
-    /// with `~` encoded as `%7E`, even if the request path has no escapes.
+    /// the normalised request path, the path as the client sent it, and the other percent-encodings of that path. Each
+    /// of these forms is also tried with `~` encoded as `%7E`, even if the request path has no escapes.
     EncodedTilde,
 }
 
@@ -27,9 +27,9 @@ impl Spellings {
         }
     }
 
-    /// Whether `matches` is true for the request path in any of its other percent-encoded forms, such as the one that
-    /// the client sent. Normalisation rewrites escapes such as `%2f`, so a route's path condition that contains one
-    /// would never match the normalised path.
+    /// Whether the predicate `matches` accepts another percent-encoded form of the request path, such as the form that
+    /// the client sent. Without this check, a route's path condition that contains an escape such as `%2f` would never
+    /// match, because path normalisation rewrites that escape.
     pub(crate) fn any(self, request: &RouteRequest<'_>, matches: impl Fn(&str) -> bool) -> bool {
         let with_tilde = |path: &str| {
             self == Spellings::EncodedTilde && path::encode_tildes(path).any(|path| matches(&path))

@@ -1,4 +1,5 @@
-//! Decides whether a path is safe to forward, given that the upstream may interpret it differently than the router. Pure.
+//! Decides whether a request path is safe to forward, given that the upstream server may decode or normalise it
+//! differently than the proxy's router does. Performs no I/O.
 
 use super::{Route, RouteDestination, RouteFilters, RouteRequest, Router, RuleAction};
 use crate::http::{headers::BadRequest, path};
@@ -7,13 +8,12 @@ use crate::http::{headers::BadRequest, path};
 /// services, WebAssembly filters and tower middleware layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathConsumers {
-    /// Route matching is the only thing in the proxy that depends on the request path. If upstream servers may
-    /// interpret a path in several ways, its safety can therefore be checked by matching the routes against each
-    /// interpretation.
+    /// Only route matching depends on the request path. So if upstream servers may interpret the path in several ways,
+    /// it is enough to check which route each interpretation matches.
     Routes,
-    /// Besides routing, an authorization service, a WebAssembly filter or a middleware layer makes decisions based on
-    /// the request path. These see only the normalised path, so a path is safe to forward only if every way in which an
-    /// upstream server may interpret it yields the same segments.
+    /// The request path is used not only for routing, but also by an authorization service, a WebAssembly filter or a
+    /// middleware layer. These components see only the normalised path. A path is therefore safe to forward only if it
+    /// has the same segments however an upstream server parses it.
     External,
 }
 
@@ -51,12 +51,13 @@ impl Router {
         Ok((route, if is_sent_safe { SafePath::AsSent } else { SafePath::Normalized }))
     }
 
-    /// Finds the route that matches the request path without its trailing parameters, such as `/a.css` for
-    /// `/a.css;jsessionid=1`. `route` is the route that matched the full path. The route found is returned only if it
-    /// equals `route` apart from additional response header edits, so that the response gets the headers of both.
+    /// Routes a request again without the `;` parameters at the end of its path, such as `/a.css` for
+    /// `/a.css;jsessionid=1`. `route` is the route that matched the full path. Returns the second route only if it
+    /// equals `route` apart from additional response header edits. The response then gets the headers of both routes.
     ///
-    /// The reverse case, in which the route with the additional headers matches only because of the parameters, remains
-    /// ambiguous: `/account;x.css` must not get the `Cache-Control` header of a route for style sheets.
+    /// Headers are never added this way for a route that matches only because of the parameters. For example,
+    /// `/account;x.css` must not get the `Cache-Control` header of a route for `.css` files, so that path remains
+    /// ambiguous.
     fn route_without_parameters(&self, request: &RouteRequest<'_>, route: Route<'_>) -> Option<Route<'_>> {
         let path = path::without_final_parameters(request.path).filter(|_| !self.has_per_route_rate_limit)?;
         let other = self.route(&RouteRequest { path, eval_failures: None, ..*request })?;
@@ -91,9 +92,11 @@ impl Router {
             || path::interpretations(path).is_some_and(|mut candidates| candidates.all(matches_route))
     }
 
-    /// Returns the upstream pool of a route that forwards requests unchanged; `None` for other routes, or if each route
-    /// has its own rate limit. Two such routes to the same pool differ at most in their timeout, so a request path that
-    /// could be interpreted as matching either is safe to forward.
+    /// Returns the upstream pool of a route that forwards requests unchanged. Returns `None` for other routes, or if
+    /// each route has its own rate limit.
+    ///
+    /// Two routes for which this returns the same pool differ at most in their timeout. A request is therefore safe to
+    /// forward even if its path could be interpreted as matching either route.
     fn plain_pool(&self, route: Option<usize>) -> Option<usize> {
         if self.has_per_route_rate_limit {
             return None;

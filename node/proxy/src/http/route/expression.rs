@@ -28,8 +28,8 @@ use crate::config::RouteConfig;
 const EXPRESSION_BYTES_MAX: usize = 1024;
 
 thread_local! {
-    /// The CEL environment, one per worker. With a shared one, all workers would update the same reference count for
-    /// each request.
+    /// The environment in which the CEL expressions of routes are evaluated. Each worker thread has its own, because
+    /// with a shared one all workers would contend on one reference count for every request.
     static CEL_ENV: Arc<Env> = Arc::new(standard_env());
 }
 

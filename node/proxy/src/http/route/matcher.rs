@@ -34,7 +34,8 @@ pub(crate) struct RouteRequest<'a> {
     /// encode.
     pub(crate) is_encoded: bool,
     /// The request path as the client sent it, for route conditions that match a specific percent-encoding. `None` if
-    /// it needed no normalisation, or has dot segments and so may resolve to an entirely different path.
+    /// it equals the normalised path. Also `None` if it has dot segments, because it may then resolve to an entirely
+    /// different path.
     pub(crate) sent_path: Option<&'a str>,
     pub(crate) method: &'a Method,
     /// The client's address as text, for matching against route conditions.
@@ -64,8 +65,8 @@ impl<'a> RouteRequest<'a> {
         }
     }
 
-    /// Attaches `sent`, the path as the client sent it, to a request whose path has been normalised. Used if `sent` had
-    /// percent-escapes or otherwise needed normalisation.
+    /// Adds `sent`, the path as the client sent it, to this input for route matching, which otherwise has only the
+    /// normalised path. Call it if `sent` has percent-escapes or needed other normalisation.
     pub(crate) fn with_sent_path(self, sent: &'a str) -> RouteRequest<'a> {
         RouteRequest {
             is_encoded: true,

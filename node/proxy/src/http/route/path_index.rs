@@ -1,4 +1,4 @@
-//! The routes of one host, indexed by path if there are many. Pure.
+//! An index of the routes of one host, which looks routes up by request path if there are many. Performs no I/O.
 
 use std::{
     collections::HashMap,
@@ -23,8 +23,8 @@ pub(super) struct RuleList {
 struct PathIndex {
     /// The indexes of the routing rules, keyed by their exact path or path prefix.
     by_literal: HashMap<Box<str>, Vec<usize>, BuildHasherDefault<PathHasher>>,
-    /// A bit set of the path depths in the route index: bit N is set if an indexed path has N slashes (N or more for
-    /// the last bit). Other depths are not looked up.
+    /// A bit set of the path depths that occur in the route index. Bit N is set if an indexed path has N slashes; the
+    /// last bit also stands for all deeper paths. A route lookup skips the depths whose bit is not set.
     depths: u64,
     /// The routing rules that cannot be indexed by path and so are always checked: those without a path, with a regex,
     /// or with percent-escapes.

@@ -1,14 +1,14 @@
 //! The affinity cookie that keeps a client's session in the same upstream pool of a weighted traffic split. Every node
 //! can read it without shared state. Performs no I/O.
 //!
-//! A split may select the pool by hashing a session cookie that the upstream sets. The hash of a new cookie value may
-//! then select a different pool than the one that created the session. So whenever a response sets the session cookie,
-//! the proxy adds the affinity cookie, which identifies the pool. It has the same attributes, so both are sent and
-//! expire together.
+//! A split may select the pool by hashing a session cookie that the upstream sets. However, the hash of a newly set
+//! cookie may select a different pool than the one that created the session. So whenever a response sets the session
+//! cookie, the proxy adds the affinity cookie, which identifies the pool. Both cookies have the same attributes, so
+//! they are sent and expire together.
 //!
-//! Pools may instead use sticky session cookies that the proxy issues. These do not identify the split's pool either,
-//! because a client may have received one for each pool through other routes. In that case the proxy also issues an
-//! affinity cookie for the split.
+//! The proxy also issues an affinity cookie if the pools use the proxy's own sticky session cookies. A sticky cookie
+//! cannot identify the pool that the split chose, because a client may have received one for each pool through other
+//! routes.
 
 use flotilla_http::head::Head;
 use flotilla_spec::StickyCookie;
@@ -41,21 +41,21 @@ enum Kind {
     /// The pool affinity cookie, which pins a client to one upstream pool, is set only together with the sticky session
     /// cookie that pins it to one target. The string is the name of that session cookie.
     WithSession(String),
-    /// The cookie that pins a client to one upstream pool of a traffic split is set, with these attributes, whenever
-    /// the request lacks it.
+    /// The affinity cookie, which pins a client to one upstream pool of a traffic split, is set whenever a request
+    /// lacks it. Holds the cookie's attributes.
     Standalone(StickyCookie),
 }
 
 impl PoolCookie {
-    /// Creates the cookie that keeps a client in one upstream pool of a traffic split. It is set together with the
-    /// sticky session cookie named `session`.
+    /// Creates the cookie that keeps a client in one upstream pool of a traffic split. The proxy sets it in the same
+    /// response as the sticky session cookie, whose name is given in `session`.
     pub(super) fn with_session(session: &str, pool: &str) -> PoolCookie {
         PoolCookie::new(format!("{session}{SUFFIX}"), Kind::WithSession(session.to_owned()), pool)
     }
 
-    /// Creates the cookie that keeps a client on one upstream pool of a traffic split, with the attributes of the given
-    /// sticky session cookie. Its name is derived from `pools`, the sorted names of the split's pools, so splits
-    /// between the same pools share the cookie and others do not overwrite it.
+    /// Creates the cookie that keeps a client on one upstream pool of a traffic split. It has the same attributes as
+    /// the sticky session cookie `sticky`. Its name is derived from `pools`, the sorted names of the split's pools.
+    /// Splits between the same pools therefore share one cookie, and a split between other pools cannot overwrite it.
     pub(super) fn standalone(sticky: &StickyCookie, pools: &[&str], pool: &str) -> PoolCookie {
         let name =
             format!("{}{SPLIT_INFIX}{:08x}", sticky.name, hash_key::hash(pools.join(" ").as_bytes()) >> 32);
@@ -70,8 +70,9 @@ impl PoolCookie {
         request.cookies(&self.name).next() == Some(self.value.as_bytes())
     }
 
-    /// Returns the position, among the request's cookies, of the last affinity cookie that names this upstream pool,
-    /// whichever traffic split set it. Browsers send newer cookies later (RFC 6265 §5.4).
+    /// Returns the position, among the request's cookies, of the last affinity cookie that selects this upstream pool.
+    /// Affinity cookies of all weighted traffic splits are considered. A higher position means a newer cookie, because
+    /// browsers send newer cookies later (RFC 6265 §5.4).
     pub(super) fn position_in_any_split(&self, request: &Head) -> Option<usize> {
         let is_match = |name: &[u8], value: &[u8]| {
             value == self.value.as_bytes() && memchr::memmem::find(name, SPLIT_INFIX.as_bytes()).is_some()
@@ -80,9 +81,9 @@ impl PoolCookie {
         cookies.filter_map(|(position, (name, value))| is_match(name, value).then_some(position)).last()
     }
 
-    /// Adds the cookie that keeps a client on the same upstream pool to a response. If it is configured to accompany
-    /// the upstream's own session cookie, it is added once for each `Set-Cookie` header that sets or deletes that
-    /// cookie.
+    /// Adds the pool affinity cookie, which keeps a client on the same upstream pool, to a response. The cookie can be
+    /// configured to follow the upstream's own session cookie. In that case, it is added once for each `Set-Cookie`
+    /// header that sets or deletes the session cookie.
     pub(crate) fn add_to(&self, response: &mut Head, is_secure: bool) {
         let session = match &self.kind {
             Kind::WithSession(session) => session,

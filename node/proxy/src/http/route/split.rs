@@ -10,8 +10,9 @@ use crate::{
     upstream::{self, hash_key::mix},
 };
 
-/// Salt for the hash that splits traffic between pools, which makes the split independent of load balancers that hash
-/// the same key. Otherwise each pool would receive only part of the key space.
+/// Salt for the hash that splits traffic between upstream pools. A pool's load balancer may hash the same value, such
+/// as the client address, to pick an endpoint. Without the salt, the two choices would be correlated, and each pool
+/// would receive only part of the hash range.
 const SALT: u64 = 0x5371_6c69_7421_0001;
 
 /// A weighted traffic split between upstream pools.
@@ -65,8 +66,9 @@ impl Split {
         self.cumulative_weights.iter().map(|(_, pool)| *pool)
     }
 
-    /// Enables a cookie that keeps each client in one pool of a weighted traffic split, if one of those pools uses
-    /// sticky sessions and the split has no `sticky` key configured. `pools` holds all upstream pools of the app.
+    /// Enables an affinity cookie for a weighted traffic split, so that each client stays in one upstream pool. Does so
+    /// only if one of the split's pools uses sticky sessions, and the split has no `sticky` key of its own. `pools`
+    /// holds all upstream pools of the app.
     pub(super) fn keep_sticky_sessions(
         &mut self,
         config: &SplitConfig,
@@ -82,8 +84,8 @@ impl Split {
             .collect();
     }
 
-    /// Whether the proxy issues its own affinity cookie for this traffic split, independently of any cookie that the
-    /// upstream target sets.
+    /// Whether the proxy pins each client to one upstream pool of this traffic split with a standalone affinity cookie.
+    /// That is the case if one of the pools uses sticky sessions and the split has no `sticky` key configured.
     pub(crate) fn has_own_cookie(&self) -> bool {
         self.sticky.is_none() && !self.cookies.is_empty()
     }
@@ -100,9 +102,11 @@ impl Split {
         self.cookies.iter().find(|(_, cookie)| cookie.is_in(request)).map(|(pool, _)| *pool)
     }
 
-    /// Returns an upstream pool in which the client already has a sticky session, for a request without the traffic
-    /// split's current affinity cookie. That cookie's name changes when a pool is added or removed, so a pool selected
-    /// by an affinity cookie with another name is preferred.
+    /// Returns an upstream pool of this traffic split in which the client already has a sticky session. Used for
+    /// requests that lack the split's affinity cookie, which pins a client to one pool.
+    ///
+    /// The name of that cookie changes when a pool is added or removed, so the client may still send one with an
+    /// earlier name. If so, the pool that the earlier cookie selects is preferred.
     pub(crate) fn pool_with_session(
         &self,
         request: &Head,

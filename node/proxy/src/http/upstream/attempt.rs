@@ -34,8 +34,9 @@ const INTERIM_BYTES_MAX: usize = 256 * 1024;
 /// The fixed overhead, in bytes, that each interim (1xx) response adds to the size of its headers when counted against
 /// the limit on interim responses.
 const INTERIM_OVERHEAD: usize = 32;
-/// How long sending a request body to an endpoint may stall. This is below the connection's `TCP_USER_TIMEOUT`, whose
-/// expiry would look like a reset and cause a 502 instead of a 504.
+/// How long sending a request body to an endpoint may stall before the request fails with 504. It is shorter than the
+/// connection's `TCP_USER_TIMEOUT`. If that expired first, the failure would look like a connection reset and cause a
+/// 502 instead.
 const SEND_TIMEOUT: Duration = Duration::from_secs(55);
 
 struct Attempt<'a, F> {
@@ -259,7 +260,8 @@ impl<F: RequestSource> Attempt<'_, F> {
         Poll::Ready(Ok(false))
     }
 
-    /// Stops waiting for the endpoint's `100 Continue`, and signals the client to send the body.
+    /// Stops waiting for `100 Continue` from the upstream endpoint, and starts forwarding the request body. Sends `100
+    /// Continue` to the client so that it sends the body.
     fn start_body(&mut self) {
         self.upload = UploadState::Sending;
         self.source.send_continue();

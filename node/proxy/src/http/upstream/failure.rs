@@ -50,9 +50,9 @@ pub(super) enum AttemptError {
 }
 
 impl AttemptError {
-    /// Whether to resend the request over another connection, even if no retries are configured. `may_be_stale` is true
-    /// if the failed connection was the request's first and was reused from the pool. `retries` is the number of such
-    /// transparent retries so far.
+    /// Whether the request may be retried transparently after this error, that is, resent on another connection even if
+    /// no retries are configured. `retries` is the number of such retries so far. `may_be_stale` is true if the failure
+    /// happened on the request's first attempt, on a connection reused from the pool.
     pub(super) fn allows_transparent_retry(
         &self,
         is_idempotent: bool,

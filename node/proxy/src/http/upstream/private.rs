@@ -39,8 +39,9 @@ use select_connection::{AuthStatus, Choice, Usage};
 /// Maximum number of idle upstream connections that one client connection may keep for NTLM or Negotiate
 /// authentication. Beyond that, the oldest one is closed.
 const IDLE_MAX: usize = 32;
-/// How long a request may occupy a client's dedicated upstream connection (for NTLM or Negotiate) before the client's
-/// other requests stop waiting for that connection, since the request may be a long poll.
+/// How long a client's other requests wait for one request that occupies the client's dedicated NTLM or Negotiate
+/// upstream connection, counted from when that request took the connection. A request that runs longer may be a long
+/// poll, so waiting for it is pointless.
 const BUSY_MAX: Duration = Duration::from_secs(1);
 /// How long a request waits for the busy upstream connection on which its client has authenticated with NTLM or
 /// Negotiate. It then uses another connection, on which the client has to authenticate again.
@@ -59,8 +60,8 @@ pub(crate) struct ConnectionOwner<'a> {
     pub(crate) address: &'a IpAddr,
 }
 
-/// One request's exclusive use of an upstream connection that is dedicated to its client. Dropping it closes the
-/// connection.
+/// A guard that gives one request exclusive use of an upstream connection that is dedicated to its client for NTLM or
+/// Negotiate authentication. Dropping the guard closes the connection.
 pub(super) struct Lease {
     table: Rc<Table>,
     id: u64,
@@ -263,8 +264,8 @@ impl Lease {
         entries.push(entry);
     }
 
-    /// Keeps an upstream connection that is dedicated to one client (for NTLM or Negotiate) for that client's next
-    /// request. `conn` is `None` if an HTTP/1.1 connection cannot be reused.
+    /// Stores an upstream connection that is dedicated to one client (for NTLM or Negotiate authentication) until that
+    /// client's next request. The caller passes `None` as `conn` if the connection is HTTP/1.1 and cannot be reused.
     pub(super) fn release(&mut self, endpoint: &Rc<LocalEndpoint>, conn: Option<UpstreamConn>) {
         let connection = match conn {
             Some(conn) if conn.is_http2() => self.http2.take().map(Transport::Http2),

@@ -1,9 +1,9 @@
-//! One proxy's part of a fleet-wide concurrency limit: a lease on some of the limit's permits, which grows and shrinks
-//! with the proxy's demand.
+//! One proxy's share (lease) of the permits of a fleet-wide concurrency limit. One node, the aggregator, allocates the
+//! leases, and resizes them to match each proxy's demand.
 //!
-//! A request takes a permit from the lease without contacting another node. The proxy reports a permit as held until
-//! the lease no longer covers it and no request uses it. Only then can the aggregator, the node that allocates the
-//! permits, grant it to another proxy.
+//! A request takes a permit from the lease without contacting another node. When the lease shrinks, the proxy keeps
+//! reporting a permit as held until no request uses it. Only then can the aggregator grant that permit to another
+//! proxy.
 
 use std::{
     collections::BTreeMap,
@@ -25,9 +25,9 @@ use crate::limit::{
     semaphore::{Permit, Semaphore, wait},
 };
 
-/// How long a client connection keeps waiting for a permit after a cluster-wide connection limit has denied it one. The
-/// client may just have closed a connection to another proxy, and that connection's permit becomes available within two
-/// of that proxy's periodic usage reports.
+/// How long a new client connection keeps waiting for a permit after the fleet-wide connection limit has denied it one.
+/// The client may just have closed a connection to another proxy. That proxy returns the freed permit with its periodic
+/// usage reports, which takes up to two reports.
 const DENIED_WAIT: Duration = Duration::from_millis(100);
 /// How often a proxy releases the permits that it still holds for the fleet-wide concurrency limits of deleted apps and
 /// upstream targets.
@@ -39,8 +39,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) enum Resource {
     /// The concurrency limit on an app's in-flight HTTP requests, set by `max_in_flight`.
     InFlight,
-    /// The concurrent requests and sessions at one endpoint address of an upstream pool, which the `target_hard`
-    /// setting limits.
+    /// The concurrency limit (`target_hard`) on the requests and sessions at one endpoint address of an upstream pool.
     Target { pool: String, address: String },
     /// A concurrency limit on the connections from one client address, set by `max_connections_per_ip`.
     Client(IpAddr),
@@ -69,8 +68,8 @@ pub(crate) struct Lease {
     /// Whether all proxies together needed more permits than the fleet-wide concurrency limit allows, when permits were
     /// last allocated to this proxy.
     is_saturated: AtomicBool,
-    /// Whether this cluster-wide concurrency limit is already queued to be checked for usage changes. The check
-    /// precedes this proxy's next report to the node that distributes the permits.
+    /// Whether this fleet-wide concurrency limit is on the list of limits whose usage may have changed. This proxy
+    /// checks the listed limits when it builds its next usage report for the node that allocates the permits.
     is_changed: AtomicBool,
     /// The values that this proxy last reported to the node that distributes the permits of a cluster-wide concurrency
     /// limit: the limit, the number of permits held, and the number needed.
@@ -247,9 +246,9 @@ impl Lease {
         self.mark_changed();
     }
 
-    /// Records that a permit of a cluster-wide concurrency limit was released. One node divides the limit's permits
-    /// among all proxies. If this proxy was using more than its current share, it notifies that node at once, because
-    /// another proxy is probably waiting for the permit.
+    /// Records that a permit of a cluster-wide concurrency limit was released. If this proxy was using more permits
+    /// than its current share, it immediately notifies the node that divides the permits among the proxies, because
+    /// another proxy is probably waiting for the released permit.
     pub(in crate::limit) fn record_release(&self, in_use_before: usize) {
         self.mark_changed();
         if in_use_before > self.granted.load(SeqCst) {
@@ -297,8 +296,8 @@ impl Lease {
 }
 
 impl Leases {
-    /// Returns the state of this proxy's allocated permits under each fleet-wide concurrency limit, to be sent to the
-    /// node that allocates them. Allocations that are no longer used are given up.
+    /// Builds this proxy's usage reports for fleet-wide concurrency limits, to be sent to the node that allocates
+    /// permits to proxies. Also releases the permit allocations that this proxy no longer uses.
     pub(super) fn take_reports(&self, extent: Extent, now: u64) -> Vec<LeaseReport> {
         let mut ids = std::mem::take(&mut *lock(&self.changed));
         if extent == Extent::Full || now >= self.swept_at.load(Relaxed) + nanos(SWEEP_INTERVAL) {

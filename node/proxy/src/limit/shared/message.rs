@@ -24,8 +24,8 @@ pub struct RateReport {
     pub max_keys: u32,
     pub keys: Vec<KeyReport>,
     pub escrow: Option<EscrowRequest>,
-    /// Whether the token buckets that this proxy caches for a fleet-wide rate limit may reflect a rate below the
-    /// configured one, which is enforced while some nodes are unreachable.
+    /// Whether this proxy's cached token buckets for a fleet-wide rate limit may have been computed with a reduced
+    /// rate. The rate is reduced below the configured one while some nodes are unreachable.
     pub was_lowered: bool,
 }
 
@@ -36,8 +36,9 @@ pub struct EscrowRequest {
     /// The id of the requested escrow, a lease that lets a proxy take one token from each bucket of a fleet-wide rate
     /// limit without contacting the coordinating node. The id is unique within the requesting process.
     pub id: u64,
-    /// Whether the proxy only needs its escrow (a lease on one token of each rate limit bucket) renewed: it already
-    /// holds the escrow, and knows all keys for which it must not use it.
+    /// Whether the proxy's request for an escrow is only a renewal. An escrow is a lease on one token of each bucket of
+    /// a fleet-wide rate limit. True if the proxy already holds the lease and has the current list of rate limit keys
+    /// that are excluded from it.
     pub is_held: bool,
 }
 
@@ -45,8 +46,9 @@ pub struct EscrowRequest {
 /// because they are near the limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recall {
-    /// The hashes of the keys that are near a fleet-wide rate limit, and for which the proxy must therefore stop using
-    /// its reserved tokens.
+    /// The hashes of the keys (such as client addresses) that are near a fleet-wide rate limit. A proxy normally may
+    /// take one reserved token per key without contacting the node that coordinates the limit, but must stop doing so
+    /// for these keys.
     pub keys: Vec<u64>,
     /// How long the proxy must not use its reserved tokens of a fleet-wide rate limit for the listed keys, in
     /// nanoseconds.
@@ -59,17 +61,18 @@ pub struct Recall {
 pub struct KeyReport {
     /// The hash of the rate limit key.
     pub key: u64,
-    /// Number of requests that the reporting proxy has already allowed for this key of a fleet-wide rate limit. A
-    /// negative number returns unused tokens. Zero means that one request is waiting for the aggregator (the node that
-    /// sums all proxies' usage) to allow or reject it.
+    /// Number of requests that a proxy has already allowed for one key of a fleet-wide rate limit, as reported to the
+    /// node that sums all proxies' usage. A negative number returns unused tokens to the key's bucket. Zero requests a
+    /// decision from that node on one waiting request.
     pub allowed: i32,
-    /// A lower bound on the time until a rate limit key's token bucket is full again, in milliseconds, according to the
-    /// reporting proxy. The node that tracks fleet-wide usage recreates the bucket from this value if it has no state
-    /// for the key.
+    /// The reporting proxy's lower bound on the time until a rate limit key's token bucket is full again, in
+    /// milliseconds. If the node that sums all proxies' usage has no bucket for the key, it recreates the bucket from
+    /// this value.
     pub min_debt_millis: u32,
-    /// How many milliseconds ago, as far as the reporting proxy knows, the key's token bucket began to refill the
-    /// tokens that the reported requests used. The node that receives this rate limit usage report backdates the
-    /// requests by this much, so that a delayed report does not limit the client for longer.
+    /// The age of the requests in a proxy's usage report for one key of a fleet-wide rate limit, in milliseconds: the
+    /// time since the key's token bucket began to refill the tokens that they used, as far as the proxy knows. The
+    /// receiving node backdates the requests by this much, so that a delayed report does not keep the client limited
+    /// for longer.
     pub age_millis: u32,
 }
 
@@ -79,14 +82,14 @@ pub struct LeaseReport {
     /// The id of the concurrency limit, which is the same on all proxies.
     pub id: u64,
     pub app: Arc<str>,
-    /// Maximum number of permits of this cluster-wide concurrency limit that all proxies together may use. A proxy
-    /// reports 0 to release all permits allocated to it.
+    /// The value of a fleet-wide concurrency limit: the number of permits that all proxies together may use. A proxy
+    /// reports 0 here to release all permits that it holds.
     pub limit: u32,
     /// Whether the node that allocates the permits of this fleet-wide concurrency limit should hand out unused ones to
     /// the proxies in advance, so that requests rarely have to wait for one.
     pub wants_spare: bool,
-    /// Number of permits of a cluster-wide concurrency limit that this proxy uses or may still use: the larger of the
-    /// number last granted to it and the number in use.
+    /// Number of permits of a fleet-wide concurrency limit that this proxy holds. This is the number last granted to
+    /// the proxy or the number in use, whichever is larger.
     pub held: u32,
     /// Number of permits of a fleet-wide concurrency limit that the proxy needs: its recent peak use, plus the requests
     /// that are waiting for one.
@@ -117,7 +120,7 @@ pub struct RateReply {
     pub keys: Vec<KeyReply>,
     /// The reply to the proxy's request for an escrow: one reserved token in each bucket of a fleet-wide rate limit,
     /// which the proxy may use without a round trip. `Some` grants or renews the escrow, and lists the rate limit keys
-    /// for which it must not be used. `None` if no escrow was requested or it was refused.
+    /// that are excluded from it. `None` means that the escrow was refused or not requested.
     pub escrow: Option<Recall>,
 }
 
@@ -144,8 +147,8 @@ pub struct Grant {
     pub is_saturated: bool,
 }
 
-/// The fraction of an app's cluster-wide limit that the aggregator (the node that coordinates such limits) may hand
-/// out: the number of the app's nodes in contact with it, over the number of all the app's nodes.
+/// The fraction of an app's cluster-wide limit that the coordinating node (the aggregator) may hand out. It is the
+/// number of the app's nodes that are in contact with the aggregator, divided by the total number of the app's nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
     pub in_contact: u32,
@@ -161,8 +164,8 @@ impl Share {
         Quota { interval, burst: quota.burst.max(interval) }
     }
 
-    /// Returns the part of an app's fleet-wide concurrency `limit` that the node coordinating the limit may grant: the
-    /// limit times the fraction of the app's nodes that it can reach, rounded up.
+    /// Returns how many permits of an app's fleet-wide concurrency `limit` the coordinating node may grant. This is
+    /// `limit` times the fraction of the app's nodes that the coordinating node can reach, rounded up.
     pub fn of_permits(self, limit: u32) -> u32 {
         let permits = (u64::from(limit) * u64::from(self.in_contact)).div_ceil(self.nodes.max(1).into());
         u32::try_from(permits).unwrap_or(limit).min(limit)

@@ -1,11 +1,13 @@
-//! One proxy's part of a fleet-wide rate limit: a cache of the token buckets kept by the aggregator (the node that sums
-//! all nodes' usage), plus the requests not yet reported to it.
+//! One proxy's part of a fleet-wide rate limit. The aggregator, the node that sums all nodes' usage, keeps the
+//! authoritative token buckets. This proxy keeps a cache of them, and counts the requests that it has not reported yet.
 //!
-//! Other proxies can only take tokens from a bucket, so a request that the cached bucket rejects is rejected
-//! immediately. A request that the cached bucket allows is allowed immediately as long as few requests are unreported;
-//! the aggregator counts it later, even if that overdraws the bucket. The first request of a key may use a token that
-//! the aggregator has reserved for this proxy (see [`super::escrow`]). All other requests wait for the aggregator's
-//! decision, which makes small limits exact.
+//! A request that the cached bucket rejects is rejected immediately: other proxies only take tokens, so the real bucket
+//! is no fuller.
+//!
+//! A request that the cached bucket allows is allowed immediately if few requests are unreported. The aggregator counts
+//! it later, even if that overdraws the bucket. A key's first request may also use a token that the aggregator has
+//! reserved for this proxy (see [`super::escrow`]). All other requests wait for the aggregator's decision, which makes
+//! small limits exact.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -35,21 +37,24 @@ use crate::{
 };
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
-/// Minimum burst size of a cluster-wide rate limit, as nanoseconds' worth of requests at the configured rate. Nodes
-/// report their requests in batches, which would overdraw a smaller token bucket and keep the actual rate below the
-/// limit.
+/// Minimum burst size of a fleet-wide rate limit, expressed as the time in nanoseconds in which the configured rate
+/// allows that many requests. Nodes report their requests in batches. A smaller token bucket could not hold the tokens
+/// for one batch, so the achieved rate would stay below the configured one.
 const BURST_MIN: u64 = 100 * NANOS_PER_MILLI;
-/// Limits how many requests all proxies together may allow locally under a fleet-wide rate limit, before they report
-/// them to the node that keeps the token buckets. The maximum is a bucket's remaining tokens divided by this number.
+/// Bounds the number of unreported requests under a fleet-wide rate limit. Proxies allow requests locally, and report
+/// them afterwards to the node that keeps the token buckets. All proxies together may have at most a bucket's remaining
+/// tokens, divided by this number, unreported.
 const UNREPORTED_DIVISOR: u64 = 10;
 /// Allowance for network delay in a fleet-wide rate limit, in nanoseconds.
 ///
-/// One node counts the usage of all proxies, and sends them the time at which each token bucket will be full again. A
-/// proxy caches that time, which network delay has made slightly too late, and later reports it back as a lower bound.
-/// It subtracts this allowance first, so that the delay does not accumulate with every round trip.
+/// One node keeps the token buckets and sends the proxies the time at which each bucket will be full again. Network
+/// delay makes a proxy's cached value slightly later than the true time. The proxy later sends that value back as a
+/// lower bound for the time, so the error would grow with every round trip. To prevent that, the proxy subtracts this
+/// allowance first.
 const DELAY_ALLOWANCE: u64 = 250 * NANOS_PER_MILLI;
 
-/// This proxy's cache of the buckets of one fleet-wide rate limit. Each key takes 24 bytes.
+/// This proxy's local cache of the token buckets of one fleet-wide rate limit. There is one bucket per key, such as a
+/// client address, and each takes 24 bytes.
 pub(crate) struct SharedBuckets {
     shared: Arc<SharedLimits>,
     id: u64,
@@ -57,14 +62,14 @@ pub(crate) struct SharedBuckets {
     quota: Quota,
     max_keys: u32,
     /// The time to replenish one token of this fleet-wide rate limit, in nanoseconds. Normally this is the configured
-    /// interval. It is longer, which lowers the rate, while the aggregator (the node that sums the usage) can reach
-    /// only some of the app's nodes.
+    /// interval. While some of the app's nodes cannot reach the node that sums their usage, the interval is longer,
+    /// which lowers the allowed rate.
     interval: AtomicU64,
     /// The number of nodes that share the fleet-wide rate limit, as last reported by the node that aggregates its
     /// usage; 0 before that node's first reply.
     nodes: AtomicU32,
-    /// Whether the fleet-wide rate limit may reject clients that are within its configured rate, because some nodes are
-    /// or recently were out of contact.
+    /// Whether this fleet-wide rate limit may be enforced below its configured rate, which happens while some nodes are
+    /// unreachable and for a while afterwards. A rejected client may then be within the configured rate.
     is_reduced: AtomicBool,
     /// Whether this fleet-wide rate limit is queued for the next report to the aggregator, the node that sums the
     /// request counts of all nodes.
@@ -72,15 +77,15 @@ pub(crate) struct SharedBuckets {
     /// Whether the next usage report for this fleet-wide rate limit is scheduled at the normal interval, rather than at
     /// the longer interval that is used while clients are far below the limit.
     is_due: AtomicBool,
-    /// Until when, in nanoseconds, this proxy's cached token buckets may include requests that were charged while the
-    /// fleet-wide rate limit was lowered. The rate is lowered while the coordinating node can reach only some of the
-    /// app's nodes.
+    /// Until this time, in nanoseconds, this proxy's cached token buckets may still reflect requests that were counted
+    /// at a lowered rate. The rate of a fleet-wide limit is lowered while the node that coordinates the limit can reach
+    /// only some of the app's nodes.
     lowered_until: AtomicU64,
-    /// Whether this fleet-wide rate limit may use an escrow: one token per bucket that is reserved for this proxy and
-    /// can be used without a round trip.
+    /// Whether this proxy may lease one token of each bucket of this fleet-wide rate limit, to use without contacting
+    /// the coordinating node.
     ///
-    /// It may not if the limit both sends `RateLimit` headers and bans clients that exceed it. With an escrow, the
-    /// headers can overstate the remaining requests, so a client that relies on them would be banned.
+    /// It is `false` if the limit both sends `RateLimit` headers and bans clients that exceed it. With leased tokens,
+    /// the headers can overstate the remaining requests, so a client that follows them could be banned.
     allows_escrow: bool,
     pub(super) escrow: Escrow,
     shards: Box<[Mutex<Shard>]>,
@@ -97,19 +102,19 @@ struct Shard {
     /// Number of requests of each rate limit key that wait for a decision, whether or not they have been sent to the
     /// node that aggregates fleet-wide rate limits.
     undecided: HashMap<u64, i32>,
-    /// The keys of a fleet-wide rate limit for which this proxy must not use its reserved token (its escrow), because
-    /// the node that tracks the limit has recalled it. Each entry's `full_at` field holds the time at which the recall
-    /// ends.
+    /// The keys of a fleet-wide rate limit for which this proxy may temporarily not use the token reserved for it,
+    /// because the node that coordinates the limit has recalled that token. Each entry's `full_at` field holds the time
+    /// from which the token may be used again.
     recalled: Table<()>,
-    /// Number of requests, since this proxy's last usage report for the fleet-wide rate limit, whose key had a full
-    /// token bucket and that need an escrow (a token reserved for this proxy) to be allowed without a round trip. It
-    /// determines whether the proxy requests an escrow.
+    /// Number of requests since this proxy's last usage report that found their bucket of a fleet-wide rate limit full
+    /// of tokens, but could be allowed without a round trip only with a token reserved for this proxy. The count
+    /// determines whether the proxy requests such a reservation (an escrow).
     escrow_demand: u64,
     checked: u64,
 }
 
-/// Counts of the requests that this proxy has allowed for one key of a cluster-wide rate limit, and that the node which
-/// keeps the limit's token buckets has not acknowledged yet.
+/// Counts of the requests that this proxy has allowed for one key of a cluster-wide rate limit. They include only the
+/// requests that the node which keeps the limit's token buckets has not acknowledged yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Uncharged {
     /// Number of requests that this proxy has allowed under a fleet-wide rate limit but not yet reported to the node
@@ -133,9 +138,11 @@ pub(crate) struct PendingCheck {
     has_evicted: bool,
 }
 
-/// An in-flight usage report for one fleet-wide rate limit: the client keys that were sent to the aggregator (the node
-/// that sums all nodes' usage), which has not replied yet. Each key may have a request waiting for the aggregator's
-/// decision. If the report is dropped, the counts of already allowed requests are sent again.
+/// A usage report for one fleet-wide rate limit that this proxy has sent to the aggregator (the node that sums all
+/// nodes' usage), and that has no reply yet.
+///
+/// It holds the reported keys, each with the request, if any, that waits for the aggregator's decision. If this value
+/// is dropped without a reply, the counts of the requests already allowed are included in the next report.
 pub(super) struct ReportedRate {
     buckets: Arc<SharedBuckets>,
     keys: Vec<(u64, Option<oneshot::Sender<Decision>>)>,
@@ -249,9 +256,9 @@ impl SharedBuckets {
         })
     }
 
-    /// Checks a request against a fleet-wide rate limit using only the locally cached token bucket, because the node
-    /// that aggregates the limit has not replied in time. A slow node must not make requests fail; if too many are
-    /// allowed, that node counts them against the limit later.
+    /// Checks a request against a fleet-wide rate limit using only this proxy's cached token bucket. This is the
+    /// fallback when the node that coordinates the limit has not replied in time, so that a slow node does not make
+    /// requests fail. That node later counts the allowed requests against the limit, even if they exceed it.
     fn check_cached(self: &Arc<Self>, key: u64, now: u64) -> Decision {
         self.shared.late_decisions.fetch_add(1, Relaxed);
         let quota = self.current_quota();
@@ -342,8 +349,8 @@ impl SharedBuckets {
         }
     }
 
-    /// Builds this proxy's usage report of a fleet-wide rate limit from the per-key counts in `keys`; `None` if `keys`
-    /// is empty. The report does not request an escrow (a reserved token of each bucket).
+    /// Builds this proxy's usage report for a fleet-wide rate limit from the per-key request counts in `keys`; `None`
+    /// if `keys` is empty. The report does not request that tokens be reserved for this proxy.
     fn report_of(&self, keys: Vec<KeyReport>, now: u64) -> Option<RateReport> {
         let (id, quota, max_keys) = (self.id, self.quota, self.max_keys);
         (!keys.is_empty()).then(|| RateReport {
@@ -405,9 +412,10 @@ impl Shard {
         }
     }
 
-    /// Queues a rate limit key whose usage must be sent to the node that sums the usage of all nodes. Once the queue
-    /// reaches twice the capacity of the token bucket table, duplicates and keys evicted from that table are removed
-    /// first.
+    /// Queues a rate limit key for the next usage report to the node that sums the usage of all nodes.
+    ///
+    /// If the queue has grown to twice the capacity of the token bucket table, it is first compacted: duplicate keys,
+    /// and keys that were evicted from the table, are removed.
     fn list(&mut self, key: u64) {
         let Shard { table, changed, .. } = self;
         if changed.len() >= 2 * table.capacity() {

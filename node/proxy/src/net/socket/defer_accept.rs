@@ -1,8 +1,9 @@
-//! Defers accepting a connection until its first bytes arrive (`TCP_DEFER_ACCEPT`, tcp(7)).
+//! Defers accepting a connection until its first bytes arrive (`TCP_DEFER_ACCEPT`, tcp(7)). A client that sends a
+//! single request can then be served without registering its socket with epoll.
 //!
-//! A client that sends a single request can then be served without registering its socket with epoll. A silent client
-//! is accepted a second late, and closing the port in the meantime would reset it. So the option is enabled only on
-//! ports with many single-request clients, and those ports take longer to close.
+//! The drawback is that the kernel holds the connection of a silent client for about a second, and resets it if the
+//! port closes meanwhile. Before closing such a port, the proxy must therefore disable the option and wait for that
+//! second. For this reason, the option is enabled only on ports with many single-request clients.
 
 use std::{io, sync::PoisonError, time::Duration};
 

@@ -1,8 +1,9 @@
-//! Marks outgoing TCP connections, so that a server on the same machine can identify their origin.
+//! Marks outgoing TCP connections, so that a server on the same machine can determine whether a connection carries
+//! proxied traffic or node-to-node traffic.
 //!
-//! A mark is a socket option that has no effect on a TCP connection, needs no privilege, and has the same default in IPv4
-//! and IPv6. From Linux 5.10 on, sock_diag(7) shows it to every process in the network namespace, whatever its user or PID
-//! namespace.
+//! The mark is the value of a socket option. The option was chosen because it has no effect on a TCP connection, needs
+//! no privilege, and has the same default in IPv4 and IPv6. From Linux 5.10 on, every process in the network namespace
+//! can read it with sock_diag(7), regardless of its user or PID namespace.
 
 use std::os::fd::AsFd;
 
@@ -12,8 +13,9 @@ use socket2::SockRef;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
     /// Marks an outgoing TCP connection as proxied traffic, so that a server on the same machine can distinguish it
-    /// from the node's own: its destination comes from an app's configuration, and a client may control its payload.
-    /// The mark is the socket option `IP_MULTICAST_LOOP` set to off.
+    /// from connections that the node makes for itself. The difference matters because an app's configuration selects
+    /// the destination of a proxied connection, and a client may control its payload. The mark is the socket option
+    /// `IP_MULTICAST_LOOP` set to off.
     Proxied,
     /// Marks a node-to-node connection, so that a server on the same machine can distinguish it from proxied traffic.
     /// The mark is the socket option `IP_FREEBIND`, which has no effect once the socket is bound.
@@ -21,8 +23,9 @@ pub enum Mark {
 }
 
 impl Mark {
-    /// Sets the socket option that identifies an outgoing connection as proxied or node-to-node traffic. This must be
-    /// done before the first byte is sent.
+    /// Labels an outgoing socket, by a socket option, as carrying either proxied or node-to-node traffic. A node's API
+    /// on the same machine reads the label to decide whether to trust the connection. Call this before the first byte
+    /// is sent.
     pub fn set(self, socket: &impl AsFd) {
         let socket = SockRef::from(socket);
         // A kernel that rejects the option does not report it either, and servers treat the socket as unmarked.
@@ -35,8 +38,9 @@ impl Mark {
         };
     }
 
-    /// Determines whether a socket is marked as proxied or node-to-node traffic, from the first byte of `struct
-    /// inet_diag_sockopt`, a C bit field.
+    /// Determines which mark a socket has, if any: one for proxied traffic, or one for node-to-node traffic. The mark
+    /// is encoded in two socket options. `options` is the first byte of the C bit field `struct inet_diag_sockopt`, in
+    /// which the kernel reports them.
     pub fn from_diag_options(options: u8) -> Option<Mark> {
         const FREEBIND: u8 = 1 << 2;
         const MULTICAST_LOOP: u8 = 1 << 4;

@@ -6,12 +6,13 @@ use socket2::{SockFilter, Socket};
 
 use super::option::set;
 
-/// The maximum IP TTL (hop limit). Setting it as a listening socket's minimum TTL makes the kernel drop new SYNs,
-/// because clients send packets with a TTL of 64 or 128, even on loopback.
+/// The highest possible IP TTL (hop limit). As a listening socket's minimum TTL, it makes the kernel drop new SYNs:
+/// clients send packets with a TTL of 64 or 128, even on loopback, which is below that minimum.
 const HOPS_MAX: libc::c_int = 255;
 
-/// Drops new SYNs with a BPF filter. Newer kernels allow filters on TCP sockets only with CAP_NET_ADMIN, so the
-/// fallback is to require a minimum TTL.
+/// Makes a listening socket drop new SYNs, by attaching a BPF filter. Newer kernels allow filters on TCP sockets only
+/// with CAP_NET_ADMIN. If attaching fails, the socket instead requires a minimum TTL of 255, which is higher than the
+/// TTL that clients use.
 pub(super) fn drop_syns(socket: &Socket) -> io::Result<()> {
     drop_with_bpf(socket).or_else(|_| drop_with_min_ttl(socket))
 }
@@ -35,15 +36,17 @@ fn drop_with_bpf(socket: &Socket) -> io::Result<()> {
 }
 
 /// Makes the listening socket drop new SYNs, by dropping every packet with a TTL below 255 (RFC 5082 §3). TCP
-/// handshakes in progress still finish, because the kernel matches their packets before applying this check. The
-/// resulting connection inherits the minimum TTL, which [`lift_hop_limit`] must clear.
+/// handshakes in progress still finish, because the kernel matches their packets to the pending connection before it
+/// checks the listener's minimum TTL. The resulting connections inherit the minimum TTL, which [`lift_hop_limit`] must
+/// clear.
 fn drop_with_min_ttl(socket: &Socket) -> io::Result<()> {
     set_min_ttl(socket, HOPS_MAX)
 }
 
-/// Clears the minimum TTL on an accepted connection. [`drop_syns`] may set a minimum TTL on a listener to make it drop
-/// new SYNs, and connections accepted afterwards inherit it. Such a connection would drop all packets, including the
-/// FIN, and stay open until it times out. The client retransmits what was dropped so far.
+/// Clears the minimum IP TTL on an accepted connection. [`drop_syns`] may set a minimum TTL on a listener to make it
+/// drop new SYNs, and connections accepted afterwards inherit that setting. Unless it is cleared, such a connection
+/// drops all incoming packets, including the FIN, and stays open until it times out. Packets dropped before this call
+/// are retransmitted by the client.
 pub(super) fn lift_hop_limit(connection: &Socket) -> io::Result<()> {
     set_min_ttl(connection, 0)
 }

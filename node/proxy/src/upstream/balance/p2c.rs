@@ -31,8 +31,8 @@ pub(super) struct Random;
 /// lowers the maximum load by at most a constant).
 const SAMPLE_SIZE_MAX: usize = 128;
 
-/// Assumed response time, in microseconds, of an endpoint that has a request in flight but has never responded. That
-/// one request measures its latency; other requests go elsewhere until then.
+/// Assumed response time, in microseconds, of an endpoint that has a request in flight but has never responded. It is
+/// very high, so that further requests go to other endpoints until the first response provides a measurement.
 const UNKNOWN_LATENCY_MICROS: f64 = 1e9;
 
 impl Balance for P2c {

@@ -28,8 +28,9 @@ struct ScoredEndpoint {
 
 /// Number of high bits of a hash key that select its bucket in the precomputed rendezvous hashing table.
 const BUCKET_BITS: u32 = 16;
-/// Maximum number of endpoints for which the rendezvous hashing result of each key bucket is precomputed. That takes
-/// the control thread about 20 ms, or 200 ms with unequal weights.
+/// Maximum number of endpoints for which rendezvous hashing is precomputed, as a table that maps each range of key
+/// hashes to an endpoint. At this size, building the table takes the control thread about 20 ms, or 200 ms with unequal
+/// weights.
 const PRECOMPUTED_ENDPOINTS_MAX: usize = 128;
 
 impl Balance for Rendezvous {

@@ -9,13 +9,14 @@ use std::{
 use super::{Balance, Candidates, mix, sample};
 use crate::upstream::EndpointSet;
 
-/// Weighted round robin. With equal weights, the endpoints are picked in strict rotation. Otherwise, an endpoint with
-/// weight n is due again 1/n of a round after its last pick, and the endpoint that is due first is picked. So in any
-/// sequence of picks as long as the sum of the weights, each endpoint is picked exactly as often as its weight (stride
-/// scheduling, Waldspurger 1995; the result is that of nginx's smooth weighted round robin, without scanning every
-/// endpoint each time).
+/// Weighted round robin by stride scheduling (Waldspurger 1995). The result matches nginx's smooth weighted round
+/// robin, without scanning every endpoint on each pick.
 ///
-/// It starts at a random position, so that the workers of all nodes do not send their requests to the same endpoint in
+/// With equal weights, endpoints are picked in strict rotation. Otherwise, each pick takes the endpoint that is due
+/// first, and an endpoint with weight n is due again 1/n of a round later. A round has as many picks as the sum of the
+/// weights, and includes each endpoint exactly as often as its weight.
+///
+/// The rotation starts at a random position, so that the workers of all nodes do not send to the same endpoint in
 /// lockstep.
 #[derive(Default)]
 pub(super) struct RoundRobin {
@@ -92,8 +93,8 @@ impl Schedule {
     }
 }
 
-/// Returns an endpoint's stride: the virtual time between two of its picks in weighted round robin. Virtual times do
-/// not overflow even after 2^64 rounds.
+/// Returns an endpoint's stride in weighted round robin: the length of a round divided by the endpoint's weight. Each
+/// pick advances the endpoint's virtual time by this amount. Virtual times do not overflow even after 2^64 rounds.
 fn stride(set: &EndpointSet, entry: usize) -> u128 {
     ROUND / u128::from(set.weighted_index.span(entry).1)
 }

@@ -35,8 +35,9 @@ const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long request bodies may be blocked without any progress before an upstream HTTP/2 connection gets no more
 /// requests. A shorter pause may only mean that the endpoint is busy.
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long an upstream HTTP/2 connection gets no new requests after the endpoint has refused a stream. gRPC servers
-/// count a stream against their concurrency limit until its handler has finished, which is later than its last frame.
+/// How long an upstream HTTP/2 connection gets no new requests after the endpoint has refused a stream. An immediate
+/// retry could be refused too: a gRPC server counts a finished stream against its concurrency limit until the stream's
+/// handler has returned.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(50);
 /// How long an endpoint may take to read the remaining bytes and close its side, when the proxy closes an HTTP/2
 /// connection.
@@ -134,8 +135,8 @@ impl ClientConn {
         timeout(DETECT_TIMEOUT, detected).await == Ok(false)
     }
 
-    /// Whether the upstream HTTP/2 connection can take another request: it is neither at its stream limit nor stalled.
-    /// No task is woken when that changes.
+    /// Whether the upstream HTTP/2 connection can take another request: it is below its stream limit, and its request
+    /// bodies are not stalled by flow control. No task is woken when the result changes.
     pub(crate) fn has_capacity(&self) -> bool {
         let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, .. } =
             &*self.state.borrow();
@@ -162,8 +163,8 @@ impl ClientConn {
         !self.state.borrow().streams.is_closing
     }
 
-    /// Whether the upstream HTTP/2 connection has been idle for `timeout` milliseconds. The time of its last use is
-    /// updated only during this check, not on each request.
+    /// Whether the upstream HTTP/2 connection has been idle for `timeout` milliseconds. Requests only set a flag; this
+    /// method updates the time of last use when it finds the flag set or a request in flight.
     pub(crate) fn is_idle(&mut self, now: u64, timeout: u64) -> bool {
         if std::mem::take(&mut self.is_used) || self.state.borrow().active_requests > 0 {
             self.last_used_at = now;
@@ -304,8 +305,8 @@ impl ConnTask {
     }
 
     /// Closes an upstream HTTP/2 connection: flushes the remaining output, and discards input until the endpoint closes
-    /// too. If the socket were closed earlier, a WINDOW_UPDATE from the endpoint would cause a TCP reset, which
-    /// discards the end of an upload or a tunnel.
+    /// too. If the socket were closed earlier, a late WINDOW_UPDATE from the endpoint would trigger a TCP reset. That
+    /// would discard the last bytes of an upload or tunnel before the endpoint has read them.
     async fn close(&mut self) -> io::Result<()> {
         poll_fn(|cx| poll_flush_frames(&mut self.state.borrow_mut().streams.mux, cx, &mut self.io)).await?;
         poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await?;

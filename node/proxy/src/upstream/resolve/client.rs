@@ -25,8 +25,9 @@ use tokio::{
 use super::resolv_conf::ResolvConf;
 
 /// How long a DNS lookup waits for the second of its A and AAAA answers once the first has arrived. RFC 8305 §3
-/// suggests 50 ms for interactive use. A server that never responds for one address family thus causes little delay,
-/// and one that is merely slow is queried again soon.
+/// suggests 50 ms for interactive use. The limit keeps a server that never responds for one address family from
+/// delaying the lookup for long. If the server was merely slow, the missing answer is obtained by a new query soon
+/// afterwards.
 const RESOLUTION_DELAY: Duration = Duration::from_millis(250);
 /// How long to wait for the other address family after NXDOMAIN, which some servers wrongly return for one family only
 /// (RFC 4074 §4.2).
@@ -147,8 +148,9 @@ async fn query_server(
     }
 }
 
-/// Merges one DNS server's responses for all queried record types. The result is final as soon as that server has any
-/// data about the name, so IPv4 and IPv6 addresses never come from different servers, which may have different data.
+/// Merges one DNS server's responses for all queried record types. Succeeds if any response has records, even if the
+/// queries for other types failed. IPv4 and IPv6 addresses are therefore never combined from different servers, whose
+/// data may disagree.
 fn merge_responses(
     query_count: usize,
     responses: Vec<(RecordType, Option<DnsResponse>)>,

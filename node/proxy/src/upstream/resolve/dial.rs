@@ -28,7 +28,8 @@ pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
 }
 
 /// Opens a TCP connection to a host like [`connect`], but binds to the local address `source` if it is compatible with
-/// the destination. This matters on a multi-homed machine, which the peer may identify by its source address.
+/// the destination. The choice matters on a machine with several addresses, because the remote host may identify this
+/// machine by the source address.
 pub async fn connect_from(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     connect_any(source, resolve_host(host).await?, port).await
 }

@@ -1,4 +1,5 @@
-//! Validates the app settings that a route overrides, with the checks for the app's own tables.
+//! Validates a route's overrides of app-level settings, such as timeouts, with the same checks that apply to the
+//! app-level settings.
 
 use crate::{
     AppSpec, Override, Route, RouteTimeouts, Timeouts,

@@ -23,8 +23,8 @@ mod ports;
 mod teams;
 mod users;
 
-/// Approximate maximum size of one cluster state change in a backup restore, in bytes, so that it fits into one Raft
-/// log entry.
+/// Approximate maximum size, in bytes, of each Raft command that restores part of a backup. The limit ensures that the
+/// command fits into one Raft log entry.
 const CHANGE_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Default)]
@@ -42,15 +42,17 @@ pub(super) struct Plan {
     pub(super) overrides: Vec<String>,
     /// Items of the backup that cannot be restored now, but may succeed when the restore is repeated.
     pub(super) missing: Vec<RestoreIssue>,
-    /// Differences between the restored cluster and the backup that would remain even if the restore were repeated.
+    /// Warnings about permanent differences between the restored cluster and the backup. Repeating the restore would
+    /// not remove them.
     pub(super) warnings: Vec<RestoreIssue>,
-    /// Whether some items are not restored because the backup's data encryption key is not available.
+    /// Whether some encrypted objects in the backup, such as secrets, cannot be restored because the backup's data
+    /// encryption key is not available.
     pub(super) has_undecrypted: bool,
     /// Apps that exist in the cluster but not in the backup. They are left unchanged.
     pub(super) kept: Vec<AppName>,
 }
 
-/// An item of a backup that cannot be restored exactly as it was saved, and the reason.
+/// An object in a backup, such as an app, that cannot be restored exactly as it was saved, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RestoreIssue {
     pub(super) item: String,
@@ -90,8 +92,8 @@ pub(super) struct Clocks {
     pub(super) wall: Timestamp,
 }
 
-/// Plans the changes that restore a backup. The callback `place` chooses the nodes for an app, given the preferred
-/// nodes, or returns why no node is suitable.
+/// Plans the Raft commands that restore a backup. The callback `place` takes an app's spec and its preferred nodes, and
+/// returns the nodes that will run the app, or the reason why no node is suitable.
 pub(super) fn plan(
     fleet: &Fleet,
     backup: &Fleet,
@@ -217,8 +219,8 @@ impl RestorePlanner<'_> {
         Ok(())
     }
 
-    /// Makes the rollouts of apps restored from a backup wait only for readiness, without canary steps or manual
-    /// promotion, as in a rollback.
+    /// Speeds up the rollouts of apps that are restored from a backup. Like a rollback, such a rollout waits only for
+    /// nodes to become ready, and skips canary steps and manual approval.
     fn expedite(&mut self) {
         for changed in self.plan.apps.clone() {
             if let Some(promotion) = pace::expedite(&self.fleet, &changed)
@@ -229,9 +231,9 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Restores an existing app's manual replica count and target overrides (weights and drains) from the backup. A
-    /// target override set since the backup is kept: an old backup must not send traffic to a server that is under
-    /// repair.
+    /// Restores an existing app's manual replica count and its overrides of upstream targets (weights and drains) from
+    /// a backup. An override that the cluster already has is kept, so that an old backup cannot undo the drain of a
+    /// server that is under repair.
     fn restore_overrides(&mut self, saved: &App) {
         let app = &saved.spec.name;
         let current = Arc::clone(&self.fleet.apps[app]);
@@ -314,7 +316,8 @@ impl RestorePlanner<'_> {
         Ok(())
     }
 
-    /// Applies a change to the working copy of the cluster state, and adds it to the restore plan if it is accepted.
+    /// Applies a change to the private copy of the cluster state on which a restore from a backup is planned. If the
+    /// change is accepted, adds it to the restore plan.
     fn attempt(&mut self, change: Change) -> Result<Reply, String> {
         let command = Command { request: None, time: self.now.fleet, change };
         self.fleet.check_supported(&command.change).map_err(|error| error.to_string())?;

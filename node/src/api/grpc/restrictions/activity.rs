@@ -44,8 +44,8 @@ pub(super) async fn abort(call: &Call, app: String) -> Result<Activity, Status> 
     Ok(query_all(call, PeerActivityRequest { envelope: None, app, abort: true, checked_within_ms: 0 }).await)
 }
 
-/// Counts an app's requests and sessions on this node. If the app is paused and the caller requests it, first aborts
-/// those in flight.
+/// Counts an app's requests and sessions on this node. If the app is paused and `request.abort` is set, first aborts
+/// the requests and sessions that are in flight.
 pub(super) async fn local(shared: &NodeContext, request: &PeerActivityRequest) -> NodeActivity {
     let was_paused = shared.restrictions.is_paused(&request.app);
     let checked_since = Instant::now()

@@ -33,8 +33,8 @@ use crate::{
 /// Maximum number of client bans that users with the deployer role may add manually for the apps of one team, or for
 /// one app without a team.
 const DEPLOYER_BANS_MAX: usize = 10_000;
-/// Maximum total number of manually added per-app client bans, unless the caller has the operator role. This reserves
-/// capacity for operators' bans.
+/// Maximum total number of manually added per-app client bans that callers without the operator role may reach. The
+/// rest of the ban list's capacity is left for operators.
 const ALL_DEPLOYERS_BANS_MAX: usize = 50_000;
 const REASON_BYTES_MAX: usize = 200;
 
@@ -165,8 +165,8 @@ fn bans<'a>(transaction: &'a Transaction<'_>) -> impl Iterator<Item = (&'a BanKe
     transaction.active().filter_map(|(key, entry)| Some((key.ban()?, entry)))
 }
 
-/// Returns the apps that share one limit on the number of client bans with `app`: all apps of its team, or only `app`
-/// itself if it has no team.
+/// Returns the apps whose client bans count towards the same quota as those of `app`: all apps of the team that owns
+/// `app`, or only `app` if no team owns it.
 fn apps_sharing_limit(fleet: &Fleet, app: &str) -> BTreeSet<String> {
     let team = app_name(app).ok().and_then(|app| fleet.teams.team_of_app(&app));
     let of_team = fleet.apps.keys().filter(|other| team.is_some() && fleet.teams.team_of_app(other) == team);
@@ -175,8 +175,8 @@ fn apps_sharing_limit(fleet: &Fleet, app: &str) -> BTreeSet<String> {
 
 /// Checks that the fleet has at most [`BANS_MAX`] client bans after adding those in `keys`.
 ///
-/// Callers below the operator role have lower limits. For them, `limited` lists the apps whose bans count against the
-/// same limit (see [`apps_sharing_limit`]); for an operator it is `None`.
+/// API callers whose role is below operator have a lower limit, which a group of apps shares. For such a caller,
+/// `limited` lists the apps of that group (see [`apps_sharing_limit`]). For an operator, `limited` is `None`.
 fn check_capacity(
     transaction: &Transaction<'_>,
     keys: &[Key],
@@ -207,8 +207,8 @@ fn check_capacity(
     Err(status(Code::FailedPrecondition, &message, "E0332", "remove bans, or ban fewer and larger networks"))
 }
 
-/// Builds the error for a request to unban a network that is not banned. `other` is an existing ban that overlaps the
-/// network, which the hint mentions.
+/// Builds the error for a request to unban a network that is not banned. If a ban of an overlapping network exists
+/// (`other`), the error's hint shows how to remove that ban.
 fn not_banned(network: IpNet, app: Option<&str>, other: Option<&BanKey>) -> Status {
     let help = match other {
         Some(BanKey { app, network }) => {

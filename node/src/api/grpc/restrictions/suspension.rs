@@ -68,8 +68,9 @@ pub(super) async fn set_maintenance(
     Ok(write(call, Key::Maintenance(app), NEVER, details, what).await)
 }
 
-/// Pauses an app or puts it in maintenance mode; a `duration_ms` of 0 ends the pause or maintenance. The end is
-/// recorded even if this node has no record of that pause or maintenance, because other nodes may have one.
+/// Pauses an app or puts it in maintenance mode, as selected by `key`. A `duration_ms` of 0 ends the pause or
+/// maintenance instead. That end is recorded even if this node has no record of the app being paused or in maintenance,
+/// because other nodes may have one.
 async fn write(
     call: &Call,
     key: Key,

@@ -82,8 +82,8 @@ fn debug_output_omits_the_secrets() {
 
 struct Node {
     keyring: Keyring,
-    /// The ticket key epoch in the cluster state that the simulated node has applied. The node deletes its TLS session
-    /// ticket keys when the epoch changes.
+    /// The generation number (epoch) of TLS session ticket keys that the simulated node has last read from the cluster
+    /// state. When the number changes, the node deletes its ticket keys.
     epoch: u8,
     /// The value of the simulated node's monotonic clock at the start of the simulation.
     clock: Instant,
@@ -113,8 +113,8 @@ struct Simulation {
     nodes: Vec<Node>,
     exchanges: Vec<Exchange>,
     loss: f64,
-    /// For each simulated TLS session ticket key, indexed by key number: when it was generated, and in which epoch.
-    /// Keys are valid only within their epoch.
+    /// For each simulated TLS session ticket key, indexed by key number: when it was generated, and in which epoch. The
+    /// epoch is a counter in the cluster state, and changing it invalidates all earlier keys.
     generated: Vec<(Duration, u8)>,
 }
 

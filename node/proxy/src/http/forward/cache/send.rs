@@ -46,9 +46,9 @@ impl CountedBody {
     /// Sends the head and large body of a cached response without copying the body, using `vmsplice(2)` and
     /// `splice(2)`.
     ///
-    /// Returns `Ready` when no more can be sent this way. That is immediately if the body is on the heap rather than in
-    /// its own memory mapping, or if the connection is not plain TCP (it uses TLS or framing). The caller then sends
-    /// the rest with `writer`.
+    /// Returns `Ready` when no more can be sent this way; the caller then sends the rest with `writer`. Nothing can be
+    /// sent this way if the body is on the heap rather than in its own memory mapping, or if the connection is not
+    /// plain TCP (it uses TLS or framing).
     fn poll_splice(
         &mut self,
         cx: &mut Context<'_>,

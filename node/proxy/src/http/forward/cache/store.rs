@@ -84,8 +84,9 @@ impl FetchContext {
         }
     }
 
-    /// Returns a deadline for the cache's upstream request. It expires at the absolute deadline of the client's
-    /// request, or earlier if the request's config generation is aborted.
+    /// Returns the deadline for an upstream request that the cache makes on behalf of a client. It expires at the
+    /// absolute deadline of the client's request, or earlier if the proxy aborts all requests that use this version of
+    /// the app's configuration.
     pub(super) fn deadline(&self) -> Deadline {
         let mut deadline = Deadline::new(&self.worker.clock);
         deadline.timer.set_generation(self.worker_config.local.users.generation);
@@ -120,17 +121,19 @@ impl OwnFetch {
         self.is_validating = self.stale.as_ref().is_some_and(|stale| stale.add_validators(request));
     }
 
-    /// Ends the cache's upstream request, which failed with `error` before a response arrived. If no target was
-    /// reachable, reports that to the requests that wait for the same response.
+    /// Ends an upstream fetch for the cache that failed with `error` before a response arrived. If no target was
+    /// reachable, notifies the requests that are waiting for the same fetch.
     pub(super) fn fail(self, error: &ProxyError) {
         if is_unreachable(error) {
             self.fetch.publish(Outcome::Unreachable);
         }
     }
 
-    /// Handles the upstream response to a cache fetch, which arrived at `now`: decides whether it is stored,
-    /// revalidates the stale cached response, or is only forwarded. If it is stored, the task that receives its body
-    /// takes over the request's `permit` under the app's concurrency limit.
+    /// Handles the upstream's response to a request that missed the cache or revalidates a stale cached response.
+    /// Decides whether to store the response, refresh the stale one, or only forward it. `now` is the time at which the
+    /// response arrived.
+    ///
+    /// If the response is stored, the request's concurrency limit `permit` moves to the task that receives the body.
     pub(super) fn complete(
         self,
         context: FetchContext,
@@ -232,8 +235,8 @@ impl OwnFetch {
             .filter(|_| !self.fetch.varies_on_rewritten_header(response))
     }
 
-    /// Shares a fetched response with the concurrent requests that are waiting for it, unless the response is so stale
-    /// that each of them must revalidate it upstream.
+    /// Passes a fetched response to the concurrent requests that are waiting for it (request collapsing). If the
+    /// response is already too stale to serve, each of those requests must instead go upstream itself.
     fn share(&self, response: &Arc<CachedResponse>, now: u64) {
         let is_usable = response
             .staleness(now)

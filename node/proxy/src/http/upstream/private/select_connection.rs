@@ -9,11 +9,11 @@ pub(super) enum AuthStatus {
     /// The upstream server has sent an NTLM or Negotiate challenge on this connection, and waits for the client's
     /// reply.
     Challenged,
-    /// A multi-step NTLM or Negotiate handshake has succeeded on the upstream connection. Repeating it on another
-    /// connection costs more than a short wait for this one to become free.
+    /// A multi-step NTLM or Negotiate handshake has succeeded on the upstream connection. If the connection is busy, a
+    /// short wait for it is cheaper than repeating the handshake on another connection.
     LoggedIn,
-    /// The connection's authentication status is unknown: the NTLM or Negotiate handshake took a single step, has
-    /// failed, or has only just started.
+    /// It is unknown whether the upstream connection is authenticated with NTLM or Negotiate. Its handshake has only
+    /// just started, has failed, or consisted of a single step.
     Unknown,
 }
 
@@ -39,17 +39,19 @@ pub(super) enum Choice {
     Pooled,
 }
 
-/// Chooses the upstream connection for a request from an HTTP/1 client that may use NTLM or Negotiate, which
-/// authenticate a connection. Such a client sends one request at a time, so it has one dedicated connection per pool,
-/// whatever its authentication status.
+/// Chooses the upstream connection for a request from an HTTP/1 client that may use NTLM or Negotiate. These schemes
+/// authenticate a connection, so the connection must not be shared with other clients. An HTTP/1 client sends one
+/// request at a time, so it always gets its one dedicated connection to the pool, authenticated or not.
 pub(super) fn for_http1(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     candidates.first().map_or(without_connection(credentials), |&(id, _, _)| Choice::Existing(id))
 }
 
-/// Chooses the upstream connection for a request from an HTTP/2 or HTTP/3 client, which may run several NTLM or
-/// Negotiate handshakes at once. The client's reply to an authentication challenge does not identify that challenge, so
-/// replies are paired with challenges in order, and no other request may use the connection in between. `candidates`
-/// are the client's dedicated connections, oldest first.
+/// Chooses one of a client's dedicated upstream connections (`candidates`, oldest first) for a request that arrived
+/// over HTTP/2 or HTTP/3.
+///
+/// Such a client may run several NTLM or Negotiate handshakes at once, and its reply to an authentication challenge
+/// does not identify the challenge. Replies are therefore paired with challenges in order. No other request may use a
+/// connection between its challenge and the reply.
 pub(super) fn for_stream(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
     use AuthStatus::{Challenged, LoggedIn, Unknown};
     use Usage::{Busy, Idle};

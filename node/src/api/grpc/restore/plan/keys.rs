@@ -1,7 +1,8 @@
-//! Plans the restore of secrets, certificates, the ACME account and the internal CA. Whatever the cluster already has
-//! under the same name is kept.
+//! Plans how to restore secrets, certificates, the ACME account and the internal CA from a backup. If the cluster
+//! already has an item of the same name, that item is kept.
 //!
-//! These are restored before the apps, so the leader never sees an app without its certificate and orders no new ones.
+//! These items are restored before the apps. Otherwise the leader would see an app without its certificate, and order a
+//! new one.
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
@@ -23,9 +24,9 @@ impl RestorePlanner<'_> {
         self.restore_acme();
     }
 
-    /// Copies the public recovery key from the backup into the restored cluster. Backups contain the cluster's data
-    /// encryption key encrypted to this public key. Without it, the private keys in future backups of the restored
-    /// cluster could not be decrypted.
+    /// Copies the public recovery key from a backup into the restored cluster. Each backup contains the cluster's data
+    /// encryption key, encrypted to the recovery key. If the restored cluster had no recovery key, the private keys in
+    /// its future backups could not be decrypted.
     fn restore_recovery_key(&mut self) {
         let is_unset = self.fleet.trust.as_ref().is_some_and(|trust| trust.recovery_recipient.is_none());
         let recipient = self.backup.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone());

@@ -8,8 +8,8 @@ use flotilla_spec::{AppName, Replicas};
 
 use super::{RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
-/// Maximum number of (app, node) pairs in one command that sets aside the apps' former listening ports during a backup
-/// restore, so that the command fits into a Raft log entry.
+/// Maximum number of (app, node) pairs in one Raft command that reserves ports during a restore from backup, so that
+/// the command fits into a log entry. The reservations let the restored apps get the ports that they had before.
 const RESERVATIONS_PER_CHANGE: usize = 4_096;
 
 impl RestorePlanner<'_> {

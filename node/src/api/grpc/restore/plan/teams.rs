@@ -9,8 +9,8 @@ use super::RestorePlanner;
 use crate::security::teams::Scope;
 
 impl RestorePlanner<'_> {
-    /// Restores the teams of a backup that are missing from the cluster. An existing team keeps its permissions: an old
-    /// backup must not undo a revocation.
+    /// Restores those teams in a backup that do not exist in the cluster. An existing team keeps its current
+    /// permissions, so that an old backup cannot bring back a permission that was revoked.
     pub(super) fn restore_teams(&mut self) {
         for (name, saved) in self.backup.teams.iter() {
             let what = format!("team {name}");
@@ -30,8 +30,8 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Attributes a change that restores a secret or certificate to the team that owned that object in the backup, so
-    /// that the team owns it again.
+    /// Marks the Raft command that restores a secret or certificate as issued by the team that owned the object in the
+    /// backup. That team then owns the restored object.
     pub(super) fn for_owner(&self, object: &Object, change: Change) -> Change {
         change.in_team(self.backup.teams.team_of(object), self.fleet.index)
     }
@@ -44,7 +44,8 @@ impl RestorePlanner<'_> {
     }
 
     /// Checks that an app restored from a backup stays within its team's permissions, as `app apply` would. Also
-    /// rejects the app if it refers to a secret or certificate whose name a team has taken since the backup.
+    /// rejects the app if it refers to a secret or certificate by a name that has become the property of a team since
+    /// the backup was taken.
     pub(super) fn authorize(&self, spec: &AppSpec) -> Result<(), String> {
         let checked = Scope::of_team(self.team_of(spec)).check_specs(&self.fleet, &[spec]);
         checked.map_err(|denial| format!("{}; {}", denial.message, denial.help))?;

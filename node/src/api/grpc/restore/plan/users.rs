@@ -1,8 +1,10 @@
-//! Plans the restore of users, with their keys and unexpired tokens, from a backup into a new cluster.
+//! Plans how to restore users, with their public keys and unexpired tokens, from a backup into a new cluster.
 //!
-//! A cluster identifies a user by public key, so existing client certificates stay valid. The old cluster's CA
-//! cross-signs the new CA, so that the users' clients also trust the new nodes. The new nodes do not trust the old CA,
-//! and join tokens are not restored, so nothing on the disk of an old node gives access to the new cluster.
+//! Existing client certificates stay valid, because a cluster identifies a user by public key. The users' clients trust
+//! the new nodes, because the old cluster's CA cross-signs the new CA.
+//!
+//! Nothing on an old node's disk gives access to the new cluster: the new nodes do not trust the old CA, and join
+//! tokens are not restored.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +49,8 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Returns the users of the backup, except those for which this cluster has a user with the same name but different
-    /// permissions.
+    /// Returns the user accounts to restore from a backup. An account is left out if this cluster already has a user
+    /// with the same name but different permissions.
     fn compatible_users(&mut self, current: &Trust, saved: &Trust) -> BTreeMap<String, User> {
         let mut users = saved.users.clone();
         users.retain(|name, user| {
