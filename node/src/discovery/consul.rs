@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use flotilla_proxy::upstream::resolve_host;
+use flotilla_proxy::{DiscoveredEndpoint, upstream::resolve_host};
 use flotilla_spec::ConsulService;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -25,7 +25,7 @@ pub(super) use self::connections::ConsulAgent;
 use self::{
     connections::Subscription,
     instances::{Instance, Node},
-    recent::RecentInstances,
+    recent::{GRACE_PERIOD, RecentInstances},
 };
 use super::{
     Transport,
@@ -67,6 +67,9 @@ pub(super) struct ConsulWatcher {
     /// Whether the WAN addresses of the Consul instances are used; `None` until the agent's datacenter is known.
     uses_wan_address: Option<bool>,
     recent: RecentInstances,
+    /// The endpoints that an earlier run of the node has stored, and until when they may replace a response from Consul
+    /// that has no instance of known health. `None` after the first response that has one.
+    restored: Option<(Vec<DiscoveredEndpoint>, Instant)>,
     /// Whether Consul instances of unknown health are in use, because the service has no healthy one.
     uses_fallback: bool,
     /// The reasons why healthy Consul instances have no endpoint, as last logged.
@@ -109,6 +112,7 @@ impl Watcher for ConsulWatcher {
             uses_wan_address: service.uses_wan_address,
             service,
             recent: RecentInstances::default(),
+            restored: None,
             uses_fallback: false,
             skipped: Vec::new(),
             host_names: BTreeMap::new(),
@@ -127,6 +131,13 @@ impl Watcher for ConsulWatcher {
             .inspect_err(|_| self.recent.record_outage(Instant::now()))
             .with_context(|| format!("failed to query Consul at {client}"))?;
         drop(permit);
+        let is_unknown = instances.iter().all(Instance::is_health_unknown);
+        self.restored.take_if(|(_, until)| !is_unknown || *until <= Instant::now());
+        if let Some((stored, _)) = self.restored.clone() {
+            self.log_fallback(stored.len());
+            self.wait = SHORT_WAIT;
+            return Ok(Ok(stored));
+        }
         let fallback = self.recent.fallback();
         self.log_fallback(fallback.len());
         if !fallback.is_empty() {
@@ -141,6 +152,17 @@ impl Watcher for ConsulWatcher {
         }
         self.skipped = skipped;
         Ok(snapshot)
+    }
+
+    fn restore(&mut self, stored: &[DiscoveredEndpoint]) {
+        self.restored = (!stored.is_empty()).then(|| (stored.to_vec(), Instant::now() + GRACE_PERIOD));
+    }
+
+    fn stale_reason(&self) -> Option<String> {
+        let (name, seconds) = (&self.service.name, GRACE_PERIOD.as_secs());
+        self.uses_fallback.then(|| {
+            format!("Consul has no healthy instance of the service `{name}`; its endpoints are removed within {seconds} s")
+        })
     }
 }
 
@@ -407,6 +429,17 @@ mod tests {
         ] {
             assert_eq!(next(&mut watcher(&server, query), &server, &exchanges[..requests]).await, expected);
         }
+    }
+
+    #[tokio::test]
+    async fn stored_endpoints_are_used_and_reported_as_stale_until_consul_has_an_instance() {
+        let server = MockServer::start().await;
+        let watcher = &mut watcher(&server, "web");
+        watcher.restore(&[DiscoveredEndpoint::new(([10, 0, 0, 9], 80).into())]);
+        assert_eq!(next(watcher, &server, &[("stale", INDEX_7, "[]")]).await, "10.0.0.9:80");
+        assert!(watcher.stale_reason().unwrap().contains("no healthy instance"));
+        assert_eq!(next(watcher, &server, &[("index=7", INDEX_7, INSTANCE)]).await, "10.0.0.1:80");
+        assert_eq!(watcher.stale_reason(), None);
     }
 
     #[tokio::test]

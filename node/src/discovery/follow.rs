@@ -47,6 +47,15 @@ pub(super) trait Watcher: Sized + Send + 'static {
     fn take_partial(&mut self) -> Option<Snapshot> {
         None
     }
+
+    /// Passes the endpoints that an earlier run of the node has stored, before the first call of [`Watcher::next`].
+    fn restore(&mut self, _stored: &[DiscoveredEndpoint]) {}
+
+    /// Returns why the endpoints from the last call of [`Watcher::next`] may be outdated although the discovery source
+    /// has responded; `None` if they are current.
+    fn stale_reason(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Publishes the discovered endpoints of `target` to the proxy and writes them to the disk cache, until the future is
@@ -77,6 +86,7 @@ async fn publish<W: Watcher>(
 ) {
     let (mut outage, mut backoff) = (Outage::new(W::SOURCE), Backoff::default());
     let mut known = stored.len();
+    watcher.restore(&stored);
     let mut result = first_result(&mut watcher, endpoints, stored).await;
     loop {
         let (snapshot, error) = match result {
@@ -98,6 +108,9 @@ async fn publish<W: Watcher>(
             }
             endpoints.set_error(if known == 0 { error } else { with_last_known(&error) });
             sleep(backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0))).await;
+        } else if let Some(reason) = watcher.stale_reason() {
+            outage.record(&reason);
+            endpoints.set_error(with_last_known(&reason));
         } else if outage.end() {
             info!(name = target, "discovery source is available again");
         }

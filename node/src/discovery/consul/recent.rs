@@ -14,7 +14,7 @@ use super::instances::{Instance, InstanceKey, Node};
 /// How long a previously healthy instance of a Consul service keeps getting traffic while its health is unknown. This
 /// allows for a restart of its Consul agent and the first run of its health checks, which Consul delays by up to one
 /// check interval.
-const GRACE_PERIOD: Duration = Duration::from_secs(60);
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The instances of a Consul service that may be used as endpoints: the healthy ones, and for a grace period those that
 /// were healthy before their health became unknown, for example because their Consul agent restarted.
@@ -23,6 +23,8 @@ pub(super) struct RecentInstances {
     entries: BTreeMap<InstanceKey, Entry>,
     /// When a query to the Consul agent last failed.
     outage_at: Option<Instant>,
+    /// Whether the last query to the Consul agent has failed.
+    is_in_outage: bool,
 }
 
 struct Entry {
@@ -32,6 +34,9 @@ struct Entry {
     unknown_since: Option<Instant>,
     /// Whether the latest response from Consul contains the instance.
     is_listed: bool,
+    /// Whether the instance disappeared during an outage of Consul. Consul may then have lost its data, and a new
+    /// catalog can register a node with the same id and index as before, so the loss looks like a deregistration.
+    may_be_lost: bool,
 }
 
 impl RecentInstances {
@@ -39,7 +44,7 @@ impl RecentInstances {
     /// is unknown. The last known endpoints stay in use during a Consul outage of any length, so the outage must not
     /// use up those periods.
     pub(super) fn record_outage(&mut self, now: Instant) {
-        self.outage_at = Some(now);
+        (self.outage_at, self.is_in_outage) = (Some(now), true);
         for since in self.entries.values_mut().filter_map(|entry| entry.unknown_since.as_mut()) {
             *since = now;
         }
@@ -52,8 +57,10 @@ impl RecentInstances {
         let healthy = || instances.iter().filter(|instance| instance.weight(service).is_some());
         let has_healthy = healthy().next().is_some();
         let follows_outage = self.outage_at.is_some_and(|at| now - at < GRACE_PERIOD);
+        let ends_outage = std::mem::take(&mut self.is_in_outage);
         self.entries.retain(|key, entry| {
             entry.is_listed = listed.contains_key(key);
+            entry.may_be_lost = !entry.is_listed && (ends_outage || entry.may_be_lost);
             let is_unknown = listed.get(key).map_or(!has_healthy, |instance| {
                 // An application may fail a TTL check without any output, which looks like a check that has not run.
                 let may_have_restarted = follows_outage || entry.unknown_since.is_some();
@@ -62,14 +69,22 @@ impl RecentInstances {
             is_unknown && now - *entry.unknown_since.get_or_insert(now) < GRACE_PERIOD
         });
         self.entries.extend(healthy().map(|instance| {
-            (instance.key(), Entry { instance: instance.clone(), unknown_since: None, is_listed: true })
+            (
+                instance.key(),
+                Entry {
+                    instance: instance.clone(),
+                    unknown_since: None,
+                    is_listed: true,
+                    may_be_lost: false,
+                },
+            )
         }));
     }
 
     /// Returns the Consul nodes that host service instances which were recently healthy, but are missing from Consul's
     /// latest response.
     pub(super) fn nodes_of_unlisted(&self) -> Vec<Node> {
-        let unlisted = self.entries.values().filter(|entry| !entry.is_listed);
+        let unlisted = self.entries.values().filter(|entry| !entry.is_listed && !entry.may_be_lost);
         let mut nodes: Vec<_> = unlisted.map(|entry| entry.instance.node.clone()).collect();
         nodes.dedup_by(|one, other| one.is_same_registration(other));
         nodes
@@ -81,7 +96,9 @@ impl RecentInstances {
     /// Call this only if the node is still in the Consul catalog. That shows that the instances were deregistered on
     /// purpose, and did not disappear because the node's agent left the cluster.
     pub(super) fn remove_unlisted_of(&mut self, node: &Node) {
-        self.entries.retain(|_, entry| entry.is_listed || !entry.instance.node.is_same_registration(node));
+        self.entries.retain(|_, entry| {
+            entry.is_listed || entry.may_be_lost || !entry.instance.node.is_same_registration(node)
+        });
     }
 
     /// Returns the recently healthy instances of a Consul service whose health is now unknown, for use as a fallback.
@@ -120,7 +137,7 @@ mod tests {
     #[test]
     fn instances_of_unknown_health_are_a_fallback_for_a_limited_time() {
         // Each step is a time in seconds, and a response or an event. The instances `a` and `b` start healthy.
-        let cases: [(&[(u64, &str)], &str); 16] = [
+        let cases: [(&[(u64, &str)], &str); 18] = [
             (&[(1, "a=unchecked b=unchecked")], "a b"),
             (&[(1, "a=unchecked b=passing")], ""),
             (&[(1, "a=unchecked b=passing"), (2, "a=unchecked b=unchecked")], "a b"),
@@ -135,6 +152,8 @@ mod tests {
             (&[(1, "a=agent-down b=agent-down"), (2, "a=ttl b=ttl")], "a b"),
             (&[(1, ""), (2, "a=unchecked")], "a b"),
             (&[(1, ""), (1, "node is registered")], ""),
+            (&[(1, "outage"), (2, ""), (3, ""), (3, "node is registered")], "a b"),
+            (&[(1, "outage"), (2, "a=passing b=passing"), (3, ""), (3, "node is registered")], ""),
             (&[(1, "a=unchecked"), (1, "node is registered")], "a"),
             (&[(1, "a=passing"), (2, "")], "a"),
         ];

@@ -144,7 +144,12 @@ impl ContainerDetails {
     }
 
     /// Replaces the container's networks and published ports with those of the container that owns its network stack.
+    /// The owner's `flotilla.network` label applies too, unless the container has its own.
     pub(super) fn use_network_of(&mut self, owner: Self) {
+        if let Some(network) = label(&owner.config, NETWORK_LABEL) {
+            let labels = self.config.labels.get_or_insert_default();
+            labels.entry(NETWORK_LABEL.to_owned()).or_insert_with(|| network.to_owned());
+        }
         (self.host_config, self.network_settings) = (owner.host_config, owner.network_settings);
     }
 }
