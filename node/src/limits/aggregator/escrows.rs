@@ -331,11 +331,12 @@ impl Reservations<'_> {
 
     /// Whether the reporting proxy has yet to respond to a recall of the rate limit key `key`. That response may
     /// contain a used token, which is then missing from the proxy's usage report, and the report may arrive first.
-    fn may_have_token_in_transit(&self, key: u64) -> bool {
+    fn may_have_token_in_transit(&mut self, key: u64) -> bool {
+        let recalled_until = self.escrows.recalled.full_at(key);
         self.reporter.and_then(|id| self.escrows.holders.get(&id)).is_some_and(|holder| {
             matches!(holder.recall, RecallState::InFlight { next_sequence: None, .. })
                 && !holder.is_stalled(self.timeout, self.now)
-                && self.escrows.recalled.full_at(key).is_some_and(|until| holder.confirmed_until < until)
+                && recalled_until.is_some_and(|until| holder.confirmed_until < until)
         })
     }
 }
