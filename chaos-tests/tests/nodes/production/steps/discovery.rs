@@ -19,10 +19,10 @@ pub(super) async fn update_and_outage(deployment: &mut Deployment) {
         let [old_pod, new_pod] = [old, new].map(|index| pod(HELP_PODS[index], "fra-1"));
         consul.register(help_instance(HELP_HOSTS[new])).await;
         kubernetes.put_slice("help", "help", &[with_conditions(old_pod, false, true), new_pod.clone()]).await;
-        wait_for_endpoints(&[HELP_HOSTS, HELP_PODS].concat()).await;
+        wait_for_endpoints(&[HELP_HOSTS, HELP_PODS].concat(), Some(HELP_PODS[old])).await;
         consul.deregister(&HELP_HOSTS[old].to_string()).await;
         kubernetes.put_slice("help", "help", &[new_pod]).await;
-        wait_for_endpoints(&[HELP_HOSTS[new], HELP_PODS[new]]).await;
+        wait_for_endpoints(&[HELP_HOSTS[new], HELP_PODS[new]], None).await;
     }
 
     deployment.targets.consul.kill().await;
@@ -31,15 +31,17 @@ pub(super) async fn update_and_outage(deployment: &mut Deployment) {
     deployment.nodes[index].stop().await;
     deployment.start_node(index, State::Up).await;
     wait_for_targets("using the last known endpoints").await;
-    wait_for_endpoints(&[HELP_HOSTS[0], HELP_PODS[0]]).await;
+    wait_for_endpoints(&[HELP_HOSTS[0], HELP_PODS[0]], None).await;
     tokio::join!(deployment.targets.consul.restart(), deployment.targets.kubernetes.restart());
     wait_for_targets("\"resolution\":\"resolved\"").await;
 }
 
 /// Waits until three nodes report exactly these upstream endpoints for the test app `help`, and can reach them. `hosts`
-/// holds the last octet of each endpoint's IP address.
-async fn wait_for_endpoints(hosts: &[u8]) {
-    let expected: BTreeSet<_> = hosts.iter().map(|host| format!("\"10.0.1.{host}:3000\" \"up\" 3")).collect();
+/// holds the last octet of each endpoint's IP address, and `terminating` that of the pod that is shutting down.
+async fn wait_for_endpoints(hosts: &[u8], terminating: Option<u8>) {
+    let state = |host: u8| if terminating == Some(host) { "terminating" } else { "up" };
+    let expected: BTreeSet<_> =
+        hosts.iter().map(|&host| format!("\"10.0.1.{host}:3000\" \"{}\" 3", state(host))).collect();
     wait_until(&format!("the endpoints of `help` are {expected:?}"), async || {
         let listed = flotilla("target list help --endpoints -o json").await.json();
         let describe = |item: &serde_json::Value| {
