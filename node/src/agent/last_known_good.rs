@@ -13,25 +13,45 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{agent::RunningState, raft::replica::Replica};
+use crate::{
+    agent::RunningState,
+    cluster::observed::{GenerationReport, Readiness, Resolution},
+    raft::replica::Replica,
+};
 
 /// Minimum time between two writes of the node's last known good cluster state to disk.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// After saving the last known good cluster state to disk, the node waits at least this many times the duration of that
 /// write before it saves again. This keeps thousands of frequently changing apps from saturating the disk.
 const WRITE_INTERVAL_FACTOR: u32 = 20;
+/// How long after its start a node waits for the first DNS or service discovery lookups of its targets before it reports
+/// that it is ready. After this time it is ready anyway, so that one silent source does not keep traffic from all apps.
+const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(3);
 
 /// The cluster state that this node should serve, and what its proxy is actually running. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ServingState {
     pub(crate) desired: watch::Sender<LastKnownGood>,
     pub(crate) running: watch::Receiver<RunningState>,
+    /// When the node began to apply its apps to the proxy.
+    pub(crate) started_at: Instant,
 }
 
 impl ServingState {
     /// Whether the node's agent has applied the initial desired state to the proxy after start-up.
     pub(crate) fn has_started(&self) -> bool {
         self.running.borrow().applied > 0
+    }
+
+    /// Whether the node has just started, and serves an app with a target whose first DNS or service discovery lookup
+    /// has not finished. Requests to that app could fail for lack of an endpoint.
+    pub(crate) fn awaits_first_lookups(&self) -> bool {
+        let is_unresolved = |report: &GenerationReport| {
+            report.readiness == Readiness::Serving
+                && report.targets.iter().any(|target| target.resolution == Resolution::Pending)
+        };
+        self.started_at.elapsed() < FIRST_LOOKUP_WAIT
+            && self.running.borrow().generations().values().any(|report| is_unresolved(report))
     }
 
     /// Publishes the cluster state that the local Raft replica has applied as this node's desired state.

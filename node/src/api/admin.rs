@@ -79,6 +79,9 @@ pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, Stri
     if !serving.has_started() {
         return not_ready("the node is starting and has not loaded all of its apps yet");
     }
+    if query.app.is_none() && serving.awaits_first_lookups() {
+        return not_ready("the node is starting and has not resolved all of its targets yet");
+    }
     let drain_is_ok = query.draining.as_deref() == Some("ok");
     let app_health = match shared.control_plane() {
         Ok(control) => control.balancers.app_health.borrow().clone(),

@@ -191,7 +191,7 @@ impl NodeContext {
             return Ok(());
         }
         let serving = self.serving.clone().wait_for(Option::is_some).await?.clone();
-        let ServingState { desired, mut running } = serving.context("the agent has not started")?;
+        let ServingState { desired, mut running, .. } = serving.context("the agent has not started")?;
         let target_index = desired.borrow().fleet.index.max(1);
         running.wait_for(|running| running.applied >= target_index).await?;
         Ok(())

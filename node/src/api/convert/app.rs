@@ -50,7 +50,8 @@ fn target_addresses(spec: &flotilla_spec::AppSpec) -> Vec<String> {
     spec.targets.iter().chain(of_listeners).map(|target| target.address.clone()).collect()
 }
 
-/// Returns the target addresses of an app's named pools, without duplicates and without those in `listed`.
+/// Returns the target addresses in an app's `pool.NAME` tables, each once. `listed` holds the addresses of the app's
+/// default targets, which are omitted.
 fn pool_target_addresses(spec: &flotilla_spec::AppSpec, listed: &[String]) -> Vec<String> {
     let mut seen: std::collections::BTreeSet<_> = listed.iter().collect();
     let addresses = spec.pool.values().flat_map(|pool| &pool.targets).map(|target| &target.address);
