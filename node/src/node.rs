@@ -447,7 +447,7 @@ impl Node {
         if let Some(file) = self.last_known_good_file.take() {
             self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()));
         }
-        let serving = ServingState { desired, running, started_at: tokio::time::Instant::now() };
+        let serving = ServingState { desired, running, started_at: Instant::now() };
         self.serving.send_replace(Some(serving.clone()));
         serving
     }

@@ -1,4 +1,5 @@
-//! The public interface of one OpenID Connect client: authenticates requests, and dispatches those for its endpoints.
+//! The public interface of one OpenID Connect client: authenticates requests, and dispatches those for its own
+//! login, callback and logout paths.
 
 use std::sync::Arc;
 

@@ -36,7 +36,7 @@ struct Impact<'a> {
     without_target: BTreeSet<&'a str>,
     /// The names of the pools that have no healthy target.
     empty_pools: BTreeSet<&'a str>,
-    /// Whether an upstream pool is without a healthy target on every node.
+    /// Whether no node has a healthy target in an upstream pool.
     is_outage: bool,
     /// The earliest time at which a node observed the target's failure, in milliseconds since the Unix epoch; `None` if
     /// no node reports one.

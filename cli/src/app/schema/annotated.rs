@@ -10,7 +10,7 @@ pub(crate) struct Table<'a> {
     /// Whether the TOML table's header has double brackets, which makes it an array of tables.
     pub(crate) is_list: bool,
     pub(crate) comment: &'a str,
-    /// TOML shorthand that can be written in a spec in place of the full table.
+    /// A one-line TOML assignment that an app spec may use instead of this table, if the table has such a short form.
     pub(crate) short_form: Option<&'a str>,
     pub(crate) fields: Vec<Field<'a>>,
 }
