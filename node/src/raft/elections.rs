@@ -128,7 +128,7 @@ impl Replica {
     }
 
     /// Records the time of a message from a Raft leader, unless this node already knows a newer term or leader. The
-    /// contact is recorded even if Raft goes on to reject the message.
+    /// contact is recorded even if Raft then rejects the message.
     pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
             *self.leadership.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =

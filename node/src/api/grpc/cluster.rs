@@ -6,9 +6,7 @@ use flotilla_api::{
     backup,
     v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
 };
-use flotilla_raft_store::{
-    ApplyResult, Availability, Change, Fleet, Identity, Member, Object, Reply, RequestId, TrustChange,
-};
+use flotilla_raft_store::{ApplyResult, Change, Fleet, Identity, Object, Reply, RequestId, TrustChange};
 use futures_util::Stream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -53,10 +51,10 @@ impl Service {
         let (own, mut fleet) = (replica.identity.node, replica.fleet.clone());
         let has_joined = fleet.wait_for(|fleet| fleet.members.contains_key(&own));
         let fleet = tokio::time::timeout(CATCH_UP_TIMEOUT, has_joined).await.ok()?.ok()?;
-        let mut others = fleet.members.iter().filter(|(id, _)| **id != own);
-        let is_member = |member: &Member| member.availability != Availability::Left;
-        let is_same_cluster = fleet.members.get(&own).is_some_and(|member| is_member(member))
-            && others.any(|(_, member)| is_member(member) && addresses.contains(&member.cluster_address));
+        let is_same_cluster = fleet.current_members().any(|(id, _)| id == own)
+            && fleet
+                .current_members()
+                .any(|(id, member)| id != own && addresses.contains(&member.cluster_address));
         is_same_cluster.then(|| replica.identity.clone())
     }
 }
