@@ -23,7 +23,7 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use openraft::EntryPayload;
 use prost::Message;
 use serde_json::Value;
-use tokio::{net::TcpListener, task::JoinSet};
+use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 use super::{data, from_hex, read_fixture};
 use crate::PROGRAM;
@@ -31,11 +31,14 @@ use crate::PROGRAM;
 /// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: &str = "12";
 
-/// A fake member that grants every vote, accepts all entries, and implements no RPC added after version 0.1.
+/// A fake member that grants every vote, accepts all entries, reports to the leader, and implements no RPC added after
+/// version 0.1.
 #[derive(Default)]
 struct OldMember {
     received: Mutex<Vec<Command>>,
     unknown_rpcs: Mutex<BTreeSet<String>>,
+    /// The cluster id, sender and receiver of the last AppendEntries request.
+    last_append: watch::Sender<v1::Envelope>,
 }
 
 impl OldMember {
@@ -58,7 +61,22 @@ impl OldMember {
                 });
             }
         });
+        tasks.spawn(Self::report(member.last_append.subscribe()));
         member
+    }
+
+    /// Sends a status report after each AppendEntries request. A leader that gets no reports assumes that it has lost
+    /// its quorum.
+    async fn report(mut appends: watch::Receiver<v1::Envelope>) {
+        let endpoint = tonic::transport::Endpoint::from_static("http://127.0.0.1:7400");
+        let (mut leader, mut sequence) = (PeerClient::new(endpoint.connect_lazy()), 0);
+        while appends.changed().await.is_ok() {
+            let v1::Envelope { cluster_id, from, to } = appends.borrow_and_update().clone();
+            let envelope = Some(v1::Envelope { cluster_id, from: to, to: from });
+            sequence += 1;
+            let report = v1::NodeReport { envelope, sequence, incarnation: 1, ..v1::NodeReport::default() };
+            let _retried_after_the_next_append = leader.report(report).await;
+        }
     }
 
     async fn handle(
@@ -100,6 +118,7 @@ impl OldMember {
             }
             "AppendEntries" => {
                 let request = v1::AppendEntriesRequest::decode(message).unwrap();
+                self.last_append.send_replace(request.envelope.unwrap());
                 let mut received = self.received.lock().unwrap();
                 for entry in request.entries {
                     if let EntryPayload::Normal(batch) = decode_entry(&entry).unwrap().payload {

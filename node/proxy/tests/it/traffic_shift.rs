@@ -387,11 +387,13 @@ async fn a_dead_listener_is_restarted_without_affecting_sessions() {
 async fn the_ipv6_wildcard_address_listens_on_both_families() {
     let origin = Origin::greeter("hi").await;
     let proxy = proxy();
-    let (mut config, listen) = app(Tcp, &[origin.address]);
-    config.ports[0].address = "::".parse().unwrap();
+    let (mut config, mut listen) = app(Tcp, &[origin.address]);
+    let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
+    listen.set_port(free_addr_at(if has_ipv6 { "::" } else { "0.0.0.0" }.parse().unwrap()).port());
+    (config.ports[0].address, config.ports[0].port) = ("::".parse().unwrap(), listen.port());
     serve(&proxy, &config).await;
     let mut addresses = vec![listen];
-    if std::net::TcpListener::bind("[::1]:0").is_ok() {
+    if has_ipv6 {
         addresses.push(SocketAddr::new("::1".parse().unwrap(), listen.port()));
     }
     for address in addresses {
