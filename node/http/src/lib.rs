@@ -6,6 +6,7 @@
 //! This crate is internal to `flotilla-proxy`, and its API may change in any version.
 
 pub mod byte_set;
+pub mod copy;
 pub mod h1;
 pub mod h2;
 pub mod h3;

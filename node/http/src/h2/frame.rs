@@ -108,7 +108,7 @@ pub(crate) fn read_u31(bytes: &[u8]) -> Option<u32> {
 /// Appends a frame to `out`. The payload must not exceed the maximum frame size.
 pub(crate) fn write_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream_id: u32, payload: &[u8]) {
     out.extend_from_slice(&encode_header(payload.len(), kind, flags, stream_id));
-    out.extend_from_slice(payload);
+    crate::copy::append(out, payload);
 }
 
 pub(crate) fn encode_header(length: usize, kind: u8, flags: u8, stream_id: u32) -> [u8; HEADER_BYTES] {
