@@ -52,6 +52,9 @@ pub(crate) struct Args {
     /// Number of worker threads; 0 = one per core
     #[arg(long, value_name = "N", default_value_t = 0)]
     workers: usize,
+    /// Use one system call for each socket read and write, instead of batching them with io_uring
+    #[arg(long)]
+    no_io_uring: bool,
     /// Maximum number of concurrent connections across all listeners; 0 = no limit
     #[arg(long, value_name = "N", default_value_t = ProxyConfig::default().max_connections)]
     max_connections: usize,
@@ -213,6 +216,7 @@ impl Args {
             ProxyConfig::source_bound(self.max_connections, self.max_connections_per_source);
         ProxyConfig {
             workers: if self.workers == 0 { defaults.workers } else { self.workers },
+            io_uring: !self.no_io_uring,
             max_connections: self.max_connections,
             max_connections_per_source,
             source_bound_from,

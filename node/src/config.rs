@@ -207,6 +207,8 @@ pub struct LimitsSection {
     pub h2_settings: Option<u32>,
     /// Number of data plane worker threads; 0 = one per core, which is the default.
     pub workers: Option<usize>,
+    /// Whether worker threads batch their socket I/O with io_uring, where the kernel allows it. Default: true.
+    pub io_uring: Option<bool>,
     /// Free space on the data disk below which writes are refused, in bytes. Default: 64 MiB.
     #[serde(with = "bytes")]
     pub free_space_min_bytes: Option<u64>,
@@ -304,6 +306,7 @@ pub struct Config {
     pub aggregator_timeout: Duration,
     pub http2: Http2Limits,
     pub workers: usize,
+    pub io_uring: bool,
     pub free_space_min_bytes: u64,
     pub probe_commands: Option<PathBuf>,
     pub kubernetes: KubernetesSection,
@@ -431,6 +434,7 @@ impl ConfigFile {
             aggregator_timeout: problems.value_or(aggregator_timeout, AGGREGATOR_TIMEOUT),
             http2: http2(&self.limits, problems),
             workers,
+            io_uring: self.limits.io_uring.unwrap_or(defaults.io_uring),
             free_space_min_bytes: self.limits.free_space_min_bytes.unwrap_or(64 << 20),
             probe_commands: self.probes.commands,
             kubernetes: self.kubernetes,

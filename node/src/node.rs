@@ -100,6 +100,7 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
     let exporter = metrics::install(config.series_max)?;
     let settings = ProxyConfig {
         workers: config.workers,
+        io_uring: config.io_uring,
         close_horizon: None,
         max_connections: config.max_connections,
         max_connections_per_source: config.max_connections_per_source,

@@ -14,13 +14,15 @@ use std::{
 use tokio::{
     runtime::{Builder, LocalOptions, RuntimeMetrics},
     sync::{mpsc, oneshot},
-    task::yield_now,
+    task::{spawn_local, yield_now},
     time::MissedTickBehavior,
 };
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     accept::listener::Listeners,
-    net::socket::PortSockets,
+    config::ProxyConfig,
+    net::{batch, socket::PortSockets},
     port::{ListenerState, PortBinding},
     runtime::{clock::TICK, time_slice},
     upstream::pool::RunningPool,
@@ -76,9 +78,14 @@ pub(crate) struct WorkerHandle {
 }
 
 /// Spawns the thread of one worker. It exits on `WorkerCommand::Exit`, or when its handle is dropped.
-pub(crate) fn start(index: usize, shared: Arc<WorkerShared>) -> io::Result<WorkerHandle> {
+pub(crate) fn start(
+    index: usize,
+    config: &ProxyConfig,
+    shared: Arc<WorkerShared>,
+) -> io::Result<WorkerHandle> {
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let (started, starting) = std::sync::mpsc::sync_channel(1);
+    let uses_io_uring = config.io_uring;
     let thread = thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
         time_slice::shorten();
         // A local runtime must stay on the thread that created it.
@@ -91,12 +98,21 @@ pub(crate) fn start(index: usize, shared: Arc<WorkerShared>) -> io::Result<Worke
             return;
         }
         runtime.block_on(async {
+            let _batching = uses_io_uring.then(|| start_batching(index));
             let worker = Rc::new(Worker::new(index, shared));
             run(worker, inbox).await;
         });
     })?;
     let runtime = starting.recv().map_err(io::Error::other)??;
     Ok(WorkerHandle { commands, thread, runtime })
+}
+
+/// Spawns the task that submits this worker thread's socket I/O in batches; `None` if io_uring is not available.
+fn start_batching(worker: usize) -> Option<AbortOnDropHandle<()>> {
+    let task = batch::enable().inspect_err(|error| {
+        tracing::info!(worker, %error, "io_uring is not available; using ordinary system calls");
+    });
+    task.ok().map(|task| AbortOnDropHandle::new(spawn_local(task)))
 }
 
 async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
@@ -163,6 +179,7 @@ async fn run_maintenance(worker: &Rc<Worker>) {
         worker.maintain().await;
         worker.parking.wake_due(worker);
         worker.preconnector.replenish(worker);
+        batch::shrink();
         (worker.shared.release_memory)();
     }
 }

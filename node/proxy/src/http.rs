@@ -16,6 +16,7 @@ use crate::{
     limit::admission::ConnectionPermit,
     net::close::CloseReason,
     port::{ListenerRef, admit},
+    runtime::clock::Expiry,
     tcp::{relay, socket::LazySocket},
     upstream::conn::UpstreamIo,
     worker::Worker,
@@ -180,6 +181,13 @@ pub(crate) fn reject_over_limit(stream: &impl AsFd) {
 /// Closes an HTTP/1 client connection that has not switched to a tunnel or to HTTP/2. The argument `close` specifies
 /// how it is closed.
 async fn close_connection<C: Downstream>(connection: &mut Connection<C>, close: CloseAction) -> CloseReason {
+    if matches!(close, CloseAction::Immediate | CloseAction::Idle | CloseAction::Linger)
+        && connection.io.needs_shutdown()
+        && let Err(expired) = finish_response(connection).await
+    {
+        connection.io.reset();
+        return expired.into();
+    }
     match close {
         CloseAction::Immediate | CloseAction::Tunnel(_) | CloseAction::Http2 | CloseAction::Park => {
             let Connection { io, worker, deadline, .. } = connection;
@@ -212,6 +220,24 @@ async fn close_connection<C: Downstream>(connection: &mut Connection<C>, close: 
             end
         }
     }
+}
+
+/// Waits until the kernel has accepted the end of the last response, which TLS or a write queue may still buffer. The
+/// client gets as much time as for any other part of a response.
+async fn finish_response<C: Downstream>(connection: &mut Connection<C>) -> Result<(), Expiry> {
+    let Connection { io, read_buf, worker, deadline, listener, .. } = connection;
+    let timeout = listener.binding.current_config(worker).local.generation.config.timeouts.stream_idle;
+    let sent = poll_fn(|cx| {
+        let sent = io.poll_send_buffered(cx);
+        // A client may send its whole request before it reads, so its input is discarded meanwhile.
+        while sent.is_pending() {
+            read_buf.consume(read_buf.bytes().len());
+            let Poll::Ready(Ok(1..)) = read_buf.poll_fill(cx, &worker.buffers, io) else { break };
+        }
+        sent
+    });
+    // The close that follows detects a failed write.
+    worker.clock.timeout_at(&deadline.timer, worker.clock.after(timeout), sent).await.map(drop)
 }
 
 /// Performs a lingering close, so that the last response is delivered even if the client is still sending.

@@ -2,6 +2,7 @@
 //! app's configuration.
 
 pub(crate) mod address;
+pub(crate) mod batch;
 pub(crate) mod body_io;
 pub(crate) mod close;
 pub(crate) mod ip_rules;

@@ -45,11 +45,7 @@ use crate::{
     secret::Secret,
     tls::tickets::{TicketKeyStore, TicketKeys},
     upstream::{Resolver, Weights, balance::Strategies, discovery::Sources, pool::RunningPool},
-    worker::{
-        HandshakeLimits, WorkerShared,
-        overload::{self, Overload},
-        watchdog::Watchdog,
-    },
+    worker::{HandshakeLimits, WorkerShared, overload::Overload, watchdog::Watchdog},
 };
 
 mod restrictions;
@@ -231,7 +227,7 @@ impl Proxy {
         let mut threads = Vec::new();
         let mut runtimes = Vec::new();
         for index in 0..workers {
-            let worker = event_loop::start(index, Arc::clone(&shared))?;
+            let worker = event_loop::start(index, &config, Arc::clone(&shared))?;
             commands.push(worker.commands);
             threads.push(worker.thread);
             runtimes.push(worker.runtime);
@@ -858,14 +854,12 @@ fn tcp_port_key(address: IpAddr, port: u16) -> PortKey {
 
 /// Samples the memory usage until the proxy stops. Returns immediately if there is no memory limit.
 async fn watch_memory(inner: Weak<Inner>) {
-    let mut interval = tokio::time::interval(overload::SAMPLE_INTERVAL);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        interval.tick().await;
-        match inner.upgrade() {
+        let interval = match inner.upgrade() {
             Some(inner) if inner.shared.overload.budget.is_some() => inner.shared.overload.sample(),
             Some(_) | None => return,
-        }
+        };
+        tokio::time::sleep(interval).await;
     }
 }
 

@@ -39,9 +39,10 @@ use crate::{
     metrics::{AppMetrics, LocalCounter, Outcome},
     net::{
         address::Address,
+        batch::BatchedSocket,
         close::{CloseReason, reset_on_close},
         proxy_protocol,
-        raw_io::{self, clear_readiness},
+        raw_io::clear_readiness,
         stream::Stream,
     },
     port::connection_info::DownstreamInfo,
@@ -131,7 +132,7 @@ pub(crate) fn serve(
         let deferred = matches!(endpoint.address, Address::Inet(_)).then_some(deferred);
         let result = match session.upstream {
             Stream::Plain(upstream) => {
-                let streams = Streams { client, upstream };
+                let streams = Streams { client: client.into(), upstream };
                 copy_bidirectional(
                     &worker,
                     &timer,
@@ -397,8 +398,8 @@ impl DeferredOptions {
 
 /// The client connection and the upstream connection of a TCP session.
 pub(crate) struct Streams {
-    pub(crate) client: TcpStream,
-    pub(crate) upstream: TcpStream,
+    pub(crate) client: BatchedSocket,
+    pub(crate) upstream: BatchedSocket,
 }
 
 /// How a session ended, and how many bytes went to the upstream and to the client.
@@ -446,8 +447,8 @@ async fn copy_bidirectional(
     let Streams { client, upstream } = streams;
     // A side that has sent everything is not read any more. Without these futures, its reset would go unnoticed while
     // the other direction is idle.
-    let mut client_error = pin!(client.ready(Interest::ERROR));
-    let mut upstream_error = pin!(upstream.ready(Interest::ERROR));
+    let mut client_error = pin!(client.tcp().ready(Interest::ERROR));
+    let mut upstream_error = pin!(upstream.tcp().ready(Interest::ERROR));
     let mut tracker = CloseTracker::default();
     let mut queues = SendQueues::default();
     let reason = poll_fn(|cx| {
@@ -458,10 +459,14 @@ async fn copy_bidirectional(
             return Poll::Ready(reason);
         }
         match (up_result, down_result) {
-            (Poll::Ready(_), Poll::Pending) if client_error.as_mut().poll(cx).is_ready() => {
+            (Poll::Ready(_), Poll::Pending)
+                if client.has_failed() || client_error.as_mut().poll(cx).is_ready() =>
+            {
                 return Poll::Ready(CloseReason::ClientReset);
             }
-            (Poll::Pending, Poll::Ready(_)) if upstream_error.as_mut().poll(cx).is_ready() => {
+            (Poll::Pending, Poll::Ready(_))
+                if upstream.has_failed() || upstream_error.as_mut().poll(cx).is_ready() =>
+            {
                 return Poll::Ready(CloseReason::Aborted);
             }
             _ => {}
@@ -484,7 +489,7 @@ async fn copy_bidirectional(
         }
         if expired == Expiry::Deadline && worker.clock.now() < idle_at {
             deferred_at = NEVER;
-            deferred.iter().for_each(|deferred| deferred.apply(upstream));
+            deferred.iter().for_each(|deferred| deferred.apply(upstream.tcp()));
             worker.clock.set(timer, idle_at);
             return worker.clock.poll_expired(timer, cx).map(CloseReason::from);
         }
@@ -505,8 +510,8 @@ async fn copy_bidirectional(
         CloseReason::Done | CloseReason::Idle | CloseReason::Cut | CloseReason::NoTarget => {}
     }
     if reason != CloseReason::Done {
-        reset_on_close(client);
-        reset_on_close(upstream);
+        reset_on_close(client.tcp());
+        reset_on_close(upstream.tcp());
     }
     CopyResult { reason, bytes_up: written[0], bytes_down: written[1] }
 }
@@ -617,8 +622,8 @@ impl<'a> Direction<'a> {
         &mut self,
         cx: &mut Context<'_>,
         worker: &Worker,
-        from: &TcpStream,
-        to: &TcpStream,
+        from: &BatchedSocket,
+        to: &BatchedSocket,
         opposite: DirectionState,
     ) -> Poll<Result<(), CopyError>> {
         let yield_at = self.bytes_written + YIELD_AFTER_BYTES;
@@ -636,7 +641,7 @@ impl<'a> Direction<'a> {
                 // The last direction to finish skips the shutdown. No unread data is left at that point, so the close
                 // sends a FIN as well.
                 if opposite != DirectionState::Done {
-                    SockRef::from(to).shutdown(Shutdown::Write).map_err(|_| CopyError::Sink)?;
+                    SockRef::from(to.tcp()).shutdown(Shutdown::Write).map_err(|_| CopyError::Sink)?;
                 }
                 self.state = DirectionState::Done;
                 continue;
@@ -654,26 +659,21 @@ impl<'a> Direction<'a> {
         }
     }
 
-    fn read(&mut self, worker: &Worker, from: &TcpStream) -> io::Result<()> {
+    fn read(&mut self, worker: &Worker, from: &BatchedSocket) -> io::Result<()> {
         if self.is_bulk && self.splice(worker, from)? {
             return Ok(());
         }
         let buffer = self.buffer.get_or_insert_with(|| worker.buffers.take());
         buffer.clear();
         self.filled = 0..0;
-        match buffer.read_with(|memory| raw_io::receive(from, memory)) {
+        match buffer.read_with(|memory| from.try_read(memory)) {
             Ok(0) => self.state = DirectionState::Draining,
             Ok(n) => {
                 self.filled = 0..n;
                 self.received.add(n as u64);
                 self.is_bulk = buffer.is_full();
-                if !self.is_bulk {
-                    clear_readiness(from, Interest::READABLE);
-                }
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                clear_readiness(from, Interest::READABLE)
-            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
         Ok(())
@@ -682,12 +682,12 @@ impl<'a> Direction<'a> {
     /// Moves bytes from the socket into a pipe with `splice(2)`. Returns false if none were moved, in which case the
     /// caller must try an ordinary read. That is needed because `splice` stops before TCP urgent data (tcp(7),
     /// `MSG_OOB`), and then reports EOF or would-block although more bytes follow.
-    fn splice(&mut self, worker: &Worker, from: &TcpStream) -> io::Result<bool> {
+    fn splice(&mut self, worker: &Worker, from: &BatchedSocket) -> io::Result<bool> {
         if self.pipe.is_none() {
             self.pipe = worker.pipes.take();
         }
         let Some(pipe) = &mut self.pipe else { return Ok(false) };
-        match pipe.fill(from.as_fd()) {
+        match from.splice_source().and_then(|source| pipe.fill(source)) {
             Ok(0) => Ok(false),
             Ok(n) => {
                 self.received.add(n as u64);
@@ -699,14 +699,14 @@ impl<'a> Direction<'a> {
         }
     }
 
-    fn write(&mut self, cx: &mut Context<'_>, to: &TcpStream) -> Poll<io::Result<()>> {
+    fn write(&mut self, cx: &mut Context<'_>, to: &BatchedSocket) -> Poll<io::Result<()>> {
         while self.has_bytes() {
             if self.is_blocked {
-                ready!(to.poll_write_ready(cx))?;
+                ready!(to.tcp().poll_write_ready(cx))?;
                 self.is_blocked = false;
             }
             if self.is_nagle_enabled && self.bytes_written > 0 {
-                to.set_nodelay(true)?;
+                to.tcp().set_nodelay(true)?;
                 self.is_nagle_enabled = false;
             }
             match self.try_write(to) {
@@ -718,12 +718,16 @@ impl<'a> Direction<'a> {
                 Err(error) => return Poll::Ready(Err(error)),
             }
         }
-        Poll::Ready(Ok(()))
+        match self.state {
+            // The FIN must follow all data.
+            DirectionState::Draining => to.poll_send_queued(cx),
+            DirectionState::Open | DirectionState::Done => Poll::Ready(Ok(())),
+        }
     }
 
-    fn mark_blocked(&mut self, to: &TcpStream) {
+    fn mark_blocked(&mut self, to: &BatchedSocket) {
         self.is_blocked = true;
-        clear_readiness(to, Interest::WRITABLE);
+        clear_readiness(to.tcp(), Interest::WRITABLE);
     }
 
     fn has_bytes(&self) -> bool {
@@ -731,16 +735,16 @@ impl<'a> Direction<'a> {
         !self.prefix.is_empty() || !self.filled.is_empty() || piped > 0
     }
 
-    fn try_write(&mut self, to: &TcpStream) -> io::Result<usize> {
+    fn try_write(&mut self, to: &BatchedSocket) -> io::Result<usize> {
         if let Some(pipe) = self.pipe.as_mut().filter(|pipe| pipe.buffered() > 0) {
-            return pipe.drain(to.as_fd());
+            return pipe.drain(to.flushed()?.as_fd());
         }
         let bytes: &[u8] = match &self.buffer {
             Some(buffer) if self.prefix.is_empty() => &buffer[self.filled.clone()],
             Some(_) | None => &self.prefix,
         };
         let all = bytes.len();
-        let n = raw_io::send(to, bytes)?;
+        let n = to.try_write(bytes)?;
         if self.prefix.is_empty() {
             self.filled.start += n;
         } else {

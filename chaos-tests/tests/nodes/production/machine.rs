@@ -63,8 +63,8 @@ impl Machine {
         ))
         .await;
         if release == "0.2" {
-            // Version 0.2 does not support `[admin] certificate`, `[admin.oidc]`, `[kubernetes]` and `[consul]`.
-            let tables = "/^.(admin.oidc|kubernetes|consul).$/,/^$/d";
+            // Version 0.2 does not support `[admin] certificate`, `[admin.oidc]`, `[kubernetes]`, `[consul]` and `io_uring`.
+            let tables = "/^.(admin.oidc|kubernetes|consul).$/,/^$/d; /^io_uring/d";
             sh(&format!("sed -Ei '/^certificate = /d; {tables}' {root}/etc/node.toml")).await;
         }
         machine.install(release).await;

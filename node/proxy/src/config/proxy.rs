@@ -9,6 +9,9 @@ pub use flotilla_http::h2::Http2Limits;
 pub struct ProxyConfig {
     /// Number of worker threads. Each runs a single-threaded runtime and owns one socket of every port.
     pub workers: usize,
+    /// Whether each worker thread submits its small socket reads and writes in batches, with io_uring. Where the kernel
+    /// does not allow that, workers use ordinary system calls.
+    pub io_uring: bool,
     /// How long a port keeps accepting connections after the last config generation has stopped using it; the port then
     /// closes. `None` selects the kernel's timeout for an incomplete TCP handshake, which is derived from
     /// `net.ipv4.tcp_synack_retries` (63 s + 1 s for the default of 5 retries).
@@ -52,6 +55,7 @@ impl Default for ProxyConfig {
     fn default() -> Self {
         Self {
             workers: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+            io_uring: true,
             close_horizon: None,
             max_connections: 50_000,
             max_connections_per_source: 1_024,

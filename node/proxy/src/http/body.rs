@@ -16,7 +16,7 @@ use flotilla_http::{
     head::Head,
     pool::{Recycle, take_cleared},
 };
-use tokio::{io::AsyncWrite, net::TcpStream};
+use tokio::io::AsyncWrite;
 
 use super::{
     disconnect::DisconnectWatch,
@@ -24,7 +24,10 @@ use super::{
 };
 use crate::{
     metrics::LocalCounter,
-    net::body_io::{BodyIo, Disconnected, watch_for_reset},
+    net::{
+        batch::BatchedSocket,
+        body_io::{BodyIo, Disconnected, watch_for_reset},
+    },
     runtime::{buffers::ReadBufferPool, pipe::Pipe, read_buf::ReadBuffer},
     tcp::socket::LazySocket,
 };
@@ -47,7 +50,7 @@ impl BodyIo for LazySocket {
         true
     }
 
-    fn plain_tcp(&self) -> Option<&TcpStream> {
+    fn plain_tcp(&self) -> Option<&BatchedSocket> {
         self.register().ok()
     }
 
@@ -56,7 +59,7 @@ impl BodyIo for LazySocket {
     }
 
     fn watch_disconnect(&self) -> Option<Disconnected> {
-        watch_for_reset(self.register().ok()?)
+        watch_for_reset(self.register().ok()?.tcp())
     }
 }
 

@@ -3,13 +3,15 @@
 use std::{
     future::poll_fn,
     io,
+    pin::Pin,
     rc::Rc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
 use flotilla_http::head::{Head, MalformedHead, check_partial, may_be_complete};
+use tokio::io::AsyncWrite as _;
 
 use super::{
     deadline::{Deadline, TimeoutKind},
@@ -26,6 +28,7 @@ use crate::{
     generation::state::{GenerationGuard, WorkerConfig},
     metrics::{AppMetrics, LimitMetrics},
     net::{
+        batch::BatchedSocket,
         body_io::BodyIo,
         close::{CloseReason, reset_on_close},
         stream::Stream,
@@ -100,8 +103,16 @@ pub(crate) trait Downstream: BodyIo {
             Some(Stream::Tls(_)) | None => Err(io::ErrorKind::Unsupported.into()),
         }
     }
-    /// Whether the client connection needs an explicit shutdown before it is closed. TLS does: it sends close_notify,
-    /// and may also buffer bytes until then.
+    /// Polls until the kernel has accepted everything that was written to the client connection.
+    fn poll_send_buffered(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+    /// Sends the connection's queued writes, and returns whether [`Downstream::into_std`] would now lose no data.
+    fn prepare_to_deregister(&self) -> bool {
+        self.plain_tcp().is_some_and(BatchedSocket::prepare_to_deregister)
+    }
+    /// Whether the client connection needs an explicit shutdown before it is closed, to send TLS's close_notify or
+    /// buffered bytes that the kernel cannot accept yet.
     fn needs_shutdown(&self) -> bool {
         false
     }
@@ -109,7 +120,7 @@ pub(crate) trait Downstream: BodyIo {
 
 impl Downstream for LazySocket {
     fn reset(&mut self) {
-        self.register().map(reset_on_close).unwrap_or_default();
+        self.register().map(|socket| reset_on_close(socket.tcp())).unwrap_or_default();
     }
 
     async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
@@ -123,11 +134,23 @@ impl Downstream for LazySocket {
     }
 
     fn into_stream(self) -> Option<Stream> {
-        self.into_tokio().ok().map(Stream::Plain)
+        self.into_registered().ok().map(Stream::Plain)
     }
 
     fn into_std(self) -> io::Result<std::net::TcpStream> {
         self.into_std()
+    }
+
+    fn poll_send_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.registered().map_or(Poll::Ready(Ok(())), |socket| socket.poll_send_queued(cx))
+    }
+
+    fn prepare_to_deregister(&self) -> bool {
+        self.registered().is_none_or(BatchedSocket::prepare_to_deregister)
+    }
+
+    fn needs_shutdown(&self) -> bool {
+        self.registered().is_some_and(|socket| socket.flushed().is_err())
     }
 }
 
@@ -141,15 +164,20 @@ impl Downstream for Stream {
     }
 
     fn unacked_bytes(&self) -> u32 {
-        linger::undelivered(self.tcp())
+        linger::undelivered(self.socket())
     }
 
     fn into_stream(self) -> Option<Stream> {
         Some(self)
     }
 
+    fn poll_send_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut *self).poll_flush(cx))?;
+        self.socket().poll_send_queued(cx)
+    }
+
     fn needs_shutdown(&self) -> bool {
-        matches!(self, Stream::Tls(_))
+        matches!(self, Stream::Tls(_)) || self.socket().flushed().is_err()
     }
 }
 
@@ -318,6 +346,7 @@ impl<C: Downstream> Connection<C> {
                         && self.read_buf.is_empty()
                         && self.may_park()
                         && parking::should_park_eagerly(&self.worker)
+                        && self.io.prepare_to_deregister()
                     {
                         return CloseAction::Park;
                     }
@@ -515,7 +544,15 @@ impl<C: Downstream> Connection<C> {
                 Poll::Pending => break,
             }
         }
-        self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| Err(self.on_timeout(expired)))
+        loop {
+            let expired = ready!(self.deadline.poll_expired(&self.worker.clock, cx));
+            match self.on_timeout(expired) {
+                CloseAction::Park if !self.io.prepare_to_deregister() => {
+                    self.deadline.start(&self.worker.clock, TimeoutKind::NextRequest, parking::PARK_AFTER);
+                }
+                close => return Poll::Ready(Err(close)),
+            }
+        }
     }
 
     /// Parses and consumes a request head from the read buffer. `None`: the head is not complete yet.

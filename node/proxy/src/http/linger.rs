@@ -144,8 +144,8 @@ pub(super) async fn close<C: Downstream>(
     }
 }
 
-/// Closes a client connection without lingering, because the client sends no more data. Only a TLS connection has to
-/// wait, until its last records and its close_notify fit into the send buffer.
+/// Closes a client connection without lingering, because the client sends no more data. It waits only until its
+/// buffered bytes, such as TLS's close_notify, fit into the send buffer.
 pub(super) async fn close_without_linger<C: Downstream>(io: &mut C, worker: &Worker, timer: &Timer) {
     if io.needs_shutdown() {
         let mut linger = start(worker, timer);

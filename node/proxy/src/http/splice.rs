@@ -11,12 +11,12 @@ use std::{
 };
 
 use flotilla_http::h1::BodyError;
-use tokio::{io::Interest, net::TcpStream};
+use tokio::io::Interest;
 
 use super::body::{BodyDecoder, BodySource, MessageWriter, TransferError};
 use crate::{
     metrics::LocalCounter,
-    net::body_io::BodyIo,
+    net::{batch::BatchedSocket, body_io::BodyIo},
     runtime::pipe::{Pipe, PipePool},
 };
 
@@ -37,7 +37,7 @@ enum SpliceProgress {
 
 /// The part of an HTTP body that has not been read from its socket yet, and is to be forwarded with `splice(2)`.
 pub(crate) struct RemainingBody<'a> {
-    pub(super) from: &'a TcpStream,
+    pub(super) from: &'a BatchedSocket,
     pub(super) body: &'a mut BodyDecoder,
     pub(super) received: &'a LocalCounter,
 }
@@ -45,8 +45,8 @@ pub(crate) struct RemainingBody<'a> {
 /// Transfers one HTTP body from a source socket to a destination socket with `splice(2)`.
 struct Splice<'a> {
     pipes: &'a PipePool,
-    from: &'a TcpStream,
-    to: &'a TcpStream,
+    from: &'a BatchedSocket,
+    to: &'a BatchedSocket,
     received: &'a LocalCounter,
     sent: &'a LocalCounter,
 }
@@ -141,7 +141,8 @@ impl Splice<'_> {
     fn fill(&self, cx: &mut Context<'_>, pipe: &mut Pipe, left: u64) -> Poll<io::Result<usize>> {
         ready!(self.from.poll_read_ready(cx))?;
         let max = usize::try_from(left).unwrap_or(usize::MAX);
-        Poll::Ready(self.from.try_io(Interest::READABLE, || pipe.fill_at_most(self.from.as_fd(), max)))
+        let source = self.from.splice_source()?;
+        Poll::Ready(self.from.tcp().try_io(Interest::READABLE, || pipe.fill_at_most(source, max)))
     }
 
     fn poll_drain(
@@ -151,10 +152,10 @@ impl Splice<'_> {
         out: &mut MessageWriter,
     ) -> Poll<Result<(), TransferError>> {
         while pipe.buffered() > 0 {
-            if ready!(self.to.poll_write_ready(cx)).is_err() {
+            if ready!(self.to.tcp().poll_write_ready(cx)).is_err() {
                 return Poll::Ready(Err(TransferError::Destination));
             }
-            match self.to.try_io(Interest::WRITABLE, || pipe.drain(self.to.as_fd())) {
+            match self.to.tcp().try_io(Interest::WRITABLE, || pipe.drain(self.to.flushed()?.as_fd())) {
                 Ok(n) if n > 0 => {
                     self.sent.add(n as u64);
                     out.record_spliced(n as u64);

@@ -15,7 +15,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::net::stream::Stream;
+use crate::net::{batch::BatchedSocket, stream::Stream};
 
 /// Idle time before the first TCP keep-alive probe to a client that has sent a FIN. The probes distinguish a half-close
 /// from a full close. After a full close, the client's kernel drops the connection state within a minute
@@ -89,7 +89,7 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
         self.plain_tcp().is_some()
     }
     /// Returns the connection's TCP socket if body bytes may be written to it directly; `None` with TLS or HTTP/2.
-    fn plain_tcp(&self) -> Option<&TcpStream> {
+    fn plain_tcp(&self) -> Option<&BatchedSocket> {
         None
     }
     /// Polls until the connection is registered with the async runtime's I/O reactor, after which a disconnect of the
@@ -105,7 +105,7 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
 }
 
 impl BodyIo for Stream {
-    fn plain_tcp(&self) -> Option<&TcpStream> {
+    fn plain_tcp(&self) -> Option<&BatchedSocket> {
         match self {
             Stream::Plain(stream) => Some(stream),
             Stream::Tls(_) => None,

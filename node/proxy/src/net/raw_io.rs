@@ -8,48 +8,16 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tokio::{
-    io::{Interest, ReadBuf},
-    net::TcpStream,
-};
-
-/// Reads from a TCP socket into a buffer; equivalent to `AsyncRead::poll_read` on a `TcpStream`.
-pub(crate) fn poll_read(
-    from: &TcpStream,
-    cx: &mut Context<'_>,
-    buffer: &mut ReadBuf<'_>,
-) -> Poll<io::Result<()>> {
-    loop {
-        ready!(from.poll_read_ready(cx))?;
-        match receive(from, buffer.initialize_unfilled()) {
-            Ok(n) => {
-                buffer.advance(n);
-                if n > 0 && buffer.remaining() > 0 {
-                    clear_readiness(from, Interest::READABLE);
-                }
-                return Poll::Ready(Ok(()));
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                clear_readiness(from, Interest::READABLE)
-            }
-            Err(error) => return Poll::Ready(Err(error)),
-        }
-    }
-}
-
-/// Like `AsyncWrite::poll_write` on a `TcpStream`, but writes before it checks readiness: the send buffer is rarely full.
-pub(crate) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-    poll_write_with(to, cx, || send(to, bytes))
-}
+use tokio::{io::Interest, net::TcpStream};
 
 /// Calls `write`, a non-blocking write to the socket `to`, and waits for the socket to become writable if that would
 /// block.
 #[inline]
-pub(crate) fn poll_write_with(
+pub(crate) fn poll_write_with<T>(
     to: &TcpStream,
     cx: &mut Context<'_>,
-    mut write: impl FnMut() -> io::Result<usize>,
-) -> Poll<io::Result<usize>> {
+    mut write: impl FnMut() -> io::Result<T>,
+) -> Poll<io::Result<T>> {
     loop {
         match write() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

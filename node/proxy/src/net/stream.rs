@@ -1,24 +1,28 @@
 //! A network stream that is either plaintext or TLS.
 
 use std::{
-    io,
+    io::{self, IoSlice},
     pin::Pin,
     task::{Context, Poll},
 };
 
+use flotilla_http::copy::CHUNK_BYTES;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
 use tokio_rustls::TlsStream;
 
-use super::raw_io;
+use super::batch::BatchedSocket;
+
+/// Maximum number of slices in one write to a TLS stream: enough to fill rustls's send buffer of 64 KiB.
+const CHUNKS_MAX: usize = 64 * 1024 / CHUNK_BYTES + 2;
 
 /// A connection with or without TLS. Only the TLS variant is boxed, so that a plain one stays small. Connections to a
 /// Unix socket have the same type; see [`crate::upstream::connect()`].
 pub(crate) enum Stream {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Plain(BatchedSocket),
+    Tls(Box<TlsStream<BatchedSocket>>),
 }
 
 impl Stream {
@@ -30,8 +34,13 @@ impl Stream {
         }
     }
 
-    /// Returns the underlying TCP socket, whether or not the stream uses TLS.
+    /// Returns the stream's TCP socket, for its addresses and options.
     pub(crate) fn tcp(&self) -> &TcpStream {
+        self.socket().tcp()
+    }
+
+    /// Returns the underlying connection, whether or not the stream uses TLS.
+    pub(crate) fn socket(&self) -> &BatchedSocket {
         match self {
             Stream::Plain(stream) => stream,
             Stream::Tls(stream) => stream.get_ref().0,
@@ -41,7 +50,7 @@ impl Stream {
 
 impl From<TcpStream> for Stream {
     fn from(stream: TcpStream) -> Stream {
-        Stream::Plain(stream)
+        Stream::Plain(stream.into())
     }
 }
 
@@ -52,7 +61,7 @@ impl AsyncRead for Stream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(stream) => raw_io::poll_read(stream, cx, buffer),
+            Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
             Stream::Tls(stream) => {
                 // The TLS layer may still buffer data from an earlier write, although the caller has moved on to reading.
                 if stream.get_ref().1.wants_write() {
@@ -68,19 +77,20 @@ impl AsyncRead for Stream {
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Plain(stream) => raw_io::poll_write(stream, cx, bytes),
-            Stream::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
+            Stream::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
+            Stream::Tls(stream) if bytes.len() <= CHUNK_BYTES => Pin::new(stream).poll_write(cx, bytes),
+            Stream::Tls(stream) => poll_write_chunks(stream, cx, &[IoSlice::new(bytes)]),
         }
     }
 
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        bytes: &[io::IoSlice<'_>],
+        bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
-            Stream::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bytes),
+            Stream::Tls(stream) => poll_write_chunks(stream, cx, bytes),
         }
     }
 
@@ -101,4 +111,19 @@ impl AsyncWrite for Stream {
             Stream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
+}
+
+/// Writes `parts` to a TLS stream as small slices, so that rustls's copy into its records avoids a slow path of `memcpy`
+/// (see [`flotilla_http::copy`]). The size of the records does not change.
+fn poll_write_chunks(
+    stream: &mut TlsStream<BatchedSocket>,
+    cx: &mut Context<'_>,
+    parts: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    let (mut chunks, mut count) = ([IoSlice::new(&[]); CHUNKS_MAX], 0);
+    for chunk in parts.iter().flat_map(|part| part.chunks(CHUNK_BYTES)).take(CHUNKS_MAX) {
+        chunks[count] = IoSlice::new(chunk);
+        count += 1;
+    }
+    Pin::new(stream).poll_write_vectored(cx, &chunks[..count])
 }

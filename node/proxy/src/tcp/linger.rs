@@ -6,9 +6,13 @@
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
-use tokio::{io::AsyncWrite, net::TcpStream};
+use tokio::io::AsyncWrite;
 
-use crate::{net::stream::Stream, runtime::clock::Timer, worker::Worker};
+use crate::{
+    net::{batch::BatchedSocket, stream::Stream},
+    runtime::clock::Timer,
+    worker::Worker,
+};
 
 /// While waiting for sent data to be delivered before closing a connection, how long the peer may acknowledge nothing
 /// before the connection is reset anyway.
@@ -19,10 +23,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Returns the number of bytes written to a TCP socket that the peer has yet to acknowledge.
-pub(crate) fn undelivered(to: &TcpStream) -> u32 {
-    let left = kernel::undelivered(to);
+pub(crate) fn undelivered(to: &BatchedSocket) -> u32 {
+    let queued = if to.flushed().is_ok() { 0 } else { u32::try_from(to.unsent_bytes()).unwrap_or(u32::MAX) };
+    let left = kernel::undelivered(to.tcp()).saturating_add(queued);
     // A connection that was reset has no peer any more. A Unix socket has no address, and loses nothing when it is closed.
-    if left == 0 || to.peer_addr().is_err() { 0 } else { left }
+    if left == 0 || to.tcp().peer_addr().is_err() { queued } else { left }
 }
 
 /// Number of bytes in the kernel send queues of a TCP session's sockets when its idle timeout last expired. It is used
@@ -42,7 +47,7 @@ impl SendQueues {
 
 /// Waits until the TCP peer has acknowledged all written data, or until delivery has made no progress for a fixed time
 /// (`STALL_TIMEOUT`).
-pub(crate) async fn wait_delivered(worker: &Worker, timer: &Timer, to: &TcpStream) {
+pub(crate) async fn wait_delivered(worker: &Worker, timer: &Timer, to: &BatchedSocket) {
     let (mut min_left, mut pause) = (u32::MAX, PAUSE_MIN);
     let mut deadline = worker.clock.after(STALL_TIMEOUT);
     loop {
@@ -65,7 +70,7 @@ pub(crate) async fn flush_and_wait_delivered(worker: &Worker, timer: &Timer, to:
     let flushed = poll_fn(|cx| Pin::new(&mut *to).poll_flush(cx));
     if matches!(worker.clock.timeout_at(timer, worker.clock.after(STALL_TIMEOUT), flushed).await, Ok(Ok(())))
     {
-        wait_delivered(worker, timer, to.tcp()).await;
+        wait_delivered(worker, timer, to.socket()).await;
     }
 }
 

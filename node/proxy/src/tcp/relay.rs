@@ -64,6 +64,10 @@ pub(crate) trait UpstreamIo: AsyncRead + AsyncWrite + Unpin {
     fn undelivered(&self) -> u32 {
         0
     }
+    /// Whether the upstream connection has failed in a batched operation, possibly after its write had returned.
+    fn has_failed(&self) -> bool {
+        false
+    }
     /// Ensures that the peer sees a reset, not a normal end of data, when the upstream connection or stream is closed.
     fn reset(&self);
 }
@@ -74,7 +78,11 @@ impl UpstreamIo for Stream {
     }
 
     fn undelivered(&self) -> u32 {
-        linger::undelivered(self.tcp())
+        linger::undelivered(self.socket())
+    }
+
+    fn has_failed(&self) -> bool {
+        self.socket().has_failed()
     }
 
     fn reset(&self) {
@@ -105,6 +113,8 @@ pub(crate) async fn relay<U: UpstreamIo>(
     worker.clock.set(timer, worker.clock.after(idle));
     let reason = poll_fn(|cx| {
         let before = up.bytes_written + down.bytes_written;
+        up.write_failed |= upstream.has_failed();
+        down.write_failed |= client.has_failed();
         let up_result = up.poll(cx, worker, &mut client, &mut upstream, down.write_failed);
         let down_result = down.poll(cx, worker, &mut upstream, &mut client, up.write_failed);
         if let Some(reason) = tracker.update(up_result, down_result) {
@@ -193,7 +203,7 @@ impl<'a> Direction<'a> {
             if self.state == DirectionState::Done {
                 return Poll::Ready(Ok(()));
             }
-            if ready!(self.write(cx, to)).is_err() {
+            if self.write_failed || ready!(self.write(cx, to)).is_err() {
                 (self.state, self.write_failed) = (DirectionState::Done, true);
                 return Poll::Ready(Err(CopyError::Sink));
             }

@@ -17,7 +17,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::{net::raw_io, worker::Worker};
+use crate::{net::batch::BatchedSocket, worker::Worker};
 
 /// Maximum number of reads from a connection before its socket is registered with the tokio reactor. tokio's
 /// cooperative scheduling covers only registered sockets, so without this limit a task that always has data to read
@@ -27,8 +27,8 @@ const UNREGISTERED_READS_MAX: u8 = 4;
 /// A client connection without TLS, registered with the reactor on demand.
 pub(crate) struct LazySocket {
     unregistered: Cell<Option<UnregisteredStream>>,
-    /// The tokio stream of the client connection, set once the connection is registered with the reactor.
-    registered: OnceCell<TcpStream>,
+    /// The socket of the client connection, set once the connection is registered with the reactor.
+    registered: OnceCell<BatchedSocket>,
 }
 
 /// A TCP connection that is not registered with the tokio reactor yet.
@@ -54,21 +54,26 @@ impl LazySocket {
         LazySocket { unregistered: Cell::new(Some(unregistered)), registered: OnceCell::new() }
     }
 
-    /// Registers the connection with the reactor if it is not registered yet, and returns the tokio stream.
+    /// Registers the connection with the reactor if it is not registered yet, and returns its socket.
     #[inline]
-    pub(crate) fn register(&self) -> io::Result<&TcpStream> {
+    pub(crate) fn register(&self) -> io::Result<&BatchedSocket> {
         self.registered.get().map_or_else(|| self.register_now(), Ok)
     }
 
+    /// Returns the connection's socket if it is already registered with the reactor.
+    pub(crate) fn registered(&self) -> Option<&BatchedSocket> {
+        self.registered.get()
+    }
+
     #[inline(never)]
-    fn register_now(&self) -> io::Result<&TcpStream> {
+    fn register_now(&self) -> io::Result<&BatchedSocket> {
         // Both cells are empty only if an earlier registration failed.
         let unregistered = self.unregistered.take().ok_or(ErrorKind::NotConnected)?;
         let stream = TcpStream::from_std(unregistered.stream)?;
-        Ok(self.registered.get_or_init(|| stream))
+        Ok(self.registered.get_or_init(|| stream.into()))
     }
 
-    pub(crate) fn into_tokio(self) -> io::Result<TcpStream> {
+    pub(crate) fn into_registered(self) -> io::Result<BatchedSocket> {
         self.register()?;
         self.registered.into_inner().ok_or_else(|| ErrorKind::NotConnected.into())
     }
@@ -76,7 +81,7 @@ impl LazySocket {
     pub(crate) fn into_std(self) -> io::Result<std::net::TcpStream> {
         match self.unregistered.take() {
             Some(unregistered) => Ok(unregistered.stream),
-            None => self.into_tokio()?.into_std(),
+            None => self.into_registered()?.into_std(),
         }
     }
 
@@ -100,7 +105,7 @@ impl LazySocket {
     pub(crate) fn send_with_fin(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let socket = match (self.unregistered.get_mut(), self.registered.get()) {
             (Some(unregistered), _) => socket2::SockRef::from(&unregistered.stream),
-            (None, Some(registered)) => socket2::SockRef::from(registered),
+            (None, Some(registered)) => socket2::SockRef::from(registered.flushed()?),
             (None, None) => return Err(ErrorKind::NotConnected.into()),
         };
         let sent = socket.send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)?;
@@ -111,7 +116,7 @@ impl LazySocket {
         Ok(sent)
     }
 
-    fn register_pinned(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+    fn register_pinned(&mut self) -> io::Result<Pin<&mut BatchedSocket>> {
         self.register()?;
         self.registered.get_mut().map(Pin::new).ok_or_else(|| ErrorKind::NotConnected.into())
     }
@@ -135,6 +140,12 @@ impl LazySocket {
 
 impl From<TcpStream> for LazySocket {
     fn from(stream: TcpStream) -> LazySocket {
+        BatchedSocket::from(stream).into()
+    }
+}
+
+impl From<BatchedSocket> for LazySocket {
+    fn from(stream: BatchedSocket) -> LazySocket {
         LazySocket { unregistered: Cell::default(), registered: stream.into() }
     }
 }
@@ -152,7 +163,7 @@ impl AsyncRead for LazySocket {
         });
         match read {
             Some(read) => Poll::Ready(read.map(|n| buffer.advance(n))),
-            None => raw_io::poll_read(this.register()?, cx, buffer),
+            None => this.register_pinned()?.poll_read(cx, buffer),
         }
     }
 }
@@ -162,7 +173,7 @@ impl AsyncWrite for LazySocket {
         let this = self.get_mut();
         match this.try_unregistered(|unregistered| unregistered.stream.write(bytes)) {
             Some(written) => Poll::Ready(written),
-            None => raw_io::poll_write(this.register()?, cx, bytes),
+            None => this.register_pinned()?.poll_write(cx, bytes),
         }
     }
 
@@ -182,8 +193,11 @@ impl AsyncWrite for LazySocket {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut()
+            .registered
+            .get_mut()
+            .map_or(Poll::Ready(Ok(())), |socket| Pin::new(socket).poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

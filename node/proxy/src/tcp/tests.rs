@@ -55,7 +55,7 @@ async fn send_bulk(worker: &Worker) -> (u64, u64) {
     let (mut upstream, upstream_near) = pair().await;
     let sent: Vec<u8> = (0..BULK_BYTES).map(|i| (i / 7 + i / 4096).to_le_bytes()[0]).collect();
     let metrics = worker.apps.metrics(worker, &"app".into());
-    let streams = Streams { client: client_near, upstream: upstream_near };
+    let streams = Streams { client: client_near.into(), upstream: upstream_near.into() };
     let timer = worker.clock.timer();
     let before = (metrics.received_client.pending(), metrics.sent_upstream.pending());
     let mut received = Vec::new();
@@ -98,9 +98,9 @@ async fn upstream_socket_options_are_deferred_until_they_are_needed() {
     let worker = worker();
     let (mut client, client_near) = pair().await;
     let (mut upstream, upstream_near) = pair().await;
-    let streams = Streams { client: client_near, upstream: upstream_near };
+    let streams = Streams { client: client_near.into(), upstream: upstream_near.into() };
     let options = || {
-        let socket = SockRef::from(&streams.upstream);
+        let socket = SockRef::from(streams.upstream.tcp());
         (socket.tcp_nodelay().unwrap(), socket.keepalive().unwrap())
     };
     let metrics = worker.apps.metrics(&worker, &"app".into());

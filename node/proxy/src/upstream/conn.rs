@@ -16,15 +16,12 @@ use flotilla_http::{
     h2::client::{HEAD_BYTES_MAX, HeadError},
     head::{Head, MalformedHead},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::h2::ClientStreamIo;
 use crate::{
     metrics::{AppMetrics, LocalCounter},
-    net::{body_io::BodyIo, stream::Stream},
+    net::{batch::BatchedSocket, body_io::BodyIo, stream::Stream},
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
     upstream::connect::disable_user_timeout,
 };
@@ -98,23 +95,15 @@ impl UpstreamConn {
     /// Whether an idle connection is still open and has received no unsolicited data. Makes a system call only if the
     /// socket has become readable since the last read.
     pub(crate) fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
-        let stream = match &mut self.stream {
-            UpstreamIo::Http1(Stream::Plain(stream)) => stream,
+        let mut byte = [0];
+        let mut byte = ReadBuf::new(&mut byte);
+        match &mut self.stream {
+            UpstreamIo::Http1(Stream::Plain(stream)) => {
+                Pin::new(stream).poll_read(cx, &mut byte).is_pending()
+            }
             // TLS session tickets may arrive at any time, and carry no application data.
-            UpstreamIo::Http1(Stream::Tls(stream)) => {
-                return Pin::new(&mut **stream).poll_read(cx, &mut ReadBuf::new(&mut [0])).is_pending();
-            }
-            UpstreamIo::Http2(_) => return false,
-        };
-        loop {
-            match stream.poll_read_ready(cx) {
-                Poll::Pending => return true,
-                Poll::Ready(Err(_)) => return false,
-                Poll::Ready(Ok(())) => match stream.try_read(&mut [0]) {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                    Ok(_) | Err(_) => return false,
-                },
-            }
+            UpstreamIo::Http1(Stream::Tls(stream)) => Pin::new(stream).poll_read(cx, &mut byte).is_pending(),
+            UpstreamIo::Http2(_) => false,
         }
     }
 
@@ -178,7 +167,7 @@ impl BodyIo for UpstreamIo {
         matches!(self, UpstreamIo::Http2(_))
     }
 
-    fn plain_tcp(&self) -> Option<&TcpStream> {
+    fn plain_tcp(&self) -> Option<&BatchedSocket> {
         match self {
             UpstreamIo::Http1(stream) => stream.plain_tcp(),
             UpstreamIo::Http2(_) => None,

@@ -43,7 +43,9 @@ use crate::{
     access_log::AttemptLog,
     config::{Limits, UpstreamProtocol},
     metrics::{AppMetrics, Outcome},
-    net::{address::Address, socket::self_connect::reject_self_connect, stream::Stream},
+    net::{
+        address::Address, batch::BatchedSocket, socket::self_connect::reject_self_connect, stream::Stream,
+    },
     runtime::clock::{Clock, Expiry, Timer},
     upstream::{
         Endpoint,
@@ -708,14 +710,14 @@ async fn dial(
         Address::Inet(address) => dial_tcp(*address, endpoint, options).await?,
         Address::Unix(path) => Box::pin(dial_unix(path)).await?,
     };
-    let Some(transport) = &endpoint.settings.transport else { return Ok(Stream::Plain(stream)) };
+    let Some(transport) = &endpoint.settings.transport else { return Ok(stream.into()) };
     let tls = transport.tls(&endpoint.target).map_err(io::Error::other)?;
-    let Some((mut config, name)) = tls else { return Ok(Stream::Plain(stream)) };
+    let Some((mut config, name)) = tls else { return Ok(stream.into()) };
     if required_protocol == UpstreamProtocol::Http1 && config.alpn_protocols != [ALPN_HTTP1] {
         Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_HTTP1.to_vec()];
     }
     // The handshake is boxed, because it is large and most connections have none.
-    let stream = Box::pin(TlsConnector::from(config).connect(name, stream)).await;
+    let stream = Box::pin(TlsConnector::from(config).connect(name, BatchedSocket::from(stream))).await;
     let stream = stream.inspect_err(|error| {
         if !is_http1_alpn_rejected(required_protocol, error) {
             transport.log_handshake_failure(&endpoint.app_metrics.app, &endpoint.target, error);

@@ -15,9 +15,11 @@ use std::{
 
 use flotilla_http::window_budget::WindowBudget;
 
-/// Interval between samples of the process's memory usage, for overload protection. A sample takes about ten
-/// microseconds.
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum interval between samples of the process's memory usage, which applies near the memory limit.
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The fastest growth of memory usage that overload protection expects, in bytes per millisecond (about 2 GiB/s).
+const GROWTH_BYTES_PER_MILLI: u64 = 2 << 20;
 /// Memory usage, in percent of the memory budget, at which the proxy starts to reject new connections. It accepts them
 /// again below a lower threshold (`LOW_WATERMARK_PERCENT`). Without this hysteresis, it would alternate between
 /// accepting and rejecting connections.
@@ -45,9 +47,9 @@ impl Overload {
         self.is_shedding.load(Relaxed)
     }
 
-    /// Samples memory usage, and starts or stops shedding load.
-    pub(crate) fn sample(&self) {
-        let (Some(budget), Some(used)) = (self.budget, memory_used()) else { return };
+    /// Samples memory usage, and starts or stops shedding load. Returns the time until the next sample is due.
+    pub(crate) fn sample(&self) -> Duration {
+        let (Some(budget), Some(used)) = (self.budget, memory_used()) else { return SAMPLE_INTERVAL_MIN };
         let was_shedding = self.is_shedding();
         let now_shedding = should_shed(was_shedding, used, budget);
         self.is_shedding.store(now_shedding, Relaxed);
@@ -59,7 +61,14 @@ impl Overload {
             (true, false) => tracing::info!(used, budget, "memory pressure ended: accepting new connections"),
             (false, false) | (true, true) => {}
         }
+        sample_interval(used, budget)
     }
+}
+
+/// Returns how long memory usage needs no new sample, because it cannot come close to the budget in that time.
+fn sample_interval(used: u64, budget: u64) -> Duration {
+    let headroom = (budget / 100 * LOW_WATERMARK_PERCENT).saturating_sub(used);
+    Duration::from_millis(headroom / GROWTH_BYTES_PER_MILLI).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX)
 }
 
 /// Whether memory usage requires rejecting new connections, with hysteresis on the previous state.
@@ -113,6 +122,13 @@ fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_is_sampled_more_often_near_the_budget() {
+        for (used_mib, millis) in [(100, 1000), (8_000, 500), (8_900, 100), (11_000, 100)] {
+            assert_eq!(sample_interval(used_mib << 20, 10_000 << 20), Duration::from_millis(millis));
+        }
+    }
 
     #[test]
     fn shedding_starts_at_the_high_watermark_and_stops_below_the_low_one() {

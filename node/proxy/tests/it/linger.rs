@@ -305,6 +305,37 @@ async fn a_tls_client_that_pauses_gets_the_buffered_records() {
 }
 
 #[tokio::test]
+async fn the_queued_end_of_a_response_outlasts_the_timeout_of_a_lingering_close() {
+    const PIECE: usize = 3_000;
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            let head = read_head(&mut stream).await.unwrap();
+            let pieces: usize = head.split(['/', ' ']).nth(2).unwrap().parse().unwrap();
+            for piece in response_of(pieces * PIECE).chunks(PIECE) {
+                stream.write_all(piece).await.unwrap();
+                pace(PIECE).await;
+            }
+            hold(stream).await;
+        })
+    })
+    .await;
+    let proxy = proxy();
+    let (mut app, listen) = with_send_buffer(app(Protocol::Http, &[origin.address]), 4 << 10);
+    app.timeouts.idle = Duration::from_secs(1);
+    app.pools.get_mut("default").unwrap().max_idle = 0;
+    serve(&proxy, &app).await;
+    // With one of these sizes, the last write is the first that does not fit into the socket buffers.
+    let mut clients = Vec::new();
+    for pieces in 4..16 {
+        let mut client = connect_slowly(listen).await;
+        send(&mut client, format!("GET /{pieces} HTTP/1.1\r\nhost: a\r\n\r\n")).await;
+        clients.push(async move { assert_eq!(read_slowly(&mut client).await, pieces * PIECE) });
+    }
+    sleep(Duration::from_secs(30) + PAUSE).await;
+    futures_util::future::join_all(clients).await;
+}
+
+#[tokio::test]
 async fn a_tcp_session_is_not_idle_while_its_client_reads_what_is_queued() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {

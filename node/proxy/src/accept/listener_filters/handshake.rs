@@ -14,7 +14,7 @@ use crate::{
     generation::{session::AdmittedConnection, state::WorkerConfig},
     limit::admission::ConnectionPermit,
     metrics::TlsMetrics,
-    net::{close::CloseReason, stream::Stream},
+    net::{batch::BatchedSocket, close::CloseReason, stream::Stream},
     port::{
         LocalBinding, LocalPort, ServerName,
         admit::{admit_to_app_or_wait, reject},
@@ -204,18 +204,18 @@ async fn negotiate(
     progress: &mut HandshakeProgress,
 ) -> Result<(Rc<LocalBinding>, Stream, TlsSession, Rc<TlsClient>), HandshakeError> {
     let accepted = hello::read(&stream, initial.shared.protocol == Protocol::Http).await?;
-    let hello = StartHandshake::from_parts(accepted, stream);
+    let hello = StartHandshake::from_parts(accepted, BatchedSocket::from(stream));
     progress.server_name = hello.client_hello().server_name().map(str::to_owned);
     if let Some(settings) = worker.shared.acme_challenges.tls_config(&hello.client_hello()) {
         // The certificate is the challenge response, and no application data follows (RFC 8737 §3).
         hello.into_stream(settings).await?;
         return Err(HandshakeError::AlreadyHandled);
     }
-    let local = || Some(client.local.or_else(|| hello.io.local_addr().ok())?.ip());
+    let local = || Some(client.local.or_else(|| hello.io.tcp().local_addr().ok())?.ip());
     let name = ServerName::new(progress.server_name.as_deref(), local);
     let Some(binding) = port.for_handshake(name) else {
         worker.limit_metrics.unclaimed_host.inc();
-        send_unrecognized_name(&hello.io);
+        send_unrecognized_name(hello.io.tcp());
         return Err(HandshakeError::UnknownName);
     };
     let worker_config =
@@ -226,7 +226,7 @@ async fn negotiate(
             match admit_to_app_or_wait(&binding, worker_config, permit, client.peer).await {
                 Ok(guard) => Some(AdmissionState::Admitted(guard)),
                 Err(reason) => {
-                    reject(worker, worker_config, &hello.io, client.peer, reason);
+                    reject(worker, worker_config, hello.io.tcp(), client.peer, reason);
                     return Err(HandshakeError::AlreadyHandled);
                 }
             }

@@ -21,7 +21,10 @@ use crate::{
     metrics::AppMetrics,
     net::body_io::BodyIo as _,
     runtime::clock::Expiry,
-    upstream::{conn::UpstreamConn, conn_pool::LocalEndpoint},
+    upstream::{
+        conn::{UpstreamConn, UpstreamIo},
+        conn_pool::LocalEndpoint,
+    },
     worker::Worker,
 };
 
@@ -87,6 +90,11 @@ pub(super) fn send<'a, F: RequestSource>(
     let sends_target_host = worker_config.local.pools[req.pool].config.sends_target_host;
     let metrics = &worker_config.local.metrics;
     let traced = req.attempt_log.filter(|attempt_log| attempt_log.is_traced());
+    if let UpstreamIo::Http1(stream) = &conn.stream {
+        // Other requests need the result of each write: to be retried only if nothing was sent, and to release the
+        // connection only after the end of the body.
+        stream.socket().set_write_batching(req.is_idempotent && !req.has_body);
+    }
     let UpstreamRequest { request, request_writer, response, has_body, expects_continue, .. } = req;
     // A gRPC stream may be idle for longer than an upload.
     let is_stream = required_protocol == UpstreamProtocol::Http2;

@@ -99,6 +99,8 @@ impl ClientConn {
         io: Stream,
         opening: Option<PendingConnect>,
     ) -> ClientConn {
+        // A request is retried if its frames were not sent, so the result of each write must be known.
+        io.socket().set_write_batching(false);
         let mut streams = ClientStreams::new(Rc::clone(&services.write_buffers), Rc::clone(&services.heads));
         streams.mux.allow_growth(services.window_budget.reservation(WINDOW_GROWTH_MAX));
         let state = Rc::new(RefCell::new(SharedState {

@@ -64,6 +64,8 @@ impl CountedBody {
                 self.pipe = pipes.take_filled(bytes);
             }
             let Some(pipe) = &mut self.pipe else { break };
+            ready!(socket.poll_send_queued(cx))?;
+            let socket = socket.tcp();
             let is_head = !head.is_empty();
             let write = || if is_head { raw_io::send_more(socket, head) } else { pipe.drain(socket.as_fd()) };
             let n = match ready!(raw_io::poll_write_with(socket, cx, write))? {
