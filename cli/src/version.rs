@@ -1,4 +1,4 @@
-//! `flotilla version`
+//! `flotilla version` prints version information.
 
 use serde_json::json;
 

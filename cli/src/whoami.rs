@@ -1,4 +1,4 @@
-//! `flotilla whoami`
+//! `flotilla whoami` prints the user and role with which the CLI is authenticated.
 
 use flotilla_api::v1::{WhoAmIReply, WhoAmIRequest};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `flotilla app list`
+//! `flotilla app list` lists the apps and their status.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! `flotilla app pause` and `flotilla app resume`
+//! `flotilla app pause` and `flotilla app resume` hold an app's new requests and sessions on all nodes, and release them.
 
 use std::time::Duration;
 

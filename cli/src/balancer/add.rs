@@ -1,4 +1,4 @@
-//! `flotilla balancer add …`
+//! `flotilla balancer add …` registers an external load balancer, whose backend list the leader then maintains.
 
 use std::time::Duration;
 

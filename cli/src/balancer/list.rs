@@ -1,4 +1,4 @@
-//! `flotilla balancer list`
+//! `flotilla balancer list` lists the external load balancers and whether they are in sync.
 
 use flotilla_api::v1::{BalancerServer, BalancerStatus, ListBalancersRequest, balancer::Kind};
 use serde_json::json;

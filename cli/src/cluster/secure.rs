@@ -1,4 +1,4 @@
-//! `flotilla cluster secure`
+//! `flotilla cluster secure` turns on mTLS and authentication in a cluster that runs without them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `flotilla cluster verify`
+//! `flotilla cluster verify` checks a backup file and shows its contents.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `flotilla node check`
+//! `flotilla node check` checks a node's config file and machine before the node starts.
 
 use std::path::PathBuf;
 

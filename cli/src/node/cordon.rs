@@ -1,4 +1,4 @@
-//! `flotilla node cordon`
+//! `flotilla node cordon` stops new apps from being placed on a node.
 
 use flotilla_api::v1::set_node_request::Action;
 

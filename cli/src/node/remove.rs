@@ -1,4 +1,4 @@
-//! `flotilla node remove`
+//! `flotilla node remove` removes a node from the cluster.
 
 use std::{
     io::{self, BufRead as _, IsTerminal as _},

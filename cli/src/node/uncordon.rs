@@ -1,4 +1,4 @@
-//! `flotilla node uncordon`
+//! `flotilla node uncordon` allows new apps to be placed on a node again.
 
 use flotilla_api::v1::set_node_request::Action;
 

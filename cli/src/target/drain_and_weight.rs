@@ -1,4 +1,4 @@
-//! `flotilla target drain`, `undrain` and `weight`
+//! `flotilla target drain`, `undrain` and `weight` change how much traffic a backend server gets, without a rollout.
 
 use std::io::{self, BufRead as _, IsTerminal as _};
 

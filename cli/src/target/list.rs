@@ -1,4 +1,4 @@
-//! `flotilla target list`
+//! `flotilla target list` lists the backend servers of apps, and their health.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 

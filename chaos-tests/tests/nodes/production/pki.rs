@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{dashboard, site::WORK};
 
-/// The Basic auth login for the app `files` whose password never changes, used by the background traffic.
+/// A Basic auth user name and password that stay valid throughout the test, while it rotates other passwords.
 pub(super) const STEADY_LOGIN: (&str, &str) = ("ann", "steady");
 
 pub(super) struct Ca(CertifiedIssuer<'static, KeyPair>);

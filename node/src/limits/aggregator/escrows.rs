@@ -134,9 +134,8 @@ enum RecallState {
 /// per bucket without a round trip.
 pub(super) struct Reservations<'a> {
     escrows: &'a mut LimitEscrows,
-    /// Identifies the escrow of the proxy whose usage report is being processed. An escrow normally reserves one token
-    /// of each rate limit bucket for its proxy. This escrow needs no token in the buckets that the report lists: the
-    /// proxy knows that they are not full, and it uses its escrow only for buckets that may be full.
+    /// The proxy whose rate limit usage report is being processed, if tokens are reserved for it. It spends a reserved
+    /// token only on a key's first request, so none is kept for the keys that it has just reported as used.
     reporter: Option<HolderId>,
     /// Number of tokens to keep unused in each bucket of a fleet-wide rate limit while one proxy's usage report is
     /// processed. One token is kept for each other proxy that holds an escrow, that is, a reserved token that it may
