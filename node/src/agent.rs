@@ -32,7 +32,7 @@ use crate::{
     certificates,
     cluster::observed::{GenerationReport, Generations, Readiness},
     config::Config,
-    host::clock,
+    host::{clock, resync},
     security::{self, DecryptedSecrets, teams},
     telemetry::metrics,
 };
@@ -60,7 +60,7 @@ pub(crate) use report::report;
 /// Delay before a rejected config generation is retried; a port that was in use may be free by then.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks that the apps running on this node's proxy have not drifted from their desired
-/// configuration. Apps are checked in batches.
+/// configuration. Apps are checked in batches, and idle ones less often if there are many.
 const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of apps per batch when the proxy's running configuration is checked for drift from the desired one; batches
 /// are `DRIFT_CHECK_PACE` apart. Checking ten thousand apps at once would delay event handling by tenths of a second,
@@ -144,6 +144,10 @@ pub(crate) struct Agent {
     /// The apps that the current drift check has not examined yet. The check compares what the proxy is running with
     /// what the cluster has assigned to this node.
     drift_check_queue: BTreeSet<AppName>,
+    /// When all apps, and not only those in use, are next checked for drift from their desired configuration.
+    full_drift_check_at: Instant,
+    /// Apps that have a draining config generation. They are polled, because no event is raised when a session ends.
+    draining: BTreeSet<AppName>,
     proxy: Proxy,
     node_settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
@@ -190,6 +194,8 @@ impl Agent {
                 missing_certificates: BTreeSet::new(),
                 reserved_prefixes: BTreeSet::new(),
                 drift_check_queue: BTreeSet::new(),
+                full_drift_check_at: Instant::now(),
+                draining: BTreeSet::new(),
                 probes: Probes::new(proxy.clone(), probes),
                 inherited: BTreeSet::new(),
                 inherited_at: Instant::now(),
@@ -273,7 +279,7 @@ impl Agent {
             let fleet = self.applied_fleet.clone();
             let mut apps: BTreeSet<AppName> =
                 std::iter::from_fn(|| self.pending.pop_first()).take(RECONCILE_BATCH_SIZE).collect();
-            let was_draining = self.draining_apps();
+            let was_draining = self.draining.clone();
             for app in was_draining.iter().filter(|app| self.proxy.is_suspended(app.as_str())) {
                 if self.paused_apps.update_leaving(&fleet, self.me, app).await {
                     apps.insert(app.clone());
@@ -288,8 +294,7 @@ impl Agent {
             self.publish(&fleet, &apps);
             // An app may have begun to drain just now, after its successor has started to serve on other nodes.
             let is_paused = |app: &&AppName| self.proxy.is_suspended(app.as_str());
-            let began: Vec<_> =
-                self.draining_apps().difference(&was_draining).filter(is_paused).cloned().collect();
+            let began: Vec<_> = self.draining.difference(&was_draining).filter(is_paused).cloned().collect();
             self.pending.extend(began);
             // Cancel-safe: watch channels and intervals keep their state.
             tokio::select! {
@@ -298,7 +303,7 @@ impl Agent {
                 changed = probes.changed() => changed?,
                 _ = retry.tick() => {
                     self.clear_transient_rejections();
-                    self.dirty.extend(self.draining_apps());
+                    self.dirty.extend(self.draining.iter().cloned());
                     self.abort_if_stalled();
                 }
                 () = sleep_until_or_forever(self.next_bake_end) => self.finish_bakes(),
@@ -389,13 +394,14 @@ impl Agent {
         !(self.pending.is_empty() && self.dirty.is_empty())
     }
 
-    /// Returns the apps that have a draining config generation. They are polled, because no event is raised when a
-    /// session ends.
-    fn draining_apps(&self) -> BTreeSet<AppName> {
+    /// Returns the apps that have sessions or requests on this node, or had some in its last report. No event is raised
+    /// when their number changes.
+    fn apps_in_use(&self) -> BTreeSet<AppName> {
         let running = self.running.borrow();
-        let draining =
-            running.generations.iter().filter(|(_, report)| report.readiness == Readiness::Draining);
-        draining.map(|((app, _), _)| app.clone()).collect()
+        let reported = running.generations.iter().filter(|(_, report)| report.in_use > 0);
+        let connected = self.proxy.loads().into_iter().filter(|load| load.connections > 0);
+        let connected = connected.filter_map(|load| AppName::parse(&load.app).ok());
+        reported.map(|((app, _), _)| app.clone()).chain(connected).collect()
     }
 
     /// Returns all apps that are assigned to or running on this node.
@@ -710,11 +716,18 @@ impl Agent {
     }
 
     /// Checks for configuration drift, which should never occur: compares the proxy's running state with the desired
-    /// state, and queues all apps to be rechecked in batches.
+    /// state, and queues apps to be rechecked in batches.
     async fn check_drift(&mut self) {
-        if self.drift_check_queue.is_empty() {
-            self.drift_check_queue = self.all_apps();
+        if !self.drift_check_queue.is_empty() {
+            return;
         }
+        if Instant::now() < self.full_drift_check_at {
+            self.drift_check_queue = &self.apps_in_use() | &self.inherited;
+            return;
+        }
+        self.drift_check_queue = self.all_apps();
+        self.full_drift_check_at =
+            Instant::now() + resync::period(Duration::ZERO, self.drift_check_queue.len());
         for drift in self.proxy.audit().await {
             warn!(app = %drift.app, generation = drift.generation, %drift, "drift repaired");
             metrics::record_drift_repair(&drift.app);
@@ -801,6 +814,11 @@ impl Agent {
         }
         let mut unserved = previous.unserved.clone();
         for app in apps {
+            match generations.range(app_range(app)).any(|(_, report)| report.readiness == Readiness::Draining)
+            {
+                true => self.draining.insert(app.clone()),
+                false => self.draining.remove(app),
+            };
             let was_unserved = unserved.contains_key(app);
             let running = running.range(app_range(app)).map(|(_, status)| *status);
             match plan::unserved(&assigned, app, running, was_unserved) {

@@ -30,7 +30,7 @@ use crate::{
         reports::Reports,
     },
     coordinator::plan::WaitStatus,
-    host::clock,
+    host::{clock, resync},
     raft::replica::{self, FIRST_NODE, Replica},
     restrictions::SuspendedApps,
     telemetry::metrics,
@@ -52,10 +52,10 @@ const COMMANDS_MAX: usize = 512;
 /// How long the rollout coordinator delays the Raft commands that clean up old config generations, so that they can be
 /// batched. Unbatched, they would delay the Raft commands that a user is waiting for.
 const CLEANUP_DELAY: Duration = Duration::from_millis(100);
-/// Number of rollout coordinator ticks over which the periodic replanning of all apps is spread. Planning 10,000 apps
-/// in one tick would delay both traffic and the rollouts of apps that have changed. The periodic replanning is only a
-/// fallback for missed changes, and should find nothing to do.
-const RESYNC_TICKS: usize = 100;
+/// Minimum time over which the rollout coordinator spreads its periodic replanning of all apps. Planning 10,000 apps at
+/// once would delay both traffic and the rollouts of apps that have changed. The periodic replanning is only a fallback
+/// for missed changes, and should find nothing to do.
+const RESYNC_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// Interval between load samples of autoscaled apps.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for whether apps should be moved between nodes to balance the load. Moving an app takes a
@@ -287,9 +287,10 @@ impl Coordinator {
             Some(mut names) => {
                 if self.resynced_at.elapsed() >= TICK {
                     self.resynced_at = Instant::now();
-                    names.extend(
-                        self.dirty_set.next_resync_batch(fleet, fleet.apps.len().div_ceil(RESYNC_TICKS)),
-                    );
+                    let ticks =
+                        resync::period(RESYNC_PERIOD_MIN, fleet.apps.len()).as_millis() / TICK.as_millis();
+                    let batch_size = fleet.apps.len().div_ceil(usize::try_from(ticks).unwrap_or(usize::MAX));
+                    names.extend(self.dirty_set.next_resync_batch(fleet, batch_size));
                 }
                 observed.windows = self.windows.update(fleet, &names, &observed.reports, now);
                 plan::plan_apps(fleet, observed, now, &names)

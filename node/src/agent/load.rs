@@ -29,6 +29,7 @@ pub(crate) struct LoadMeter {
     /// Each app's total number of started sessions at the start of the current load measurement window.
     started: BTreeMap<AppName, u64>,
     cpu_time: Duration,
+    cpus: usize,
     /// New sessions per second for each app in the last complete load measurement window.
     rates: BTreeMap<AppName, u64>,
     cpu_percent: u32,
@@ -51,6 +52,7 @@ impl LoadMeter {
             window_start: now,
             started: BTreeMap::new(),
             cpu_time: process_cpu_time(),
+            cpus: std::thread::available_parallelism().map_or(1, usize::from),
             rates: BTreeMap::new(),
             cpu_percent: 0,
             total_started: 0,
@@ -111,9 +113,9 @@ impl LoadMeter {
             retained < BASELINE_PERIOD + past.duration
         });
         let cpu_time = process_cpu_time();
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from) as u128;
         let used = cpu_time.saturating_sub(self.cpu_time).as_millis() * 100;
-        self.cpu_percent = u32::try_from(used / (u128::from(millis) * cpus)).unwrap_or(100).min(100);
+        self.cpu_percent =
+            u32::try_from(used / (u128::from(millis) * self.cpus as u128)).unwrap_or(100).min(100);
         (self.window_start, self.started, self.cpu_time) = (now, started, cpu_time);
     }
 }

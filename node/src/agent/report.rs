@@ -28,6 +28,9 @@ use crate::{
     },
 };
 
+/// How often a node measures the size of its store on disk, which takes a walk through the directory.
+const STORE_SIZE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
 pub(crate) async fn report(
     replica: Arc<Replica>,
@@ -49,7 +52,7 @@ pub(crate) async fn report(
     let mut last_ack: Option<AckedReport> = None;
     let mut comparisons = RolloutComparisons::default();
     let mut load = Arc::new(meter.measure(&proxy));
-    let mut store_bytes = 0;
+    let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
         let RunningState { applied, generations, .. } = running.borrow_and_update().clone();
         let leader = metrics.borrow_and_update().current_leader;
@@ -99,7 +102,10 @@ pub(crate) async fn report(
             // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
                 load = Arc::new(meter.measure(&proxy));
-                store_bytes = replica.store.size_bytes().unwrap_or(0);
+                if Instant::now() >= store_size_due {
+                    store_bytes = replica.store.size_bytes().unwrap_or(0);
+                    store_size_due = Instant::now() + STORE_SIZE_INTERVAL;
+                }
             }
         }
         reported_stopping = stopping.is_cancelled();

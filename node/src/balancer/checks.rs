@@ -28,12 +28,15 @@ use super::{
     app_health::{AppHealth, AppHealthMap, awaiting_challenges, evaluate_app_health},
     envoy,
 };
-use crate::{config::Config, host::sockets};
+use crate::{
+    config::Config,
+    host::{resync, sockets},
+};
 
 /// Delay before retrying to open a health check port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node recomputes the health that it reports to external load balancers for all apps, rather than only for
-/// changed ones.
+/// changed ones. With many apps, the interval is longer.
 const FULL_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent load balancer health checks on one port; further ones wait. HAProxy runs one at a time
 /// per server and thread.
@@ -76,7 +79,7 @@ pub(crate) async fn run(
         apps.append(&mut awaiting);
         let is_full_refresh = stopping.is_cancelled()
             || current.members != previous.members
-            || last_full_refresh.elapsed() >= FULL_REFRESH_INTERVAL;
+            || last_full_refresh.elapsed() >= resync::period(FULL_REFRESH_INTERVAL, current.apps.len());
         let is_suspended = |app: &str| proxy.is_suspended(app);
         let mut app_health = if is_full_refresh {
             last_full_refresh = Instant::now();
