@@ -177,6 +177,10 @@ impl Clients {
         self.unfinished() == 0
     }
 
+    pub(crate) fn finished(&self) -> u64 {
+        self.result.operations + self.result.failed
+    }
+
     pub(crate) fn unfinished(&self) -> u64 {
         self.clients.len() as u64 - self.result.operations
     }

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::proxy::{FLOTILLA, cpu_seconds, is_installed, with_children};
+use crate::proxy::{cpu_seconds, is_installed, program, with_children};
 
 /// Number of `dnsperf` clients, each with its own source port.
 const CLIENTS: &str = "50";
@@ -133,7 +133,7 @@ fn flotilla(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec
     fs::write(&file, spec).unwrap();
     let arguments = ["-q", "proxy", "--max-connections-per-source", "0", "--workers", "1", "-f"];
     let arguments = arguments.into_iter().chain([file.to_str().unwrap()]);
-    (FLOTILLA.to_owned(), arguments.map(str::to_owned).collect())
+    (program().to_owned(), arguments.map(str::to_owned).collect())
 }
 
 fn nginx(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec<String>) {

@@ -1,16 +1,33 @@
 //! Runs external load generators, for protocols that the built-in client does not support.
 
 use std::{
+    ffi::OsStr,
     io::Read,
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use crate::{client::LoadResult, harness::Harness};
+use crate::{client::LoadResult, harness::Harness, tls};
 
-/// Runs `wrk` with 64 TLS connections.
-pub(crate) fn wrk_tls(harness: &mut Harness, port: u16, duration: Duration) -> LoadResult {
-    wrk(harness, &format!("https://127.0.0.1:{port}/"), 64, duration)
+/// Returns the request headers of a browser, as options of `h2load`: about 1 KiB, half of which is cookies.
+pub(crate) fn browser_headers() -> Vec<String> {
+    let cookie =
+        format!("cookie: id={}; theme=dark; analytics={}", "5f0e9c27".repeat(40), "3141592653".repeat(12));
+    let headers = [
+        "user-agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36",
+        "accept: text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,image/webp,*/*;q=0.8",
+        "accept-encoding: gzip, deflate, br, zstd",
+        "accept-language: en-US,en;q=0.9",
+        "priority: u=0, i",
+        "referer: https://bench.test/articles/latest?page=3",
+        "sec-ch-ua: \"Chromium\";v=\"140\"",
+        "sec-ch-ua-mobile: ?0",
+        "sec-fetch-dest: document",
+        "sec-fetch-mode: navigate",
+        "sec-fetch-site: same-origin",
+        &cookie,
+    ];
+    headers.map(|header| format!("-H{header}")).into()
 }
 
 /// Runs `wrk` and parses its request count, errors and p99. The duration is rounded to whole seconds.
@@ -50,9 +67,13 @@ fn parse_micros(text: &str) -> Option<u32> {
 
 /// Runs the HTTP/2 load generator `h2load` against a URL with the given options.
 pub(crate) fn h2load(harness: &mut Harness, url: &str, options: &[&str], run: Duration) -> LoadResult {
+    h2load_with(harness, [options, &[&format!("-D{}ms", run.as_millis()), url]].concat())
+}
+
+/// Runs `h2load` with one thread. The arguments must include the URL, and a duration or a number of requests.
+pub(crate) fn h2load_with(harness: &mut Harness, arguments: Vec<impl AsRef<OsStr>>) -> LoadResult {
     let mut command = Command::new("h2load");
-    let duration = format!("{}ms", run.as_millis());
-    command.args(options).args(["-t1", "-D", &duration, url]);
+    command.args(["-t1", "--groups", tls::KEY_EXCHANGE, "--tls13-ciphers", tls::CIPHER]).args(arguments);
     let (stdout, elapsed) = run_to_completion(harness, &mut command);
     let line =
         stdout.lines().find(|line| line.starts_with("requests:")).unwrap_or_else(|| panic!("{stdout}"));

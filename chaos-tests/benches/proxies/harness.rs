@@ -131,18 +131,23 @@ impl Harness {
         self.drive_until(load, || start.elapsed() >= duration)
     }
 
-    pub(crate) fn drive_until(&mut self, load: &Load, should_stop: impl FnMut() -> bool) -> LoadResult {
-        self.drive_clients(Clients::new(load, FIRST_CLIENT_TOKEN), should_stop)
+    pub(crate) fn drive_until(&mut self, load: &Load, mut should_stop: impl FnMut() -> bool) -> LoadResult {
+        self.drive_clients(Clients::new(load, FIRST_CLIENT_TOKEN), |_| should_stop())
+    }
+
+    /// Generates the given benchmark traffic until `count` operations have finished.
+    pub(crate) fn drive_operations(&mut self, load: &Load, count: u64) -> LoadResult {
+        self.drive_clients(Clients::new(load, FIRST_CLIENT_TOKEN), |clients| clients.finished() >= count)
     }
 
     /// Runs already connected benchmark clients until the callback `should_stop` returns true.
     pub(crate) fn drive_clients(
         &mut self,
         mut clients: Clients,
-        mut should_stop: impl FnMut() -> bool,
+        mut should_stop: impl FnMut(&Clients) -> bool,
     ) -> LoadResult {
         let start = Instant::now();
-        while !should_stop() {
+        while !should_stop(&clients) {
             clients.start_due(self.poll.registry());
             // The poll timeout has a resolution of a millisecond, too coarse for a fixed-rate load. Such a load spins,
             // or sleeps briefly if it shares its CPU.

@@ -30,7 +30,7 @@ use rustls::{
 
 use crate::{
     harness::{Harness, TargetKind},
-    proxy::{FLOTILLA, RunningProxy, free_port, generate_certificate, is_installed},
+    proxy::{FLOTILLA, RunningProxy, free_port, generate_certificate, is_installed, program},
     ratio::median,
 };
 
@@ -250,7 +250,7 @@ fn flotilla(directory: &Path, port: u16, targets: &[SocketAddr]) -> Command {
     );
     let file = directory.join("apps.toml");
     fs::write(&file, spec).unwrap();
-    let mut command = Command::new(FLOTILLA);
+    let mut command = Command::new(program());
     command.args(["-q", "proxy", "--max-connections-per-source", "0", "--workers", "1", "-f"]).arg(file);
     command
 }

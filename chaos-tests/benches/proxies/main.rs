@@ -3,9 +3,10 @@
 //!     cargo bench -p flotilla-chaos-tests --bench proxies                    # every row, seven rounds
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- l4-ping h1-64   # only these rows
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --peers flotilla,logging h1-64   # what access logs cost
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # save the ratios as a baseline
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fail on a significant 5 % regression
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|limits|http3|dns|filters|grpc|compression|cache
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # save ratios and counts as a baseline
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fail on a regression against it
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --counts        # only instructions and system calls
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|size|soak|limits|http3|dns|filters|grpc|compression|cache
 //!
 //! Every proxy has one worker on CPU 0. This program runs the targets and clients in one thread on CPU 1. The proxies
 //! are measured alternately, and the result is the median over the rounds of Flotilla's value divided by the other
@@ -28,9 +29,11 @@ mod cache;
 mod client;
 mod compression;
 mod control;
+mod counts;
 mod dns;
 mod external_load;
 mod filters;
+mod fleet_size;
 mod grpc;
 mod harness;
 mod http3;
@@ -40,13 +43,15 @@ mod proxy;
 mod ratio;
 mod row;
 mod single_port;
+mod site;
 mod three_targets;
+mod tls;
 mod workers;
 
 use self::{
     harness::{Harness, TargetKind},
     noise::NoiseMonitor,
-    proxy::{Capabilities, PROXIES, ProxyUnderTest, RunningProxy, Targets, is_installed},
+    proxy::{Capabilities, Configuration, PROXIES, ProxyUnderTest, RunningProxy, Targets, is_installed},
     ratio::Results,
     row::{Capacity, ROWS, Row},
 };
@@ -62,7 +67,7 @@ const RUNS_PER_PROCESS: usize = 8;
 #[derive(Debug, clap::Parser)]
 struct Args {
     /// Benchmark cases (rows of the result table) to run, by name, or one of the experiments thesis, workers, control,
-    /// limits, http3, dns, filters, grpc, compression, cache; by default all cases
+    /// size, soak, limits, http3, dns, filters, grpc, compression, cache; by default all cases
     rows: Vec<String>,
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -76,6 +81,12 @@ struct Args {
     save: Option<PathBuf>,
     #[arg(long, value_name = "FILE")]
     check: Option<PathBuf>,
+    /// Only count instructions and system calls per request. `--save FILE` and `--check FILE` use FILE.counts for these
+    #[arg(long)]
+    counts: bool,
+    /// Number of nodes in the experiment `size`
+    #[arg(long, default_value_t = 45)]
+    nodes: usize,
     /// Print each measurement as it completes
     #[arg(short, long)]
     verbose: bool,
@@ -87,14 +98,13 @@ struct Args {
 fn main() -> ExitCode {
     let args = Args::parse();
     if let [experiment] = &args.rows[..] {
+        let program = if args.peers == ["before"] { proxy::BEFORE } else { proxy::program() };
         match experiment.as_str() {
             "workers" => return workers::run(args.rounds, args.seconds),
-            "control" if args.peers == ["before"] => return control::run(proxy::BEFORE, args.seconds),
-            "control" => return control::run(proxy::FLOTILLA, args.seconds),
-            "limits" if args.peers == ["before"] => {
-                return limits::run(proxy::BEFORE, args.rounds, args.seconds);
-            }
-            "limits" => return limits::run(proxy::FLOTILLA, args.rounds, args.seconds),
+            "control" => return control::run(program, args.seconds),
+            "size" => return fleet_size::run(program, args.nodes),
+            "soak" => return fleet_size::soak(program),
+            "limits" => return limits::run(program, args.rounds, args.seconds),
             "dns" => return dns::run(args.rounds, args.seconds),
             _ => {}
         }
@@ -103,9 +113,8 @@ fn main() -> ExitCode {
         let program = std::env::current_exe().unwrap();
         let mut pinned = Command::new("taskset");
         pinned.args(["-c", "1"]).arg(program).args(std::env::args_os().skip(1)).env(PINNED_VARIABLE, "1");
-        // The system's configuration may prefer a slower key exchange than X25519, the default of OpenSSL, which would
-        // burden only the proxies that use OpenSSL.
-        pinned.env("OPENSSL_CONF", "/dev/null");
+        let openssl_config = tls::openssl_config();
+        pinned.env("OPENSSL_CONF", openssl_config.path());
         return if pinned.status().unwrap().success() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     match &args.rows[..] {
@@ -133,6 +142,27 @@ fn main() -> ExitCode {
             row.name
         );
     }
+    let needs_counts = args.counts || args.save.is_some() || args.check.is_some();
+    if needs_counts && !compare_counts(&args, &rows, capabilities) {
+        return ExitCode::FAILURE;
+    }
+    if args.counts { ExitCode::SUCCESS } else { compare_proxies(&args, &rows, capabilities) }
+}
+
+/// Counts instructions and system calls per request, and saves or checks them. Returns false on a regression.
+fn compare_counts(args: &Args, rows: &[&Row], capabilities: Capabilities) -> bool {
+    assert!(is_installed(&["valgrind", "--version"]), "counting instructions needs valgrind: install it");
+    let counts = counts::measure(rows, capabilities);
+    let [save, check] = [&args.save, &args.check]
+        .map(|file| Some(PathBuf::from(format!("{}.counts", file.as_ref()?.display()))));
+    save.iter().for_each(|file| counts::save(&counts, file));
+    let regressions = check.map(|file| counts::regressions(&counts, &file)).unwrap_or_default();
+    regressions.iter().for_each(|regression| println!("WORSE {regression}"));
+    regressions.is_empty()
+}
+
+/// Measures Flotilla beside the other proxies, and saves or checks the ratios.
+fn compare_proxies(args: &Args, rows: &[&Row], capabilities: Capabilities) -> ExitCode {
     let proxies: Vec<&ProxyUnderTest> = PROXIES
         .iter()
         .filter(|proxy| match args.peers.is_empty() {
@@ -141,10 +171,11 @@ fn main() -> ExitCode {
         })
         .filter(|proxy| is_installed(proxy.version_command))
         .collect();
-    let mut bench = Bench::new(capabilities, proxies, &args);
+    let mut bench = Bench::new(capabilities, proxies, args);
+    bench.print_setup();
     let noise = NoiseMonitor::start();
-    let mut results = bench.measure(&rows, args.rounds);
-    results.print(&rows);
+    let mut results = bench.measure(rows, args.rounds);
+    results.print(rows);
     println!("other programs used {:.2} CPUs meanwhile; above 0.15 the results are noisy", noise.cpus());
     match (&args.save, &args.check) {
         (Some(file), _) => results.save(file),
@@ -191,6 +222,17 @@ impl<'a> Bench<'a> {
         Bench { harness, targets, capabilities, proxies, duration, verbose: args.verbose, capacity: None }
     }
 
+    /// Prints the version of each compared proxy, and the TLS parameters, which it verifies with a handshake.
+    fn print_setup(&mut self) {
+        self.proxies.iter().for_each(|proxy| println!("{}: {}", proxy.name, proxy.version()));
+        if self.capabilities.tls {
+            for proxy in 0..self.proxies.len() {
+                tls::assert_parameters(self.start(proxy, Configuration::Minimal).ports.tls);
+            }
+            println!("TLS 1.3 with {}, {} and an ECDSA P-256 certificate", tls::KEY_EXCHANGE, tls::CIPHER);
+        }
+    }
+
     /// Runs the benchmark cases on each of the compared proxies in turn, rotating which proxy runs first.
     fn measure(&mut self, rows: &[&Row], rounds: usize) -> Results {
         let names: Vec<_> = self.proxies.iter().map(|proxy| proxy.name).collect();
@@ -202,7 +244,8 @@ impl<'a> Bench<'a> {
             let mut running = Vec::new();
             for round in 0..row.runs(rounds) {
                 if row.needs_fresh_proxy() || round % RUNS_PER_PROCESS == 0 {
-                    running = (0..self.proxies.len()).map(|proxy| self.start(proxy)).collect();
+                    running =
+                        (0..self.proxies.len()).map(|proxy| self.start(proxy, row.configuration)).collect();
                 }
                 for offset in 0..self.proxies.len() {
                     let proxy = (offset + round) % self.proxies.len();
@@ -222,9 +265,9 @@ impl<'a> Bench<'a> {
         results
     }
 
-    fn start(&mut self, proxy: usize) -> RunningProxy {
+    fn start(&mut self, proxy: usize, configuration: Configuration) -> RunningProxy {
         RunningProxy::start(
-            self.proxies[proxy],
+            &self.proxies[proxy].with(configuration),
             &mut self.harness,
             &self.targets,
             self.capabilities,
@@ -240,7 +283,7 @@ impl<'a> Bench<'a> {
         for proxy in 0..self.proxies.len() {
             let mut best = Capacity { http: 0.0, echo: 0.0 };
             for _ in 0..2 {
-                let running = self.start(proxy);
+                let running = self.start(proxy, Configuration::Minimal);
                 let measured = Capacity::measure(&mut self.harness, &running, self.duration);
                 best = Capacity { http: best.http.max(measured.http), echo: best.echo.max(measured.echo) };
             }

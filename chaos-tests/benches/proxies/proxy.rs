@@ -8,12 +8,15 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
     path::Path,
     process::{Child, Command, Stdio},
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
 use tempfile::TempDir;
 
-use crate::harness::Harness;
+use crate::{harness::Harness, site};
+
+pub(crate) mod callgrind;
 
 pub(crate) const FLOTILLA: &str = env!("CARGO_BIN_EXE_flotilla-under-test");
 /// The executable name of another Flotilla build to benchmark against, found on the `PATH`.
@@ -49,6 +52,15 @@ pub(crate) struct ProxySettings<'a> {
     pub(crate) ports: &'a Ports,
     pub(crate) workers: usize,
     pub(crate) capabilities: Capabilities,
+    configuration: Configuration,
+}
+
+/// What a benchmarked proxy does with an HTTP request besides forwarding it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Configuration {
+    Minimal,
+    /// The routes, headers, rate limit and access log of a typical web site.
+    Site,
 }
 
 /// Optional protocols (h2c and TLS) that both this Flotilla build and the installed benchmark tools support. Every
@@ -67,37 +79,55 @@ pub(crate) struct ProxyUnderTest {
     pub(crate) version_command: &'static [&'static str],
     /// Whether the proxy is benchmarked by default, that is, when no proxies are selected with `--peers`.
     pub(crate) is_default: bool,
+    configuration: Configuration,
     start: fn(&ProxySettings<'_>) -> Command,
 }
 
 /// The proxies that the benchmark compares. Flotilla must be first.
-pub(crate) const PROXIES: [ProxyUnderTest; 5] = [
-    ProxyUnderTest {
-        name: "flotilla",
-        version_command: &[FLOTILLA, "--version"],
-        is_default: true,
-        start: flotilla,
-    },
-    ProxyUnderTest {
-        name: "before",
-        version_command: &[BEFORE, "--version"],
-        is_default: false,
-        start: before,
-    },
-    // Flotilla with a JSON access log file, one line per request or session.
-    ProxyUnderTest {
-        name: "logging",
-        version_command: &[FLOTILLA, "--version"],
-        is_default: false,
-        start: logging,
-    },
-    ProxyUnderTest { name: "nginx", version_command: &["nginx", "-v"], is_default: true, start: nginx },
-    ProxyUnderTest { name: "haproxy", version_command: &["haproxy", "-v"], is_default: true, start: haproxy },
+pub(crate) const PROXIES: [ProxyUnderTest; 6] = [
+    ProxyUnderTest::new("flotilla", &[FLOTILLA, "--version"], flotilla),
+    ProxyUnderTest::new("before", &[BEFORE, "--version"], before).on_request(),
+    ProxyUnderTest::new("logging", &[FLOTILLA, "--version"], logging).on_request(),
+    ProxyUnderTest::new("no-io-uring", &[FLOTILLA, "--version"], without_io_uring).on_request(),
+    ProxyUnderTest::new("nginx", &["nginx", "-v"], nginx),
+    ProxyUnderTest::new("haproxy", &["haproxy", "-v"], haproxy),
 ];
+
+/// Returns the path of the Flotilla binary to measure: `$FLOTILLA_BENCH_PROGRAM`, or else the one that cargo has built.
+pub(crate) fn program() -> &'static str {
+    static PROGRAM: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("FLOTILLA_BENCH_PROGRAM").ok());
+    PROGRAM.as_deref().unwrap_or(FLOTILLA)
+}
+
+impl ProxyUnderTest {
+    const fn new(
+        name: &'static str,
+        version_command: &'static [&'static str],
+        start: fn(&ProxySettings<'_>) -> Command,
+    ) -> Self {
+        Self { name, version_command, is_default: true, configuration: Configuration::Minimal, start }
+    }
+
+    const fn on_request(self) -> Self {
+        Self { is_default: false, ..self }
+    }
+
+    pub(crate) fn with(self, configuration: Configuration) -> Self {
+        Self { configuration, ..self }
+    }
+
+    /// Returns the first line that the proxy prints about its version.
+    pub(crate) fn version(&self) -> String {
+        let (name, arguments) = self.version_command.split_first().unwrap();
+        let output =
+            Command::new(if *name == FLOTILLA { program() } else { name }).args(arguments).output().unwrap();
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).lines().next().unwrap().to_owned()
+    }
+}
 
 impl Capabilities {
     pub(crate) fn detect() -> Capabilities {
-        let help = Command::new(FLOTILLA).args(["proxy", "--help"]).output().unwrap();
+        let help = Command::new(program()).args(["proxy", "--help"]).output().unwrap();
         let help = String::from_utf8_lossy(&help.stdout).into_owned();
         let mentions = |word: &str| help.split(|c: char| !c.is_alphanumeric()).any(|token| token == word);
         Capabilities {
@@ -122,7 +152,7 @@ fn quiet(command: &mut Command) -> Command {
 pub(crate) struct RunningProxy {
     process: Child,
     pub(crate) ports: Ports,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl RunningProxy {
@@ -141,8 +171,14 @@ impl RunningProxy {
         if capabilities.tls {
             generate_certificate(directory.path());
         }
-        let settings =
-            ProxySettings { directory: directory.path(), targets, ports: &ports, workers, capabilities };
+        let settings = ProxySettings {
+            directory: directory.path(),
+            targets,
+            ports: &ports,
+            workers,
+            capabilities,
+            configuration: proxy.configuration,
+        };
         let command = (proxy.start)(&settings);
         let mut running = RunningProxy::launch(&command, directory, cpus);
         running.ports = ports;
@@ -167,8 +203,17 @@ impl RunningProxy {
         let all_cpus =
             format!("0-{}", std::thread::available_parallelism().map_or(0, |n| n.get() - 1).max(1));
         pinned.args(["-c", cpus.unwrap_or(&all_cpus)]).arg(command.get_program()).args(command.get_args());
-        let process = quiet(&mut pinned).env("FLOTILLA_UNDER_TEST", "1").spawn().unwrap();
-        RunningProxy { process, ports: Ports::default(), _directory: directory }
+        let stdout = fs::File::create(directory.path().join("stdout")).unwrap();
+        let process = quiet(&mut pinned).stdout(stdout).env("FLOTILLA_UNDER_TEST", "1").spawn().unwrap();
+        RunningProxy { process, ports: Ports::default(), directory }
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     fn pids(&self) -> Vec<u32> {
@@ -195,16 +240,20 @@ impl RunningProxy {
         threads
     }
 
-    /// Returns the proxy's proportional anonymous memory (`Pss_Anon`) in KiB. File-backed pages are excluded, because
-    /// the kernel may evict them.
     pub(crate) fn memory_kib(&self) -> f64 {
-        let pss = |pid: u32| -> Option<f64> {
-            let smaps = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-            let line = smaps.lines().find_map(|line| line.strip_prefix("Pss_Anon:"))?;
-            line.trim().trim_end_matches(" kB").parse().ok()
-        };
-        self.pids().into_iter().filter_map(pss).sum()
+        memory_kib(&self.pids())
     }
+}
+
+/// Returns the proportional anonymous memory (`Pss_Anon`) of these processes in KiB. File-backed pages are excluded,
+/// because the kernel may evict them.
+pub(crate) fn memory_kib(pids: &[u32]) -> f64 {
+    let pss = |pid: &u32| -> Option<f64> {
+        let smaps = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+        let line = smaps.lines().find_map(|line| line.strip_prefix("Pss_Anon:"))?;
+        line.trim().trim_end_matches(" kB").parse().ok()
+    };
+    pids.iter().filter_map(pss).sum()
 }
 
 /// Returns the ids of a process and its direct children.
@@ -275,31 +324,12 @@ pub(crate) fn generate_certificate(directory: &Path) {
 }
 
 fn flotilla(settings: &ProxySettings<'_>) -> Command {
-    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
-    let mut command = Command::new(FLOTILLA);
-    command.args(["-q", "proxy", "--max-connections-per-source", "0", "--workers", &workers.to_string()]);
-    let mut listen = |protocol: &str, port: u16, to: &[SocketAddr], is_first: bool| {
-        if !is_first {
-            command.arg("--and");
-        }
-        command.arg("--listen").arg(format!("{protocol}:127.0.0.1:{port}"));
-        for target in to {
-            command.arg("--to").arg(target.to_string());
-        }
-        if protocol == "https" {
-            command.arg("--cert").arg(directory.join("cert.pem"));
-            command.arg("--key").arg(directory.join("key.pem"));
-        }
-    };
-    listen("http", ports.http, &targets.http, true);
-    listen("tcp", ports.echo, &targets.echo, false);
-    listen("tcp", ports.source, &targets.source, false);
-    if capabilities.h2c {
-        listen("h2c", ports.h2c, &targets.http, false);
-    }
-    if capabilities.tls {
-        listen("https", ports.tls, &targets.http, false);
-    }
+    flotilla_with(settings, "")
+}
+
+fn without_io_uring(settings: &ProxySettings<'_>) -> Command {
+    let mut command = flotilla(settings);
+    command.arg("--no-io-uring");
     command
 }
 
@@ -309,16 +339,27 @@ fn before(settings: &ProxySettings<'_>) -> Command {
     command
 }
 
-/// Configures Flotilla for a benchmark with the same apps as [`flotilla`], from a spec file that also enables access
-/// logs.
+/// Configures Flotilla with a JSON access log file, one line per request or session. The site has its own log.
 fn logging(settings: &ProxySettings<'_>) -> Command {
-    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
+    flotilla_with(settings, "log.output = 'file:access.log'")
+}
+
+/// Configures Flotilla with one app for each benchmark port. `more` is appended to each spec that is not the site's.
+fn flotilla_with(settings: &ProxySettings<'_>, more: &str) -> Command {
+    let ProxySettings { directory, targets, ports, workers, capabilities, configuration } = settings;
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.join(name));
     let tls = format!(", tls = {{ certificate = {{ cert = {cert:?}, key = {key:?} }} }}");
     let app = |name: &str, protocol: &str, port: u16, to: &[SocketAddr], tls: &str| {
         let to: Vec<_> = to.iter().map(SocketAddr::to_string).collect();
+        let more = if protocol == "http" && *configuration == Configuration::Site {
+            &site::flotilla()
+        } else {
+            more
+        };
+        // As many idle connections as nginx keeps.
+        let pool = if protocol == "http" { "upstream.max_idle = 512" } else { "" };
         format!(
-            "[[app]]\nname = {name:?}\ntargets = {to:?}\nlog = {{ output = \"file:access.log\" }}\n\
+            "[[app]]\nname = {name:?}\ntargets = {to:?}\n{pool}\n{more}\n\
              listen = [{{ port = {port}, address = \"127.0.0.1\", protocol = {protocol:?}{tls} }}]\n"
         )
     };
@@ -333,14 +374,14 @@ fn logging(settings: &ProxySettings<'_>) -> Command {
     }
     let file = directory.join("apps.toml");
     fs::write(&file, apps).unwrap();
-    let mut command = Command::new(FLOTILLA);
+    let mut command = Command::new(program());
     command.args(["-q", "proxy", "--max-connections-per-source", "0", "--workers", &workers.to_string()]);
     command.arg("--logs").arg(directory).arg("-f").arg(file);
     command
 }
 
 fn nginx(settings: &ProxySettings<'_>) -> Command {
-    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
+    let ProxySettings { directory, targets, ports, workers, capabilities, configuration } = settings;
     let dir = directory.display();
     let [echo, source] = [&targets.echo, &targets.source].map(|to| nginx_servers(to));
     let mut extra_listeners = String::new();
@@ -349,14 +390,18 @@ fn nginx(settings: &ProxySettings<'_>) -> Command {
     }
     if capabilities.tls {
         extra_listeners += &format!(
-            "listen 127.0.0.1:{} ssl reuseport backlog=4096; ssl_protocols TLSv1.3;
+            "listen 127.0.0.1:{} ssl http2 reuseport backlog=4096; ssl_protocols TLSv1.3;
              ssl_certificate {dir}/cert.pem; ssl_certificate_key {dir}/key.pem; ssl_session_cache shared:s:4m;",
             ports.tls
         );
     }
+    let [directives, locations] = match configuration {
+        Configuration::Minimal => [String::new(), format!("location / {{ {NGINX_PASS} }}")],
+        Configuration::Site => site::nginx(directory, NGINX_PASS),
+    };
     let server = format!(
         "listen 127.0.0.1:{} reuseport backlog=4096; {extra_listeners}
-        location / {{ {NGINX_PASS} }}
+        {locations}
         location /ws {{
           proxy_pass http://app; proxy_http_version 1.1;
           proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;
@@ -376,7 +421,7 @@ fn nginx(settings: &ProxySettings<'_>) -> Command {
         ports.echo,
         ports.source,
     );
-    nginx_with(directory, *workers, &targets.http, ["", &server], &stream)
+    nginx_with(directory, *workers, &targets.http, [&directives, &server], &stream)
 }
 
 fn nginx_servers(targets: &[SocketAddr]) -> String {
@@ -397,7 +442,13 @@ pub(crate) fn nginx_with(
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {dir};"));
     // Debian ships the stream module as a dynamic module.
     let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
-    let module = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
+    let options = Command::new("nginx").arg("-V").output().unwrap().stderr;
+    let is_dynamic = String::from_utf8_lossy(&options).contains("--with-stream=dynamic");
+    let module = if is_dynamic && Path::new(module).exists() {
+        format!("load_module {module};")
+    } else {
+        String::new()
+    };
     let config = format!(
         "daemon off; user root; pid {dir}/pid; error_log {dir}/error.log error; {module}
         worker_processes {workers}; worker_rlimit_nofile 20000;
@@ -422,15 +473,18 @@ pub(crate) fn nginx_with(
 }
 
 fn haproxy(settings: &ProxySettings<'_>) -> Command {
-    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
+    let ProxySettings { directory, targets, ports, workers, capabilities, configuration } = settings;
     let mut extra_listeners = String::new();
     if capabilities.h2c {
         extra_listeners += &format!(" bind 127.0.0.1:{} proto h2 backlog 4096\n", ports.h2c);
     }
     if capabilities.tls {
         let both = directory.join("both.pem");
-        extra_listeners +=
-            &format!(" bind 127.0.0.1:{} ssl crt {} alpn http/1.1 backlog 4096\n", ports.tls, both.display());
+        extra_listeners += &format!(
+            " bind 127.0.0.1:{} ssl crt {} alpn h2,http/1.1 backlog 4096\n",
+            ports.tls,
+            both.display()
+        );
     }
     let tcp = |name: &str, port: u16, to: &[SocketAddr]| {
         format!(
@@ -439,8 +493,10 @@ fn haproxy(settings: &ProxySettings<'_>) -> Command {
             haproxy_servers(to)
         )
     };
+    let rules = if *configuration == Configuration::Site { site::haproxy() } else { String::new() };
     let apps = format!(
-        "listen app\n bind 127.0.0.1:{} backlog 4096\n{extra_listeners} option http-no-delay\n{}{}{}",
+        "frontend web\n bind 127.0.0.1:{} backlog 4096\n{extra_listeners} option http-no-delay\n{rules} \
+         default_backend app\nbackend app\n{}{}{}",
         ports.http,
         haproxy_servers(&targets.http),
         tcp("echo", ports.echo, &targets.echo),

@@ -10,7 +10,7 @@ use crate::{
     client::{Exchange, Load, LoadResult},
     external_load,
     harness::Harness,
-    proxy::{Capabilities, RunningProxy},
+    proxy::{Capabilities, Configuration, RunningProxy},
 };
 
 const WARM_UP: Duration = Duration::from_millis(300);
@@ -32,6 +32,7 @@ pub(crate) struct Row {
     /// The description of the benchmark case, printed in the results table.
     pub(crate) description: &'static str,
     workload: Workload,
+    pub(crate) configuration: Configuration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,10 +45,13 @@ enum Workload {
     /// Measures the proxy's CPU seconds per GiB transferred.
     Bytes(Exchange, usize),
     /// Measures the proxy's CPU time per request like [`Workload::Operations`], but over TLS with `wrk` as the client.
-    Tls,
+    Tls(&'static str, usize),
     Handshakes,
     /// Measures CPU seconds per 100,000 cleartext HTTP/2 requests, sent by `h2load` with the given options.
     H2c([&'static str; 2]),
+    /// Measures CPU seconds per 100,000 requests for a path over HTTP/2 and TLS, with a browser's headers and four
+    /// streams on each of the given number of connections.
+    Browser(&'static str, usize),
     /// A benchmark that measures tail latency in microseconds, from each request's scheduled start, at 60 % of the
     /// throughput of the slowest proxy being compared.
     TailLatency(Exchange, usize),
@@ -55,7 +59,7 @@ enum Workload {
     IdleMemory(Exchange),
 }
 
-pub(crate) const ROWS: [Row; 20] = [
+pub(crate) const ROWS: [Row; 26] = [
     row(
         "h1-64",
         "HTTP/1.1 keep-alive, 11 B, 64 connections, per 100,000",
@@ -76,7 +80,17 @@ pub(crate) const ROWS: [Row; 20] = [
     row("h1-1m", "HTTP/1.1, 1 MiB bodies, per GiB", Workload::Bytes(Exchange::Get("/1m"), 16)),
     row("h1-put", "HTTP/1.1, 1 MiB uploads, per GiB", Workload::Bytes(Exchange::Put, 8)),
     row("tls-new", "TLS 1.3, a full handshake per request, per 100,000", Workload::Handshakes),
-    row("tls-64", "TLS 1.3, HTTP/1.1 keep-alive, 64 connections, per 100,000", Workload::Tls),
+    row("tls-64", "TLS 1.3, HTTP/1.1 keep-alive, 64 connections, per 100,000", Workload::Tls("/", 64)),
+    row("tls-1m", "TLS 1.3, HTTP/1.1, 1 MiB bodies, per 100,000", Workload::Tls("/1m", 16)),
+    row("browser", "a browser's HTTP/2 over TLS, 100 connections, per 100,000", Workload::Browser("/", 100)),
+    row("browser-64k", "the same, 64 KiB bodies, 32 connections", Workload::Browser("/64k", 32)),
+    site(
+        "site-h1",
+        "the site, HTTP/1.1 keep-alive, per 100,000",
+        Workload::Operations(Exchange::Get("/"), 64),
+    ),
+    site("site-browser", "the site, a browser's HTTP/2 over TLS, per 100,000", Workload::Browser("/", 100)),
+    site("site-64k", "the same, 64 KiB bodies", Workload::Browser("/64k", 32)),
     row("h2c", "HTTP/2 cleartext, 8 connections of 32 streams, per 100,000", Workload::H2c(["-c8", "-m32"])),
     row("h2c-100", "the same, 100 connections of one stream", Workload::H2c(["-c100", "-m1"])),
     row(
@@ -95,7 +109,11 @@ pub(crate) const ROWS: [Row; 20] = [
 ];
 
 const fn row(name: &'static str, description: &'static str, workload: Workload) -> Row {
-    Row { name, description, workload }
+    Row { name, description, workload, configuration: Configuration::Minimal }
+}
+
+const fn site(name: &'static str, description: &'static str, workload: Workload) -> Row {
+    Row { name, description, workload, configuration: Configuration::Site }
 }
 
 /// A proxy's maximum throughput for HTTP and for TCP echo traffic, in requests per second.
@@ -121,7 +139,8 @@ pub(crate) struct Measurement {
 impl Row {
     pub(crate) fn is_supported(&self, capabilities: Capabilities) -> bool {
         match self.workload {
-            Workload::Tls | Workload::Handshakes => capabilities.tls,
+            Workload::Tls(..) | Workload::Handshakes => capabilities.tls,
+            Workload::Browser(..) => capabilities.tls && capabilities.h2c,
             Workload::H2c(_) => capabilities.h2c,
             Workload::Operations(..)
             | Workload::Slow(_)
@@ -148,7 +167,8 @@ impl Row {
         match self.workload {
             Workload::Operations(..) | Workload::Bytes(..) | Workload::H2c(_) => 4,
             Workload::Slow(_)
-            | Workload::Tls
+            | Workload::Tls(..)
+            | Workload::Browser(..)
             | Workload::Handshakes
             | Workload::TailLatency(..)
             | Workload::IdleMemory(_) => 1,
@@ -161,7 +181,7 @@ impl Row {
         match self.workload {
             Workload::IdleMemory(_) => rounds.min(crate::FRESH_ROUNDS),
             Workload::Slow(_) | Workload::Handshakes => rounds,
-            Workload::Tls => 2 * rounds,
+            Workload::Tls(..) | Workload::Browser(..) => 2 * rounds,
             Workload::TailLatency(..) => 3 * rounds,
             Workload::Operations(..) | Workload::Bytes(..) | Workload::H2c(_) => {
                 usize::from(self.bursts()) * rounds
@@ -196,18 +216,20 @@ impl Row {
                 let value = cpu / (result.bytes as f64 / GIB);
                 Measurement::new(vec![("", value)], cpu, result)
             }
-            Workload::Tls => measure_external(harness, running, |harness| {
-                external_load::wrk_tls(harness, running.ports.tls, duration)
+            Workload::Tls(path, clients) => measure_external(harness, running, |harness| {
+                external_load::wrk(
+                    harness,
+                    &format!("https://127.0.0.1:{}{path}", running.ports.tls),
+                    clients,
+                    duration,
+                )
             }),
             Workload::Handshakes => measure_external(harness, running, |harness| {
                 external_load::handshakes(harness, running.ports.tls, duration)
             }),
-            Workload::H2c(options) => {
-                let url = format!("http://127.0.0.1:{}/", running.ports.h2c);
-                measure_external(harness, running, |harness| {
-                    external_load::h2load(harness, &url, &options, duration)
-                })
-            }
+            Workload::H2c(_) | Workload::Browser(..) => measure_external(harness, running, |harness| {
+                self.h2load(harness, running, format!("-D{}ms", duration.as_millis()))
+            }),
             Workload::TailLatency(exchange, clients) => {
                 let capacity = capacity.expect("capacity is measured before the first round");
                 let rate = if exchange == Exchange::Ping { capacity.echo } else { capacity.http } * TAIL_LOAD;
@@ -218,6 +240,39 @@ impl Row {
             }
             Workload::IdleMemory(exchange) => measure_idle_memory(harness, running, exchange),
         }
+    }
+
+    /// Sends a fixed number of this benchmark case's requests. Panics for a case that runs only for a given time.
+    pub(crate) fn send_requests(
+        &self,
+        harness: &mut Harness,
+        running: &RunningProxy,
+        count: u64,
+    ) -> LoadResult {
+        match self.workload {
+            Workload::Operations(exchange, clients) => {
+                harness.drive_operations(&load(running, exchange, clients, None), count)
+            }
+            _ => self.h2load(harness, running, format!("-n{count}")),
+        }
+    }
+
+    /// Runs `h2load` for an HTTP/2 benchmark case. `limit` is the option that sets its duration or number of requests.
+    fn h2load(&self, harness: &mut Harness, running: &RunningProxy, limit: String) -> LoadResult {
+        let mut arguments = vec![limit];
+        match self.workload {
+            Workload::H2c(options) => {
+                arguments.extend(options.map(str::to_owned));
+                arguments.push(format!("http://127.0.0.1:{}/", running.ports.h2c));
+            }
+            Workload::Browser(path, clients) => {
+                arguments.extend(external_load::browser_headers());
+                arguments.extend([format!("-c{clients}"), "-m4".to_owned()]);
+                arguments.push(format!("https://127.0.0.1:{}{path}", running.ports.tls));
+            }
+            _ => panic!("{} does not use HTTP/2", self.name),
+        }
+        external_load::h2load_with(harness, arguments)
     }
 }
 
@@ -293,7 +348,7 @@ fn measure_slow_clients(
     #[allow(clippy::cast_precision_loss)]
     clients.resume_at_rate(SLOW_CLIENTS as f64);
     let (start, before) = (Instant::now(), running.cpu_seconds());
-    let result = harness.drive_clients(clients, || start.elapsed() >= duration);
+    let result = harness.drive_clients(clients, |_| start.elapsed() >= duration);
     let cpu = running.cpu_seconds() - before;
     let value = cpu / operations(&result) * 100_000.0;
     Measurement::new(vec![("", value)], cpu, result)

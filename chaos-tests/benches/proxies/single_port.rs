@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::proxy::{FLOTILLA, RunningProxy, free_port, haproxy_servers, haproxy_with, nginx_with};
+use crate::proxy::{RunningProxy, free_port, haproxy_servers, haproxy_with, nginx_with, program};
 
 /// The working directory, listening port and upstream targets of a benchmarked proxy.
 #[derive(Clone, Copy)]
@@ -47,7 +47,7 @@ impl SinglePortSetup<'_> {
         );
         let file = directory.join("apps.toml");
         fs::write(&file, spec).unwrap();
-        let mut command = Command::new(FLOTILLA);
+        let mut command = Command::new(program());
         command.args(["-q", "proxy", "--max-connections-per-source", "0", "--workers", "1", "-f"]).arg(file);
         command
     }

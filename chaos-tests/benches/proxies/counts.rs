@@ -1,0 +1,83 @@
+//! Counts Flotilla's user-space instructions and system calls per request with callgrind. Unlike CPU time, these
+//! counts hardly vary between runs, so a check can fail on a small regression.
+
+use std::{collections::BTreeMap, fs, path::Path, process::Command};
+
+use crate::{
+    harness::Harness,
+    proxy::{Capabilities, RunningProxy, callgrind},
+    row::{Row, operations},
+    targets,
+};
+
+/// The benchmark cases for which instructions and system calls are counted.
+const ROWS: [&str; 7] = ["h1-64", "h1-close", "h2c", "browser", "site-h1", "site-browser", "l4-ping"];
+const WARM_UP_REQUESTS: u64 = 1_000;
+const REQUESTS: u64 = 10_000;
+/// The factor by which a count per request may exceed its baseline.
+const TOLERANCE: f64 = 1.03;
+/// An increase of fewer system calls per request than this is ignored. With io_uring, a request takes only a fraction
+/// of a system call, which depends on the size of the batches.
+const INCREASE_MIN: f64 = 0.05;
+
+/// Instructions or system calls per request, by a name such as `h1-64 instructions`.
+pub(crate) type Counts = BTreeMap<String, f64>;
+
+/// Counts and prints the instructions and system calls per request of the main benchmark cases among `rows`. Each runs
+/// a second time without io_uring, whose batches would hide an additional read or write.
+pub(crate) fn measure(rows: &[&Row], capabilities: Capabilities) -> Counts {
+    let (mut harness, mut counts) = (Harness::new(), Counts::new());
+    let targets = targets(&mut harness);
+    println!("| row | instructions | system calls |\n|---|---|---|");
+    for row in rows.iter().filter(|row| ROWS.contains(&row.name)) {
+        for proxy in callgrind::PROXIES {
+            let proxy = proxy.with(row.configuration);
+            let running = RunningProxy::start(&proxy, &mut harness, &targets, capabilities, 1, Some("0"));
+            row.send_requests(&mut harness, &running, WARM_UP_REQUESTS);
+            control(&running, "--zero");
+            let result = row.send_requests(&mut harness, &running, REQUESTS);
+            control(&running, "--dump");
+            assert_eq!(result.failed, 0, "{}: {:?}", row.name, result.first_error);
+            let profile =
+                fs::read_to_string(running.directory().join(format!("{}.1", callgrind::PROFILE))).unwrap();
+            let [instructions, calls] =
+                ["Ir", "sysCount"].map(|event| total(&profile, event) / operations(&result));
+            let name = format!("{} {}", row.name, proxy.name);
+            println!("| {name} | {instructions:.0} | {calls:.2} |");
+            counts.extend([
+                (format!("{name}, instructions"), instructions),
+                (format!("{name}, system calls"), calls),
+            ]);
+        }
+    }
+    counts
+}
+
+pub(crate) fn save(counts: &Counts, file: &Path) {
+    fs::write(file, counts.iter().map(|(name, count)| format!("{name}\t{count:.2}\n")).collect::<String>())
+        .unwrap();
+}
+
+/// Compares counts per request with those in a baseline file, and returns a message for each regression.
+pub(crate) fn regressions(counts: &Counts, file: &Path) -> Vec<String> {
+    let baseline = crate::ratio::read_baseline(file);
+    let check = |(name, &count): (&String, &f64)| match baseline.get(name).map(|known| known.median) {
+        Some(known) if count <= (known * TOLERANCE).max(known + INCREASE_MIN) => None,
+        Some(known) => Some(format!("{name}: {count:.2}, was {known:.2}")),
+        None => Some(format!("{name}: not in {}", file.display())),
+    };
+    counts.iter().filter_map(check).collect()
+}
+
+fn control(running: &RunningProxy, command: &str) {
+    let output =
+        Command::new("callgrind_control").args([command, &running.pid().to_string()]).output().unwrap();
+    assert!(output.status.success(), "callgrind_control {command} failed: {output:?}");
+}
+
+/// Returns the total count of one event type in a callgrind profile.
+fn total(profile: &str, event: &str) -> f64 {
+    let fields =
+        |label| profile.lines().find_map(|line| line.strip_prefix(label)).unwrap().split_whitespace();
+    fields("events:").zip(fields("totals:")).find(|(name, _)| *name == event).unwrap().1.parse().unwrap()
+}
