@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use flotilla_api::v1::{self, peer_limits_client::PeerLimitsClient};
 use flotilla_proxy::shared_limits::SharedLimits;
-use flotilla_raft_store::{Fleet, Identity, LastKnownGood, NodeId};
+use flotilla_raft_store::{Identity, LastKnownGood, NodeId};
 use tokio::sync::watch;
 
 use crate::{
@@ -59,9 +59,10 @@ impl FleetLimits {
             let (fleets, fleet_watch) = watch::channel(fleet);
             let peers = Peers::new(identity.cluster.clone(), identity.node, fleet_watch, connector.clone());
             let follow = async {
+                let mut limited = membership::LimitedGenerations::default();
                 loop {
-                    let fleet: Arc<Fleet> = fleets.borrow().clone();
-                    participant.set_membership(&identity.cluster.0, Membership::of(&fleet, identity.node));
+                    limited.update(fleets.borrow().clone());
+                    participant.set_membership(&identity.cluster.0, Membership::of(&limited, identity.node));
                     if served.changed().await.is_err() {
                         std::future::pending::<()>().await;
                     }

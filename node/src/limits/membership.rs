@@ -1,9 +1,14 @@
 //! Which nodes share the fleet-wide limits of each app, according to the cluster state. Performs no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use flotilla_proxy::shared_limits::Share;
-use flotilla_raft_store::{Fleet, NodeId};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_spec::AppName;
+use imbl::ordmap::DiffItem;
 
 /// The nodes that share cluster-wide rate and concurrency limits with each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,16 +22,41 @@ pub struct Membership {
     pub apps: BTreeMap<String, BTreeSet<NodeId>>,
 }
 
+/// The config generations that have a fleet-wide limit. The set is updated from the changes of the cluster state,
+/// because reading every spec after each change is too slow with thousands of apps.
+#[derive(Default)]
+pub(super) struct LimitedGenerations {
+    fleet: Arc<Fleet>,
+    keys: BTreeSet<(AppName, GenerationId)>,
+}
+
+impl LimitedGenerations {
+    pub(super) fn update(&mut self, fleet: Arc<Fleet>) {
+        for change in self.fleet.generations.diff(&fleet.generations) {
+            match change {
+                DiffItem::Add(key, generation) | DiffItem::Update { new: (key, generation), .. }
+                    if generation.spec.has_fleet_limits() =>
+                {
+                    self.keys.insert(key.clone())
+                }
+                DiffItem::Add(key, _) | DiffItem::Update { new: (key, _), .. } | DiffItem::Remove(key, _) => {
+                    self.keys.remove(key)
+                }
+            };
+        }
+        self.fleet = fleet;
+    }
+}
+
 impl Membership {
     /// Determines which nodes share each app's cluster-wide rate and concurrency limits, from the local copy of the
     /// cluster state. `me` is this node's id.
-    pub(super) fn of(fleet: &Fleet, me: NodeId) -> Self {
+    pub(super) fn of(LimitedGenerations { fleet, keys }: &LimitedGenerations, me: NodeId) -> Self {
         let members: BTreeSet<NodeId> = fleet.current_members().map(|(node, _)| node).collect();
         // The last known good state has only this node's assignments.
         let is_complete = fleet.assignments.keys().any(|node| *node != me);
         let mut apps = BTreeMap::<String, BTreeSet<NodeId>>::new();
-        for (key, _) in fleet.generations.iter().filter(|(_, generation)| generation.spec.has_fleet_limits())
-        {
+        for key in keys {
             let is_assigned =
                 |node: &&NodeId| fleet.assignments.get(*node).is_some_and(|all| all.contains_key(key));
             if members.iter().any(|node| is_assigned(&node)) {
