@@ -1,5 +1,6 @@
 //! Counts Flotilla's user-space instructions and system calls per request with callgrind. Unlike CPU time, these
-//! counts hardly vary between runs, so a check can fail on a small regression.
+//! counts hardly vary between runs, so a check can fail on a small regression. Under valgrind, reading the clock
+//! is a system call too.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
@@ -16,8 +17,8 @@ const WARM_UP_REQUESTS: u64 = 1_000;
 const REQUESTS: u64 = 10_000;
 /// The factor by which a count per request may exceed its baseline.
 const TOLERANCE: f64 = 1.03;
-/// An increase of fewer system calls per request than this is ignored. With io_uring, a request takes only a fraction
-/// of a system call, which depends on the size of the batches.
+/// An increase of fewer system calls per request than this is ignored. With io_uring, a request's I/O takes only a
+/// fraction of a system call, which depends on the size of the batches.
 const INCREASE_MIN: f64 = 0.05;
 
 /// Instructions or system calls per request, by a name such as `h1-64 instructions`.
