@@ -46,7 +46,7 @@ pub fn build(directory: &Path, command: &str) -> Option<PathBuf> {
     Some(target_dir.join(TARGET).join("release"))
 }
 
-/// Finds a compiler that has the standard library for WebAssembly.
+/// Finds a `rustc` that has the standard library for the WebAssembly target installed.
 fn compiler() -> Option<OsString> {
     let has_target = |rustc: &&str| {
         let result = Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET]).output();

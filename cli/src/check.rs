@@ -216,8 +216,8 @@ fn render(sections: &[Section], style: Style, is_short: bool) -> String {
     format!("{text}Status: {status}\n")
 }
 
-/// Returns the names of the nodes whose machines have this result of a diagnostic check, as `n1, n2: `; empty if the
-/// check is not about a node's machine.
+/// Returns a prefix such as `n1, n2: ` that lists the nodes reporting the diagnostic result `check`; empty if it is not
+/// a host-level check.
 fn machines_with(check: &Check, sections: &[Section]) -> String {
     let is_same = |other: &Check| other.code == check.code && other.message == check.message;
     let sections = sections.iter().filter(|section| section.checks.iter().any(is_same));

@@ -41,7 +41,8 @@ pub(crate) mod dial;
 use diagnose::WrongService;
 use dial::{Dialer, SLOW_HANDSHAKE};
 
-/// How long a TLS handshake may take before the next node is tried. Slow nodes get more time if no other one responds.
+/// How long the CLI waits for a TLS handshake with a node before it tries the next node. Slow nodes get more time if no
+/// other one responds.
 const FAILOVER_AFTER: Duration = Duration::from_secs(2);
 /// Timeout for one attempt of the CLI's gRPC call to a node, so that a stuck node cannot use up the whole `--timeout`.
 /// For a write, it doubles each time that it expires, so that a slow write can complete.

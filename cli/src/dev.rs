@@ -33,7 +33,7 @@ use crate::{
     spec_file,
 };
 
-/// Timeout for each startup step: forming the cluster, and getting the demo app to serve.
+/// Timeout for each startup step of `flotilla dev`: forming the cluster, and getting the demo app to serve.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which `flotilla dev` polls its startup conditions, which are usually met within milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

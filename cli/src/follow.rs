@@ -30,7 +30,7 @@ use crate::{
 
 /// Maximum number of rollouts that are watched concurrently. The others are queued.
 const WATCHES_MAX: usize = 64;
-/// Delay before a broken watch stream is reopened.
+/// Delay before the CLI reopens a failed stream of rollout updates.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// How long the CLI retries after "not found" errors when it starts to follow a rollout. The queried node may not yet
 /// have applied the Raft log entry that created the rollout.

@@ -46,7 +46,7 @@ pub(crate) struct RawGlobalArgs {
     no_headers: bool,
 }
 
-/// Address of the local node, used when neither `--addr` nor a context is set.
+/// Address of the local node, used when neither `--addr` nor a CLI context (saved cluster connection) is set.
 pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
 
 /// The resolved global flags, which are passed to every subcommand.

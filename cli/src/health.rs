@@ -62,14 +62,15 @@ pub(crate) async fn add_if_missing(client: &Client, apps: &mut [App]) -> Vec<Str
     health.nodes.into_iter().filter(|node| node.state == "down").map(|node| node.name).collect()
 }
 
-/// Adds the `--context` of the current command to the commands that the hints of health problems suggest.
+/// Adds the current `--context` flag to the CLI commands suggested in each health problem's hint.
 pub(crate) fn add_context_to_hints(problems: &mut [HealthProblem], globals: &GlobalArgs) {
     for problem in problems {
         problem.hint = globals.hint_with_context(&problem.hint);
     }
 }
 
-/// Renders problems, one line each, followed by a line for the hint.
+/// Formats cluster health problems for the terminal: one line per problem, followed by a line with its hint if it has
+/// one.
 pub(crate) fn render_problems<'a>(
     problems: impl IntoIterator<Item = &'a HealthProblem>,
     output: &Output,

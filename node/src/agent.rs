@@ -394,8 +394,8 @@ impl Agent {
         !(self.pending.is_empty() && self.dirty.is_empty())
     }
 
-    /// Returns the apps that have sessions or requests on this node, or had some in its last report. No event is raised
-    /// when their number changes.
+    /// Returns the apps that have sessions or requests on this node, or had some in the node's last status report.
+    /// Changes in these counts trigger no notification.
     fn apps_in_use(&self) -> BTreeSet<AppName> {
         let running = self.running.borrow();
         let reported = running.generations.iter().filter(|(_, report)| report.in_use > 0);

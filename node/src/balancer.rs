@@ -54,7 +54,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Timeout for a load balancer sync that runs on another node.
+/// Timeout for an update of an external load balancer that the leader delegates to another node.
 const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for confirming this node's leadership with a quorum.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);

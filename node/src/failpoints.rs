@@ -1,5 +1,5 @@
-//! Failpoints with which a test binary can inject faults into a generation. They exist only with the feature
-//! `test-hooks`, and do nothing unless a hook is installed.
+//! Failpoints with which a test binary can inject faults into an app's config generation. They exist only with the
+//! feature `test-hooks`, and do nothing unless a hook is installed.
 
 use std::{collections::BTreeMap, sync::OnceLock};
 

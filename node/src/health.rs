@@ -27,8 +27,8 @@ pub(crate) use certificates::{ExpiredCertificates, Expiry, certificate_problems,
 pub(crate) use instance::TargetState;
 pub(crate) use node::node_health;
 
-/// The reason why the state of nodes, apps and rollouts is unknown, both on a node without a leader and on a leader that
-/// has lost its quorum.
+/// The message that explains why the state of nodes, apps and rollouts is unknown when this node has no Raft leader, or
+/// is a leader that has lost its quorum.
 pub(crate) const NO_LEADER: &str = "there is no leader with a quorum";
 
 /// The inputs from which the health of the fleet is computed.

@@ -145,7 +145,7 @@ fn config(name: &str, zone: &str) -> Config {
     file.resolve().expect("the generated config is valid")
 }
 
-/// The member record that a node with the given name and zone sends when it joins.
+/// Returns the cluster member record that a simulated node with the given name and zone sends when it joins.
 pub fn profile(name: &str, zone: &str) -> flotilla_raft_store::Member {
     config(name, zone).member()
 }

@@ -184,8 +184,7 @@ pub enum Change {
     /// Adds a message to the cluster's event log on behalf of an external program that syncs app specs to the cluster.
     /// Changes no other state.
     Tell {
-        /// Human-readable name of the place from which an external program, the sender of this message, reads the app
-        /// specs that it syncs to the cluster.
+        /// Human-readable name of the location from which the external sync program reads app specs.
         source: String,
         message: String,
     },

@@ -23,7 +23,7 @@ const COMMANDS_MAX: usize = 256;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a Raft command in bytes. With its framing, a command must fit into a gRPC message of 4 MiB.
 const COMMAND_BYTES_MAX: usize = 3 << 20;
-/// Maximum number of queued commands; further ones are rejected with [`ProposeError::Busy`].
+/// Maximum number of commands waiting to be proposed to Raft; further ones are rejected with [`ProposeError::Busy`].
 const WAITING_MAX: usize = 1_024;
 
 /// Timeouts for proposing commands to the Raft log.

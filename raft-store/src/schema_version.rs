@@ -37,7 +37,8 @@ impl SchemaVersion {
     /// The newest schema version of the Raft log and cluster state that this binary supports.
     pub const NEWEST: Self = Self::V0_3;
 
-    /// The schema version that a binary of `version` supports. A version newer than this binary counts as [`Self::NEWEST`].
+    /// Returns the Raft log schema version that the Flotilla release `version` supports. Returns [`Self::NEWEST`] for a
+    /// release newer than this binary.
     pub fn of(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map_while(|number| number.parse::<u64>().ok());
         match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {

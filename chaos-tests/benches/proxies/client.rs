@@ -18,7 +18,8 @@ use crate::harness::HUGE;
 
 /// Limit on concurrent handshakes while opening persistent connections; below any listen backlog.
 const CONCURRENT_CONNECTS_MAX: usize = 200;
-/// Flag of recv(2) that discards the bytes in the kernel, so receiving costs the client almost nothing.
+/// Flag that makes recv(2) discard the received bytes in the kernel, so that receiving costs the benchmark client
+/// almost nothing.
 const MSG_TRUNC: i32 = 0x20;
 const DISCARD_BYTES: usize = 1 << 20;
 const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\

@@ -15,17 +15,17 @@ use crate::{
 const ROWS: [&str; 7] = ["h1-64", "h1-close", "h2c", "browser", "site-h1", "site-browser", "l4-ping"];
 const WARM_UP_REQUESTS: u64 = 1_000;
 const REQUESTS: u64 = 10_000;
-/// The factor by which a count per request may exceed its baseline.
+/// The factor by which the benchmark's instructions or system calls per request may exceed their baseline.
 const TOLERANCE: f64 = 1.03;
-/// An increase of fewer system calls per request than this is ignored. With io_uring, a request's I/O takes only a
-/// fraction of a system call, which depends on the size of the batches.
+/// Smallest increase in system calls per request that the benchmark treats as a regression. With io_uring, a request's
+/// I/O takes only a fraction of a system call, which varies with the batch size.
 const INCREASE_MIN: f64 = 0.05;
 
-/// Instructions or system calls per request, by a name such as `h1-64 instructions`.
+/// Instructions or system calls per request, keyed by benchmark case and metric, such as `h1-64 instructions`.
 pub(crate) type Counts = BTreeMap<String, f64>;
 
-/// Counts and prints the instructions and system calls per request of the main benchmark cases among `rows`. Each runs
-/// a second time without io_uring, whose batches would hide an additional read or write.
+/// Measures and prints instructions and system calls per request for the main benchmark cases in `rows`. Each case also
+/// runs without io_uring, because batching would hide an extra read or write from the system call count.
 pub(crate) fn measure(rows: &[&Row], capabilities: Capabilities) -> Counts {
     let (mut harness, mut counts) = (Harness::new(), Counts::new());
     let targets = targets(&mut harness);
@@ -59,7 +59,8 @@ pub(crate) fn save(counts: &Counts, file: &Path) {
         .unwrap();
 }
 
-/// Compares counts per request with those in a baseline file, and returns a message for each regression.
+/// Compares the instructions and system calls per request with those in a baseline file, and returns a message for each
+/// regression.
 pub(crate) fn regressions(counts: &Counts, file: &Path) -> Vec<String> {
     let baseline = crate::ratio::read_baseline(file);
     let check = |(name, &count): (&String, &f64)| match baseline.get(name).map(|known| known.median) {

@@ -20,14 +20,16 @@ use tokio::time::{Instant, sleep};
 use crate::{proxy::cpu_seconds, ratio::median};
 
 const APPS: usize = 1_000;
-/// Number of apps in one `app apply` when the benchmark creates its apps, so that each ends within the CLI's timeout.
+/// Number of apps that the benchmark creates per `flotilla app apply` command, so that each command finishes within the
+/// CLI's timeout.
 const APPS_PER_APPLY: usize = 100;
 /// How long the benchmark lets a fleet finish its work before it measures it as idle.
 const SETTLE: Duration = Duration::from_secs(10);
-/// How long an idle fleet is measured: the longest period of its periodic work.
+/// How long the benchmark measures an idle cluster: the longest interval of the nodes' periodic tasks.
 const IDLE: Duration = Duration::from_secs(60);
 const CHANGES: usize = 7;
-/// How often the soak test changes each app. Histories, logs and caches must be full after the first half.
+/// Number of times that the soak test changes each app. Half this many changes must be enough to fill the nodes'
+/// histories, logs and caches.
 const SOAK_ROUNDS: usize = 60;
 const SOAK_CLIENTS: usize = 4;
 /// The factor by which a node's memory may grow from the third to the last quarter of the soak test.
@@ -73,7 +75,7 @@ pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Changes each of many apps repeatedly, one per request, and fails if the memory of a node keeps growing.
+/// Soak test: repeatedly updates many apps, one per API request, and fails if a node's memory usage keeps growing.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn soak(program: &str) -> ExitCode {
     let (fleet, origin) = (start(program, 3).await, Http::start("a"));

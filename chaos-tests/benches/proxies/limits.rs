@@ -1,5 +1,5 @@
-//! Measures what `scope = "fleet"` adds to the CPU time of a request, and the memory that millions of keys take, on three
-//! real nodes under load from wrk.
+//! Benchmarks fleet-wide rate and concurrency limits on three real nodes under load from wrk: the CPU time that `scope
+//! = "fleet"` adds per request, and the memory used by millions of rate limit keys.
 
 use std::{
     net::SocketAddr,

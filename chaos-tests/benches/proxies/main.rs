@@ -161,7 +161,8 @@ fn compare_counts(args: &Args, rows: &[&Row], capabilities: Capabilities) -> boo
     regressions.is_empty()
 }
 
-/// Measures Flotilla beside the other proxies, and saves or checks the ratios.
+/// Benchmarks Flotilla against other proxies. The ratios between their results can be saved as a baseline, or checked
+/// against one.
 fn compare_proxies(args: &Args, rows: &[&Row], capabilities: Capabilities) -> ExitCode {
     let proxies: Vec<&ProxyUnderTest> = PROXIES
         .iter()

@@ -59,7 +59,8 @@ pub(crate) struct ProxySettings<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Configuration {
     Minimal,
-    /// The routes, headers, rate limit and access log of a typical web site.
+    /// The benchmarked proxy is configured like a typical web site, with routes, headers, a rate limit and an access
+    /// log.
     Site,
 }
 
@@ -116,7 +117,7 @@ impl ProxyUnderTest {
         Self { configuration, ..self }
     }
 
-    /// Returns the first line that the proxy prints about its version.
+    /// Runs the benchmarked proxy's version command, and returns the first line of its output.
     pub(crate) fn version(&self) -> String {
         let (name, arguments) = self.version_command.split_first().unwrap();
         let output =
@@ -339,12 +340,14 @@ fn before(settings: &ProxySettings<'_>) -> Command {
     command
 }
 
-/// Configures Flotilla with a JSON access log file, one line per request or session. The site has its own log.
+/// Configures Flotilla for a benchmark with a JSON access log file, one line per request or session. The app that
+/// models a typical web site keeps its own log settings.
 fn logging(settings: &ProxySettings<'_>) -> Command {
     flotilla_with(settings, "log.output = 'file:access.log'")
 }
 
-/// Configures Flotilla with one app for each benchmark port. `more` is appended to each spec that is not the site's.
+/// Configures Flotilla with one app for each benchmark port. The TOML in `more` is added to each app's spec, except for
+/// the HTTP apps of the web site benchmark, which have their own settings.
 fn flotilla_with(settings: &ProxySettings<'_>, more: &str) -> Command {
     let ProxySettings { directory, targets, ports, workers, capabilities, configuration } = settings;
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.join(name));

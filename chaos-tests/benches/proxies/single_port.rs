@@ -21,7 +21,7 @@ pub(crate) struct SinglePortSetup<'a> {
 }
 
 impl SinglePortSetup<'_> {
-    /// Starts a proxy on CPU 0, and waits until it listens.
+    /// Starts the benchmarked proxy pinned to CPU 0, and waits until it listens.
     pub(crate) fn serve(
         targets: &[SocketAddr],
         proxy: impl FnOnce(&SinglePortSetup<'_>) -> Command,
@@ -65,7 +65,8 @@ impl SinglePortSetup<'_> {
         nginx_with(self.directory, 1, self.targets, [directives, &server], "")
     }
 
-    /// Configures Varnish with its default VCL, one thread pool and the first target.
+    /// Returns the command that runs Varnish with its default VCL and one thread pool, in front of the benchmark's
+    /// first backend.
     pub(crate) fn varnish(&self) -> Command {
         let mut command = Command::new("varnishd");
         command.args(["-F", "-j", "none", "-s", "malloc,256m", "-p", "thread_pools=1", "-n"]);

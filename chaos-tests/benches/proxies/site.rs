@@ -4,7 +4,7 @@
 use std::path::Path;
 
 const ROUTES: usize = 20;
-/// The site's rate limit in requests per second, which no benchmark reaches.
+/// The rate limit configured in the benchmarked proxies, in requests per second. No benchmark reaches it.
 const RATE: u32 = 1_000_000;
 /// The response headers that Flotilla adds with `security = true`.
 const SECURITY_HEADERS: [(&str, &str); 3] = [
@@ -17,7 +17,8 @@ fn for_each_route(line: impl Fn(&str) -> String) -> String {
     (0..ROUTES).map(|number| line(&format!("/section{number}")) + "\n").collect()
 }
 
-/// Returns the benchmark site's settings for a Flotilla app spec.
+/// Returns the Flotilla app spec settings for the benchmark of a typical web site: routes, headers, a rate limit and an
+/// access log.
 pub(crate) fn flotilla() -> String {
     let header = "request_headers.set.x-real-ip = '{client_ip}'";
     let routes = for_each_route(|path| format!("{{ match.path_prefix = '{path}', {header} }},"));

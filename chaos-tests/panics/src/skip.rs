@@ -1,4 +1,4 @@
-//! Reports skipped tests, which the standard harness prints as `ok`.
+//! Reports tests that skip themselves at run time, which Rust's test harness would only show as `ok`.
 
 use std::{
     collections::BTreeSet,

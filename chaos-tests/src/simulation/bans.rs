@@ -76,7 +76,7 @@ impl BanFleet {
         fleet
     }
 
-    /// Starts a new process of a simulated node with the bans on its disk, and kills the node's previous process.
+    /// Kills a simulated node's process and starts a new one, which loads the client bans saved on the node's disk.
     pub fn restart(&mut self, id: u64) {
         let (started, offset) = (self.started, self.clocks[&id]);
         let wall_clock = move || Timestamp(offset + u64::try_from(started.elapsed().as_millis()).unwrap());

@@ -16,7 +16,7 @@ pub struct RunSummary {
     pub steps: u64,
     /// Number of writes that the cluster acknowledged during the simulation run.
     pub writes: u64,
-    /// A checksum of all logged events, which is the same for every run with the same seed.
+    /// A checksum of all events logged in the simulation. Runs with the same seed produce the same checksum.
     pub trace: u32,
 }
 

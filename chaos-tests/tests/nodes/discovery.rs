@@ -30,7 +30,7 @@ const NETWORK: &str = "ip link set lo up; ip route add local 10.0.1.0/24 dev lo;
 /// The port on which the discovered targets listen.
 const TARGET_PORT: u16 = 3000;
 
-/// Starts a target at 10.0.1.`number`, which responds with that number.
+/// Starts a test HTTP backend at 10.0.1.`number`, which responds with that number.
 fn start_target(number: u8) -> origin::Http {
     origin::Http::start_at(&number.to_string(), ([10, 0, 1, number], TARGET_PORT).into()).unwrap()
 }
@@ -65,7 +65,8 @@ async fn wait_for_status(fleet: &TestFleet, app: &str, text: &str) {
     .await;
 }
 
-/// Waits until the first node reports this number of targets whose discovery source is unavailable.
+/// Waits until the first test node's metrics report `count` upstream targets as stale because the discovery source
+/// `source` is unavailable.
 async fn wait_for_stale_targets(fleet: &TestFleet, source: &str, count: u32) {
     let line = format!("flotilla_discovery_targets_stale{{source=\"{source}\"}} {count}");
     eventually(&line, SOON, async || {

@@ -32,8 +32,8 @@ const FULL_WEIGHT: u32 = 250;
 const MIN_WEIGHT: u32 = 1;
 const PORT: u16 = 9000;
 
-/// A router with three node namespaces behind it. The test's own namespace is the client. Addresses are from
-/// 198.18.0.0/15, which is reserved for benchmarks (RFC 2544).
+/// The ECMP test network: a router in front of three nodes, each in its own network namespace. The client runs in the
+/// test's own namespace. Addresses are from 198.18.0.0/15, which is reserved for benchmarks (RFC 2544).
 struct Network {
     ip: PathBuf,
     /// The third octet of all IPv4 addresses in the test network, derived from the process id so that concurrent test

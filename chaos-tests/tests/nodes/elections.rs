@@ -1,4 +1,4 @@
-//! Leader elections, leadership transfer, and how long the cluster is without a leader.
+//! Tests leader elections, leadership transfer, and how long the cluster is without a leader.
 
 use std::{
     sync::{

@@ -26,7 +26,7 @@ pub(crate) mod user_agent;
 const HOST: &str = "wiki.example";
 /// The web origin (scheme, host and port) of the test app `wiki`.
 const WIKI: &str = "http://wiki.example:8080";
-/// The URL at which the target of the test app `wiki` responds with the headers of the request.
+/// The URL at which the backend of the test app `wiki` echoes the request headers.
 const FIELDS: &str = "http://wiki.example:8080/fields";
 /// The access token lifetime of test sessions that must soon be refreshed, in seconds.
 const SHORT_LIFETIME: u32 = 2;
@@ -141,7 +141,8 @@ impl Site {
         }
     }
 
-    /// Waits until one node responds with `status` to a request for `wiki` with the cookies of `agent`.
+    /// Waits until `node` responds with `status` to a request to the test app `wiki` that carries the cookies of the
+    /// HTTP client `agent`.
     async fn wait_for_status(&self, node: usize, agent: &UserAgent, status: u16) {
         eventually(&format!("node {node} responds with {status}"), SOON, async || {
             let page = self.via(node, agent).send("GET", FIELDS, &[], "").await?;
@@ -158,7 +159,8 @@ async fn outlive_short_tokens() {
     tokio::time::sleep(Duration::from_secs(SHORT_LIFETIME.into())).await;
 }
 
-/// Returns the values of a request header that the target has received and listed in its response to `/fields`.
+/// Returns the values of the request header `name` as the test backend received them. `page` is the response from the
+/// backend's `/fields` endpoint, which echoes request headers.
 fn received<'a>(page: &'a Page, name: &str) -> Vec<&'a str> {
     assert_eq!(page.status, 200, "{page:?}");
     page.body.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).collect()

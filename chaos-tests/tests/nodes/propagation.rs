@@ -159,7 +159,8 @@ async fn wait_for_rollouts(fleet: &TestFleet, leader: usize, timeout: Duration) 
     .await;
 }
 
-/// A running third-party proxy with a single target that can be changed.
+/// A running third-party proxy that a test compares with Flotilla. It has one upstream target, which the test can
+/// change.
 struct ExternalProxy {
     child: Child,
     listen: SocketAddr,

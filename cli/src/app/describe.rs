@@ -116,7 +116,8 @@ fn render(description: &AppDescription, style: Style, format: Format, zone: &jif
     parts.join("\n")
 }
 
-/// Removes from a rollout the messages that repeat a detail of `nodes`, which is printed below the table of nodes.
+/// Returns a copy of `rollout` without the messages that duplicate a `detail` message in `nodes`. The CLI already
+/// prints those details below the table of nodes.
 fn without_repeated_details(rollout: &Rollout, nodes: &[NodeGeneration]) -> Rollout {
     let details = || nodes.iter().map(|node| node.detail.as_str()).filter(|detail| !detail.is_empty());
     let mut rollout = rollout.clone();

@@ -1,4 +1,4 @@
-//! Output for an app whose last apply failed: the version that is serving, and a warning.
+//! CLI output for an app whose last configuration change failed: the version that is still serving, and a warning.
 
 use flotilla_api::v1::{App, AppDescription, HistoryEntry};
 

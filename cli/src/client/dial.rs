@@ -77,8 +77,8 @@ impl Dialer {
         Self { require_tls: true, ..Self::new(Contexts { all: vec![("token".to_owned(), context)] }) }
     }
 
-    /// Whether the connector authenticates with a token, or a certificate obtained with a token, rather than with the
-    /// user's saved CLI contexts.
+    /// Whether the CLI authenticates with a token, or a certificate obtained with one, rather than with the user's
+    /// saved credentials.
     pub(super) fn is_for_token(&self) -> bool {
         self.require_tls
     }

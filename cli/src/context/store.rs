@@ -1,4 +1,5 @@
-//! Stores the user's credentials: one file per context, readable only by the user.
+//! Stores each CLI context (a cluster's addresses and the user's credentials for it) in its own file, readable only by
+//! the user.
 
 use std::{
     fs,
@@ -74,7 +75,8 @@ pub(crate) fn clear_current() -> Result<(), Failure> {
     Ok(fs::remove_file(directory().ok_or_else(no_home_error)?.join(CURRENT_FILE))?)
 }
 
-/// Creates the directory of the context files if necessary, and checks that a file can be written there.
+/// Creates the directory for the CLI's saved contexts (cluster addresses and credentials) if necessary, and checks that
+/// it is writable.
 pub(crate) fn writable_directory() -> Result<PathBuf, Failure> {
     let directory = directory().ok_or_else(no_home_error)?;
     let probe = || {
@@ -92,8 +94,8 @@ pub(crate) fn writable_directory() -> Result<PathBuf, Failure> {
 }
 
 impl Contexts {
-    /// Loads all context files. An invalid file is skipped and logged with `-v`, so that it does not block access to
-    /// the other clusters.
+    /// Loads all CLI contexts (saved cluster connections) from their files. An invalid file is skipped, so that it does
+    /// not block access to the other clusters; `-v` logs it.
     pub(crate) fn load() -> Self {
         let Some(directory) = directory() else { return Self::default() };
         let Ok(files) = fs::read_dir(&directory) else { return Self::default() };
@@ -121,7 +123,7 @@ impl Contexts {
         contexts
     }
 
-    /// Whether the client certificate for `address` is due for renewal.
+    /// Whether the client certificate that the CLI uses for the cluster at `address` is due for renewal.
     pub(crate) fn needs_renewal(&self, address: &str) -> bool {
         let (Some(name), Some(directory)) = (self.secured_context_for(address), directory()) else {
             return false;

@@ -13,10 +13,11 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// Error code from a node that already belongs to a cluster, as it does when its data directory is reused.
+/// The error code that a node returns if it already belongs to a cluster, for example because its data directory is
+/// reused.
 const ALREADY_MEMBER: &str = "E0501";
 
-/// Forms a cluster from the nodes, or waits until all members of the existing cluster are ready again.
+/// Creates the local development cluster or, if it already exists, waits until all its members are ready again.
 pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     let [first, others @ ..] = layout.nodes.as_slice() else { unreachable!("there is at least one node") };

@@ -88,8 +88,8 @@ pub(crate) fn render_progress(rollout: &Rollout, style: Style) -> String {
     lines.join("\n")
 }
 
-/// Renders the result of a finished rollout: the outcome, its reason, and suggested commands, which start with
-/// `flotilla`.
+/// Renders the result of a finished rollout: the outcome, its reason, and suggested commands. The argument `flotilla`
+/// is the prefix of each command.
 pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str, style: Style) -> String {
     let rollout = &for_display(rollout);
     let (app, version) = (&rollout.app, rollout.to_version);

@@ -1,5 +1,5 @@
-//! Keeps characters that control a terminal or the direction of text out of the output. Clients, targets and other
-//! users choose much of the text that the CLI prints.
+//! Sanitizes terminal control characters and Unicode bidirectional controls in the CLI's output. Much of that output is
+//! untrusted text from clients, upstream targets and other users.
 
 use std::fmt::Write as _;
 

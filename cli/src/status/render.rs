@@ -15,7 +15,7 @@ use crate::{
     table::{self, TableCell, number, or_dash, state, text},
 };
 
-/// Maximum number of rows in each table without `-o wide`; the rest are only counted.
+/// Maximum number of rows in each table of `flotilla status` without `-o wide`; the rest are only counted.
 const ROWS_MAX: usize = 10;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 

@@ -40,7 +40,8 @@ fn group(surveys: &[NodeSurvey]) -> Endpoints<'_> {
     endpoints
 }
 
-/// Returns the state of an endpoint across the nodes that have it.
+/// Combines the health states that the nodes report for an upstream endpoint: `up` on all of them, `partly up` on some,
+/// or else the first node's state.
 fn overall_state<'a>(nodes: &[(&str, &'a EndpointHealth)]) -> &'a str {
     let states = || nodes.iter().map(|(_, health)| health.state.as_str());
     match states().find(|state| *state != "up") {

@@ -1,4 +1,4 @@
-//! The flags for the grants, quotas and owned objects of a team.
+//! CLI flags that set a team's permissions and quotas, and select the apps, secrets and certificates that it owns.
 
 use flotilla_api::v1::{AssignToTeamRequest, Grant, Quotas};
 

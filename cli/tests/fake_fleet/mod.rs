@@ -98,7 +98,7 @@ pub(crate) fn queue<T>(responses: impl IntoIterator<Item = T>) -> Mutex<VecDeque
     Mutex::new(responses.into_iter().collect())
 }
 
-/// Returns an error status in the format that nodes send.
+/// Builds a gRPC error status as a real node would, with a Flotilla error code and a hint in its metadata.
 pub(crate) fn api_error(code: Code, flotilla_code: &'static str, message: &str) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert("flotilla-code", flotilla_code.parse().unwrap());

@@ -74,7 +74,8 @@ problem_kinds! {
     /// One node fails to reach several targets that the other nodes reach.
     NodeConnectivity = "node_connectivity" of "node",
     TargetDown = "target_down" of "target",
-    /// A lookup in DNS or another discovery source fails, and the last known endpoints stay in use or a rollout waits.
+    /// A lookup in DNS or another service discovery source is failing. As a result, either the last known endpoints
+    /// stay in use, or a rollout is blocked.
     DiscoveryError = "discovery_error" of "target",
     /// An app is not served by any node, and no other health problem explains why.
     AppDown = "app_down" of "app",

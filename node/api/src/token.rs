@@ -44,7 +44,7 @@ impl Token {
         ca_fingerprint(ca_cert)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Returns a short hash that distinguishes this token from others, and does not reveal its secret.
+    /// Returns a short hash that identifies this access token without revealing its secret.
     pub fn fingerprint(&self) -> String {
         Sha256::digest(self.secret)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
     }

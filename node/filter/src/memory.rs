@@ -97,8 +97,8 @@ pub(crate) fn write_size<S: HttpContext>(
     write_u32(caller, at, u32::try_from(size).map_err(|_| Status::InternalFailure)?)
 }
 
-/// Copies `bytes` into memory that the filter allocates, and writes their address and length to `out`. An empty result
-/// needs no allocation.
+/// Copies `bytes` into memory allocated by the WebAssembly filter, and writes their address and length to `out`.
+/// Nothing is allocated if `bytes` is empty.
 pub(crate) fn return_bytes<S: HttpContext>(
     caller: &mut Caller<'_, HostState<S>>,
     bytes: &[u8],

@@ -1,4 +1,5 @@
-//! Sets of bytes that are built at compile time, for checking the syntax of text with one table lookup per byte. Pure.
+//! Sets of bytes that are built at compile time, for checking the syntax of text with one table lookup per byte.
+//! Performs no I/O.
 
 use std::ops::RangeInclusive;
 

@@ -806,7 +806,8 @@ fn retain_slots(slots: &mut Vec<HeaderSlot>, keep: impl Fn(&HeaderSlot) -> bool)
     slots.truncate(kept);
 }
 
-/// Rejects a head that contains DEL, which not every parser treats as a control character (RFC 9110 §5.5).
+/// Rejects an HTTP message head that contains the DEL byte (0x7F), which not every parser treats as a control character
+/// (RFC 9110 §5.5).
 fn check_no_del(head: &[u8]) -> Result<(), MalformedHead> {
     if memchr(0x7f, head).is_some() { Err(MalformedHead::Syntax) } else { Ok(()) }
 }

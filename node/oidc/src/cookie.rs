@@ -13,7 +13,8 @@ pub(crate) const CHUNK_BYTES: usize = 3_800;
 /// Maximum number of cookies that one OpenID Connect session may be split across. Together, these cookies take less
 /// than half of the proxy's default header size limit.
 pub(crate) const CHUNKS_MAX: usize = 8;
-/// How long the browser keeps the login cookie, in seconds. A login that takes longer is restarted.
+/// Lifetime of the cookie that tracks an OpenID Connect login in progress, in seconds. A login that takes longer is
+/// restarted.
 pub(crate) const LOGIN_SECONDS: u64 = 15 * 60;
 
 /// Access to the cookies in an HTTP request that belong to one OpenID Connect client (relying party).

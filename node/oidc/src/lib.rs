@@ -54,8 +54,9 @@ pub struct Settings {
     pub logout_redirect: Option<String>,
     /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
     pub uses_userinfo: bool,
-    /// The names of the claims on which access depends. A login fails if the UserInfo response is unusable and the ID
-    /// token lacks one of them, because the session would deny access for longer than the provider's failure lasts.
+    /// The OpenID Connect claims that access depends on. If the ID token lacks one and the UserInfo response is
+    /// unusable, the login fails: a session without the claim would keep denying access after the provider has
+    /// recovered.
     pub required_claims: BTreeSet<String>,
     /// Whether the access token is kept in the session cookie, so that it can be passed to upstream servers.
     pub keeps_access_token: bool,
@@ -84,7 +85,7 @@ pub struct Environment {
     pub secrets: Box<dyn Fn() -> Secrets + Send + Sync>,
     pub http: HttpClient,
     pub store: Arc<SessionStore>,
-    /// Owns the tasks that refresh tokens, which continue when the request that started them is cancelled.
+    /// Tracks the OAuth token refresh tasks. A refresh continues even if the request that started it is cancelled.
     pub tasks: TaskTracker,
     pub runtime: tokio::runtime::Handle,
     /// Callback for each OpenID Connect login, token refresh and logout, with which the program that uses this crate
@@ -92,7 +93,7 @@ pub struct Environment {
     pub on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 
-/// The result of a login, a token refresh or a logout.
+/// The outcome of an OpenID Connect login, token refresh or logout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Login,

@@ -84,7 +84,7 @@ impl RelyingParty {
         self.redirect_to_provider(request, LoginState { return_path, ..LoginState::default() }).await
     }
 
-    /// Handles the provider's redirect back to the site, and creates the session.
+    /// Handles the OpenID Connect login callback, and creates the user's session.
     pub(crate) async fn finish_login(&self, request: &Request<'_>) -> Response {
         let sealed = request.parameter("state").unwrap_or_default();
         let Some(state) = self.sealer(&state_purpose(request)).open::<LoginState>(&sealed) else {

@@ -25,7 +25,8 @@ impl RelyingParty {
         self.store.is_revoked(self.revocation_keys(session), session.issued_at)
     }
 
-    /// Returns the keys under which a logout that ends `session` may be recorded.
+    /// Returns the lookup keys for checking whether an OpenID Connect session has been logged out: digests of its id,
+    /// its `sid` if any, and its `sub`.
     pub(crate) fn revocation_keys(&self, session: &Session) -> impl Iterator<Item = Digest> {
         let ids = [
             ("session", Some(&session.id)),
@@ -112,7 +113,8 @@ impl RelyingParty {
         (self.on_event)(if result.is_ok() { Event::Logout } else { Event::LogoutFailed });
     }
 
-    /// Returns the URL of the provider's logout page, which then sends the browser to `after`; `None` if it has none.
+    /// Returns the OpenID provider's logout URL, which redirects the browser to `after`; `None` if the provider has no
+    /// logout endpoint.
     async fn end_session_url(&self, session: Option<&Session>, after: Option<&str>) -> Option<String> {
         let metadata = self.provider.metadata().await.ok()?;
         let mut url = metadata.additional_metadata().end_session_endpoint.as_ref()?.url().clone();

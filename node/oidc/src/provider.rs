@@ -40,7 +40,7 @@ mod transport;
 use metadata::Metadata;
 use transport::{CallError, Transport};
 
-/// How long the provider's discovery document and signing keys are used before they are fetched again.
+/// How long the OpenID provider's discovery document and signing keys are cached before they are fetched again.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
 /// Minimum interval between two fetches of the OpenID provider's discovery document and signing keys. A token with an
 /// unknown signing key triggers such a fetch, so this bounds the load that such tokens can cause.

@@ -15,8 +15,8 @@ use crate::{
 /// How long after the start of an OAuth token refresh the session's requests wait for its result. After that, requests
 /// proceed with the session's old tokens.
 const WAIT: Duration = Duration::from_secs(3);
-/// The shorter wait for a token refresh while the OpenID provider is known to be failing. It is not zero, because the
-/// provider may have recovered, and may reject the user.
+/// How long a request waits for a token refresh while the OpenID provider is known to be failing. The wait is shorter
+/// than usual but not zero, because the provider may have recovered, and may reject the user.
 const WAIT_WHILE_FAILING: Duration = Duration::from_secs(1);
 /// Maximum number of successive OIDC token refreshes that one request follows. A request with an outdated session
 /// cookie reaches the current session by applying the result of each later refresh in turn.

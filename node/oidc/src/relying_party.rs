@@ -186,7 +186,7 @@ impl RelyingParty {
         Sealer::new(&self.settings, &(self.secrets)(), purpose)
     }
 
-    /// Decrypts the session in a request's cookies, whether or not it is still valid.
+    /// Decrypts the OpenID Connect session in a request's cookies, whether or not the session is still valid.
     pub(crate) fn session_of(&self, request: &Request<'_>) -> Option<Session> {
         self.open_session(&self.cookies(request).session()?)
     }
@@ -238,7 +238,8 @@ mod tests {
     use super::*;
     use crate::{message::tests::request, seal::tests::settings, session::Tokens};
 
-    /// Starts a client whose provider responds to token requests with `responses`, each a status and a body, in order.
+    /// Starts an OpenID Connect client whose mock provider responds to token requests with `responses`, each a status
+    /// and a body, in order.
     fn start(responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
         let responses = Mutex::new(responses.into_iter());
         let discovery = json!({
@@ -270,7 +271,7 @@ mod tests {
         RelyingParty::start(settings(), environment)
     }
 
-    /// Authenticates a request with the cookie of a session whose tokens are due for a refresh.
+    /// Authenticates a test request with the cookie of an OpenID Connect session whose tokens are due for a refresh.
     async fn authenticate_due(party: &Arc<RelyingParty>, session_id: &str) -> Result<User, NoSession> {
         let tokens = Tokens {
             id_token: None,

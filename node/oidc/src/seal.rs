@@ -17,7 +17,8 @@ const FORMAT_PLAIN: u8 = 1;
 /// The first byte of a sealed message whose content was compressed with DEFLATE before it was encrypted.
 const FORMAT_DEFLATE: u8 = 2;
 const SALT_BYTES: usize = 16;
-/// Messages up to this length fit into one cookie after encoding, and are not compressed.
+/// Maximum plaintext length, in bytes, that fits into one cookie after encryption and encoding. Data up to this length
+/// is not compressed.
 const PLAIN_BYTES_MAX: usize = CHUNK_BYTES / 4 * 3 - 1 - SALT_BYTES - aead::MAX_TAG_LEN;
 
 /// Encrypts and authenticates (seals) data that is stored in browsers, such as session cookies, and decrypts it again.

@@ -28,7 +28,7 @@ const REFRESH_INTERVAL_MAX_SECONDS: u64 = 3_600;
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub(crate) struct Session {
-    /// The session's random id, which is the nonce of the login that created it.
+    /// The OpenID Connect session's random id, which is the nonce of the login that created the session.
     #[prost(string, tag = "1")]
     pub(crate) id: String,
     #[prost(uint64, tag = "2")]
@@ -59,7 +59,7 @@ pub(crate) struct Session {
     pub(crate) refresh_token: Option<String>,
     #[prost(string, optional, tag = "10")]
     pub(crate) access_token: Option<String>,
-    /// When the session's tokens are due to be refreshed.
+    /// When the OpenID Connect session's tokens are due to be refreshed.
     #[prost(uint64, tag = "11")]
     refresh_at: u64,
     /// Number of times that the OpenID Connect session's tokens have been refreshed.
@@ -189,7 +189,7 @@ pub(crate) fn decode_part(part: &str) -> Vec<u8> {
     URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).unwrap_or_default()
 }
 
-/// Returns a claim that is a time, in whole seconds since the Unix epoch.
+/// Returns the JWT claim `name` as a timestamp, in whole seconds since the Unix epoch.
 pub(crate) fn seconds(claims: &Claims, name: &str) -> Option<u64> {
     Duration::try_from_secs_f64(claims.get(name)?.as_f64()?).ok().map(|time| time.as_secs())
 }

@@ -59,8 +59,7 @@ pub struct AppConfig {
     /// Number of this config generation (one version of the app's configuration), chosen by the caller and never reused
     /// for the same app.
     pub generation: u64,
-    /// The version of the app that users know this config generation by, for access logs and traces; `None` = it has
-    /// none.
+    /// The user-visible app version of this configuration, if any, for access logs and traces.
     pub version: Option<u64>,
     pub ports: Vec<PortConfig>,
     /// The app's upstream pools (groups of targets), by name. TCP sessions, and requests that match no route, go to the
@@ -78,7 +77,7 @@ pub struct AppConfig {
     pub access: AccessConfig,
     /// CORS policy; `None` = off.
     pub cors: Option<CorsConfig>,
-    /// The HTTP cache; `None` = off.
+    /// The app's HTTP cache settings; `None` disables caching.
     pub cache: Option<CacheConfig>,
     /// Compression of responses; `None` = off.
     pub compression: Option<CompressionConfig>,

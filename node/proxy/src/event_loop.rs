@@ -49,7 +49,7 @@ pub(crate) enum WorkerCommand {
     AbortGeneration { generation: u64 },
     /// Makes a worker thread close its client connections gracefully, staggered over `period`; `None` = stop draining.
     Drain { period: Option<Duration> },
-    /// The node is shutting down: wake every waiting task, so that it rechecks its state.
+    /// Makes a worker thread wake all waiting tasks when the node shuts down, so that they recheck their state.
     Stop,
     /// Abort all connections of the worker thread.
     AbortAll,

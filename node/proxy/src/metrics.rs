@@ -452,7 +452,8 @@ impl UdpMetrics {
 }
 
 cells! {
-    /// Requests of one app that its auth providers rejected on one worker: denied, or not checked because of a failure.
+    /// Per-worker counters of an app's requests that were rejected by authentication, either because access was denied
+    /// or because the check could not be completed.
     AuthMetrics {
         basic_denied: LocalCounter, basic_failed: LocalCounter, jwt_denied: LocalCounter, jwt_failed: LocalCounter, forward_denied: LocalCounter,
         forward_failed: LocalCounter, grpc_denied: LocalCounter, grpc_failed: LocalCounter, api_key_denied: LocalCounter,
@@ -522,7 +523,7 @@ impl FilterMetrics {
 }
 
 cells! {
-    /// Requests and sessions that one worker has in progress at one target.
+    /// Gauge of one worker thread's in-flight requests and sessions to one upstream target.
     TargetMetrics { load: LocalGauge }
 }
 

@@ -600,7 +600,7 @@ impl Proxy {
         self.0.state().forwarded_stats(app, generation)
     }
 
-    /// Returns the stats of all running generations, each with its app and generation number.
+    /// Returns the traffic counters of all running config generations, each with its app name and generation number.
     pub fn all_generation_stats(&self) -> Vec<(Arc<str>, u64, GenerationStats)> {
         self.0.state().all_stats()
     }

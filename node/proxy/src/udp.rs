@@ -439,7 +439,7 @@ impl Relay {
         has_more
     }
 
-    /// Receives all pending datagrams from the target of a session.
+    /// Receives all pending response datagrams from the upstream target of a UDP session.
     fn receive_responses(&mut self, id: usize, batch: &mut Batch, replies: &mut Replies) {
         let mut errors = 0;
         loop {

@@ -1,4 +1,4 @@
-//! Runs the unmodified examples as processes, against real origins.
+//! Tests this crate's example programs by running them unmodified, as processes, against real origin servers.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

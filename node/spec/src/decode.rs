@@ -124,8 +124,8 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T,
     }
 }
 
-/// A deserializer for one node of a parsed spec document. `table` is the key of the node; list items inherit the key of
-/// their list.
+/// A deserializer for one value in a parsed app spec file. `table` is the key under which the value appears; for a list
+/// item, it is the key of the list.
 #[derive(Clone, Copy)]
 struct NodeDeserializer<'de> {
     node: &'de Node,

@@ -1,5 +1,5 @@
-//! Properties that must hold for any input file. `chaos-tests/fuzz` runs this fuzz target for minutes, and the test
-//! here replays its corpus. Compiled only for tests and fuzzing.
+//! The fuzz target for app spec files. `chaos-tests/fuzz` runs it for minutes, and the test here replays its corpus.
+//! Compiled only for tests and fuzzing.
 
 use crate::{AppSpec, Diagnostic, Format, explain, file_to_toml, parse, validate};
 

@@ -1,4 +1,4 @@
-//! The names of apps.
+//! The validated type for app names, which are DNS labels.
 
 use std::{fmt, sync::Arc};
 

@@ -61,8 +61,8 @@ pub(crate) fn find_inline_pem(spec: &[u8]) -> Option<Violation> {
     Some(if is_key { private_key_violation(path) } else { inline_pem_violation(path) })
 }
 
-/// Finds the first private key or misplaced PEM data in a JSON value, and stores its location in `path`. Returns true
-/// for a private key.
+/// Finds the first private key or misplaced PEM data in a JSON value, and stores its location in `path`. Returns
+/// `Some(true)` for a private key, `Some(false)` for other PEM data, and `None` if there is neither.
 fn find(value: &Value, path: &mut String, is_free_text: bool) -> Option<bool> {
     let length = path.len();
     match value {

@@ -66,8 +66,8 @@ const MIN_DURATION: Duration = Duration::from_millis(1);
 const MAX_CONNECT: Duration = Duration::from_secs(300);
 /// Maximum load balancing weight. Weights are compared and summed, and larger values add no useful precision.
 const MAX_WEIGHT: u32 = 65_535;
-/// Smallest and largest limit for a request head, in bytes. The HTTP/1 parser needs space for a request line and some
-/// headers.
+/// Smallest and largest configurable size limit for a request head, in bytes. The HTTP/1 parser needs space for a
+/// request line and some headers.
 const HEADER_BYTES: (u64, u64) = (8 << 10, 1 << 20);
 /// Smallest and largest configurable limit for an HTTP request line, in bytes. The HTTP parser does not support longer
 /// lines.

@@ -24,8 +24,8 @@ const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// After saving the last known good cluster state to disk, the node waits at least this many times the duration of that
 /// write before it saves again. This keeps thousands of frequently changing apps from saturating the disk.
 const WRITE_INTERVAL_FACTOR: u32 = 20;
-/// How long after its start a node waits for the first DNS or service discovery lookups of its targets before it reports
-/// that it is ready. After this time it is ready anyway, so that one silent source does not keep traffic from all apps.
+/// Maximum time that a starting node waits for the first DNS or service discovery results for its upstream targets
+/// before it reports ready. The limit keeps one unresponsive source from blocking traffic to all apps.
 const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(3);
 
 /// The cluster state that this node should serve, and what its proxy is actually running. Cheap to clone.
@@ -33,7 +33,7 @@ const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(3);
 pub(crate) struct ServingState {
     pub(crate) desired: watch::Sender<LastKnownGood>,
     pub(crate) running: watch::Receiver<RunningState>,
-    /// When the node began to apply its apps to the proxy.
+    /// When this node began to load its apps' configurations into the proxy at startup.
     pub(crate) started_at: Instant,
 }
 

@@ -141,7 +141,8 @@ pub(crate) fn translate(
     }
 }
 
-/// Adds to an app's proxy configuration the version of the app that its config generation was created for.
+/// Sets the user-visible app version in a proxy configuration, by looking up its config generation in the app's version
+/// history.
 pub(crate) fn with_version(config: proxy::AppConfig, fleet: &Fleet, app: &spec::AppName) -> proxy::AppConfig {
     let mut history = fleet.apps.get(app).into_iter().flat_map(|app| &app.history);
     let version = history.find(|entry| entry.generation.0 == config.generation).map(|entry| entry.version);

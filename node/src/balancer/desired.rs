@@ -228,7 +228,7 @@ fn current_members<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node
 /// load balancers.
 struct AppOnNode<'a> {
     node: &'a Node<'a>,
-    /// The config generation of the app whose ports on this node receive the external load balancer's traffic.
+    /// The app's config generation to which the external load balancer sends traffic on this node.
     generation: GenerationId,
     assignment: &'a Assignment,
     state: EndpointState,

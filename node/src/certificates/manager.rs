@@ -101,7 +101,7 @@ struct Manager {
     term: u64,
     client: Arc<AcmeClient>,
     tasks: JoinSet<TaskResult>,
-    /// When each running certificate task was started.
+    /// The start time of each running certificate management task, such as an order or a removal.
     running: BTreeMap<TaskKey, Instant>,
     /// How many more background tasks that order, sign or renew certificates may be started in the current pass of the
     /// certificate manager.
@@ -237,8 +237,8 @@ impl Manager {
         due.into_iter().for_each(|name| self.start(Task::RequestRenewalInfo(name)));
     }
 
-    /// Starts a certificate task, unless the concurrency limit is reached or a task for the same work is already
-    /// running. A skipped task is planned again in the next planning pass.
+    /// Starts a certificate management task, such as an order or a removal, unless the concurrency limit is reached or
+    /// that work is already running. A skipped task is planned again in the next pass.
     fn start(&mut self, task: Task) {
         let key = match &task {
             Task::Order(name) | Task::Forget(name) | Task::Remove(name) | Task::RequestRenewalInfo(name) => {

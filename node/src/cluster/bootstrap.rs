@@ -65,7 +65,7 @@ pub(crate) struct BootstrapTicket {
     pub(crate) address: String,
 }
 
-/// A node's reply to another node that wants to create a cluster, in the election that decides which node creates it.
+/// A node's reply to a candidate in the bootstrap election, which decides which node creates the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BootstrapReply {
     /// Whether the replying node's cluster has the same name as the one that the querying node wants to create; `None`

@@ -68,7 +68,7 @@ pub struct OidcConfig {
     pub groups_claim: String,
     pub username_claim: String,
     pub session_lifetime: Duration,
-    /// The roles of the provider's groups. The first entry that names one of a user's groups applies.
+    /// Maps OpenID Connect groups to roles. The first entry that names one of a user's groups applies.
     pub roles: Vec<RoleMapping>,
 }
 
@@ -145,7 +145,7 @@ fn client_problems(config: &OidcConfig) -> impl Iterator<Item = String> {
     rules.into_iter().filter(|(is_valid, _)| !is_valid).map(|(_, problem)| problem.to_owned())
 }
 
-/// Returns a message for each invalid entry in the list that maps groups to roles.
+/// Returns an error message for each invalid mapping from an OpenID Connect group to a role.
 fn role_problems(roles: &[RoleMapping]) -> impl Iterator<Item = String> {
     let mut groups = BTreeSet::new();
     roles.iter().filter_map(move |RoleMapping { group, role, team }| {
@@ -189,7 +189,8 @@ pub(crate) mod tests {
     const VALID: &str = "external_url = 'https://fleet.example'\nissuer = 'https://id.example'\nclient_id = 'fleet'\n\
                          client_secret = 'secret:oidc'\nroles = [{ group = 'ops', role = 'admin' }]";
 
-    /// Resolves a valid `[admin.oidc]` section in which the settings in `changes` are replaced.
+    /// Overrides a valid `[admin.oidc]` test section with the TOML in `changes`, and returns the resulting
+    /// configuration and its validation errors.
     pub(crate) fn resolve(changes: &str) -> (OidcConfig, Vec<String>) {
         let mut table: toml::Table = toml::from_str(VALID).unwrap();
         table.extend(toml::from_str::<toml::Table>(changes).unwrap());

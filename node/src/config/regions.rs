@@ -13,8 +13,8 @@ use super::Remote;
 pub struct RegionSection {
     /// URL of the dashboard of another cluster (region): `http://HOST:PORT` or `https://HOST:PORT`.
     pub url: String,
-    /// File with a viewer token for the region. It is read on each use, so the token can be rotated. Default: no token
-    /// is sent.
+    /// File with a viewer-role access token for the remote cluster (region). It is read on each use, so the token can
+    /// be rotated. Default: no token is sent.
     pub token_file: Option<PathBuf>,
     /// PEM file with the CA certificates used to verify the dashboard server of another cluster (region). Default: the
     /// system roots.

@@ -50,7 +50,7 @@ pub(super) struct Entry {
     writing: Mutex<()>,
 }
 
-/// The stored form of a [`DiscoveredEndpoint`].
+/// A [`DiscoveredEndpoint`] as serialized in the on-disk service discovery cache.
 #[derive(Serialize, Deserialize)]
 struct StoredEndpoint {
     address: SocketAddr,

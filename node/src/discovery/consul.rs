@@ -67,12 +67,13 @@ pub(super) struct ConsulWatcher {
     /// Whether the WAN addresses of the Consul instances are used; `None` until the agent's datacenter is known.
     uses_wan_address: Option<bool>,
     recent: RecentInstances,
-    /// The endpoints that an earlier run of the node has stored, and until when they may replace a response from Consul
-    /// that has no instance of known health. `None` after the first response that has one.
+    /// The endpoints saved before the node restarted, and their expiry time. They are used while Consul reports no
+    /// instance of known health; `None` once it has reported one or they have expired.
     restored: Option<(Vec<DiscoveredEndpoint>, Instant)>,
     /// Whether Consul instances of unknown health are in use, because the service has no healthy one.
     uses_fallback: bool,
-    /// The reasons why healthy Consul instances have no endpoint, as last logged.
+    /// The last logged reasons for skipping healthy Consul service instances that could not be converted to upstream
+    /// endpoints.
     skipped: Vec<String>,
     /// The last resolved IP addresses of the Consul service instances that are registered with a host name.
     host_names: BTreeMap<String, Vec<IpAddr>>,

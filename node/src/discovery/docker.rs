@@ -111,8 +111,9 @@ async fn discover(engine: &Engine, query: &Query, previous: &Containers) -> anyh
     Ok(results.into_iter().map(or_previous).collect())
 }
 
-/// Determines the endpoint of one container. The outer error is a failed request to the engine; the inner one is the
-/// reason why the container has no endpoint. Problems are logged unless `previous` shows that they were already.
+/// Determines the endpoint address of one Docker container. The outer error is a failed Docker API request; the inner
+/// one is the reason why the container has no endpoint. A problem is logged only if the result differs from the one in
+/// `previous`.
 async fn inspect(
     engine: &Engine,
     query: &Query,

@@ -48,7 +48,8 @@ pub(super) trait Watcher: Sized + Send + 'static {
         None
     }
 
-    /// Passes the endpoints that an earlier run of the node has stored, before the first call of [`Watcher::next`].
+    /// Seeds this service discovery watcher with the endpoints saved before the node restarted. Called before the first
+    /// [`Watcher::next`].
     fn restore(&mut self, _stored: &[DiscoveredEndpoint]) {}
 
     /// Returns why the endpoints from the last call of [`Watcher::next`] may be outdated although the discovery source

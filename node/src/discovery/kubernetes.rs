@@ -36,7 +36,7 @@ pub(super) struct KubernetesWatcher {
     settings: KubernetesSection,
     service: KubernetesService,
     transport: Transport,
-    /// The `EndpointSlices` of the Service, by name.
+    /// The `EndpointSlices` of the watched Kubernetes Service, by name.
     slices: BTreeMap<String, EndpointSlice>,
     /// The Kubernetes resource version from which the next watch resumes; `None` if the `EndpointSlices` must be listed
     /// first.
@@ -54,7 +54,7 @@ struct Watch {
     /// Bytes of the Kubernetes watch response that have been received but not parsed yet.
     buffer: BytesMut,
     deadline: Instant,
-    /// The URL of the API server, for error messages.
+    /// The URL of the Kubernetes API server, for error messages.
     server: String,
 }
 

@@ -16,8 +16,8 @@ impl MockServer {
         format!("http://{}", self.0.local_addr().unwrap())
     }
 
-    /// Accepts a request whose target must end with `suffix`, and sends `HTTP/1.1 ` followed by `response`. The body ends
-    /// when the returned connection is dropped.
+    /// Accepts one HTTP request, asserts that its request target ends with `suffix`, and replies with `HTTP/1.1 `
+    /// followed by `response`. The response body ends when the returned connection is dropped.
     pub(super) async fn respond(&self, suffix: &str, response: &str) -> TcpStream {
         let mut stream = BufReader::new(self.0.accept().await.unwrap().0);
         let mut head = String::new();

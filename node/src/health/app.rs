@@ -28,7 +28,7 @@ pub(super) struct AppAssessment<'a> {
     /// The targets for which the app's rollout waits because their lookup fails, each with the name of the reporting
     /// node. Targets that already fail in a serving version are not included.
     pub(super) unresolved: Vec<(&'a str, &'a TargetReport)>,
-    /// The nodes that prepare the app's first version and do not serve it yet.
+    /// The nodes that are still preparing the app's first version and do not serve the app yet.
     preparing: Vec<Instance<'a>>,
     has_leader: bool,
 }

@@ -79,8 +79,8 @@ pub(super) fn problems(apps: &[AppAssessment<'_>]) -> Vec<HealthProblem> {
     problems
 }
 
-/// Returns one problem for each failing DNS or service discovery lookup. `stale` has the lookups whose last known
-/// endpoints are still in use, by source; those that block the rollouts of `apps` are added.
+/// Returns a health problem for each failing DNS or service discovery lookup. This covers the lookups whose last known
+/// endpoints are still in use (`stale`, keyed by source), and those that block a rollout of one of `apps`.
 fn discovery_problems<'a>(
     stale: BTreeMap<&'a str, Impact<'a>>,
     apps: &[AppAssessment<'a>],
@@ -120,7 +120,8 @@ fn group_by_service<'a>(targets: BTreeMap<&'a str, Impact<'a>>) -> Vec<(&'a str,
     groups.into_values().collect()
 }
 
-/// Returns the discovery source of a target, or its host name.
+/// Returns the part of an upstream target before the first colon: a service discovery source such as `k8s`, or a host
+/// name.
 fn source_of(target: &str) -> &str {
     target.split_once(':').map_or(target, |(prefix, _)| prefix)
 }
@@ -158,7 +159,8 @@ impl<'a> Impact<'a> {
         }
     }
 
-    /// Keeps the earliest time at which a failure was observed, in milliseconds since the Unix epoch; 0 = not known.
+    /// Records when an upstream target began to fail, unless an earlier time is already recorded. `since_ms` is in
+    /// milliseconds since the Unix epoch; 0 = unknown.
     fn add_failure_time(&mut self, since_ms: u64) {
         self.since_ms = self.since_ms.into_iter().chain((since_ms > 0).then_some(since_ms)).min();
     }

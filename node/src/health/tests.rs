@@ -16,7 +16,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The ids of the three test nodes. Each is the index of the Raft log entry that added the node.
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// The target that every test app has.
+/// The upstream address that all test apps share.
 const SHARED: &str = "10.0.0.1:80";
 const API_POOL: &str = r#","pool":{"api":{"targets":["10.0.0.2:80","10.0.0.3:80"]}},"route":[{"match":{"path":"/api"},"pool":"api"}]"#;
 
@@ -144,7 +144,8 @@ impl Scenario {
         })
     }
 
-    /// Checks the states of the fleet, its nodes and its apps, and each problem as `SEVERITY KIND: MESSAGE`.
+    /// Evaluates the test cluster's health, and asserts the states of the cluster, its nodes and its apps. `problems`
+    /// lists the expected problems as `SEVERITY KIND: MESSAGE`.
     #[track_caller]
     fn check(&self, states: &str, problems: &[&str]) -> v1::HealthReply {
         let health = self.evaluate(Some(&self.observed));

@@ -1,4 +1,4 @@
-//! The pace of resyncs: the periodic passes of controllers over all apps, which repair what a missed event left behind.
+//! Timing of resyncs, in which a controller periodically reconciles all apps in case it has missed a change event.
 
 use std::time::Duration;
 

@@ -48,7 +48,7 @@ impl Drop for SocketGuard {
     }
 }
 
-/// Listens on an address, with the inherited socket if there is one.
+/// Listens on `address`, reusing the socket inherited from the old process in a hot restart if there is one.
 pub(crate) async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
     let inherited = sockets().inherited.remove(&address);
     let listener = match inherited {

@@ -56,8 +56,8 @@ pub struct RecallRequest {
 /// reserved for it, for certain keys. The response confirms that the proxy has stopped using them.
 #[derive(Clone, Debug)]
 pub struct RecallResponse {
-    /// The requests that a proxy has allowed under a fleet-wide rate limit but not yet reported, for those keys for
-    /// which it must now stop using its reserved tokens; `None` if there are no such requests.
+    /// A proxy's unreported usage of a fleet-wide rate limit; `None` if there is none. It covers only the keys for
+    /// which the proxy must now stop using its reserved tokens.
     pub usage: Option<RateReport>,
     /// The sequence number that the proxy will give its next report of rate limit usage. Reports with lower numbers
     /// have already been sent to the node that aggregates usage, but may not have arrived yet.
@@ -93,8 +93,8 @@ pub struct BucketCopy {
     /// The token buckets of a rate limit, as pairs of a key's hash and the nanoseconds until its bucket is fully
     /// replenished.
     pub debts: Vec<(u64, u64)>,
-    /// Nanoseconds until every token bucket from which tokens were taken under a reduced rate is full again. The rate
-    /// of a fleet-wide limit is reduced while some nodes cannot reach the node that aggregates usage.
+    /// Nanoseconds until all token buckets that were used while the rate limit was reduced are full again. A fleet-wide
+    /// limit is reduced while some nodes cannot reach the node that aggregates usage.
     pub reduced_for: u64,
 }
 

@@ -41,7 +41,7 @@ pub(super) enum StoreOpenResult {
 }
 
 impl Node {
-    /// Starts opening the store in a separate task, so that a hung disk cannot block shutdown.
+    /// Starts opening the Raft store in a separate task, so that a hung disk cannot block shutdown.
     pub(super) fn open_store(&mut self, identity: Identity, delay: Duration) {
         let config = self.shared.config.clone();
         let connector = self.shared.membership.connector.clone();

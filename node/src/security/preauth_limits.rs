@@ -12,7 +12,8 @@ use tokio::time::Instant;
 /// Maximum number of connections to the cluster port per source address that are still in their handshake, and so not
 /// yet authenticated. Further ones are closed, so that one client cannot lock out others.
 const HANDSHAKES_PER_SOURCE_MAX: usize = 32;
-/// Maximum number of unauthenticated connections per address after the handshake. Further ones are closed.
+/// Maximum number of connections to the cluster port, per source address, that are still unauthenticated after their
+/// handshake. Further ones are closed.
 const UNAUTHENTICATED_PER_SOURCE_MAX: usize = 32;
 /// Maximum number of unauthenticated connections to the cluster port, summed over all source addresses. Authenticated
 /// nodes and users do not count against it.

@@ -1,4 +1,4 @@
-//! A stand-in for the data plane that executes the agent's plan without handling real traffic.
+//! A fake proxy for simulations. It applies the configuration changes that a node plans, but handles no real traffic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

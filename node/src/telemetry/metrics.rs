@@ -1,4 +1,4 @@
-//! The node's own metrics, and the exporter for all metrics of the process. `families` describes each metric.
+//! Node-level metrics, and the exporter for all metrics of the process. The `families` module documents each metric.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 

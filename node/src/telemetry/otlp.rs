@@ -106,7 +106,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Sends the export requests of one signal: traces or metrics.
+/// Exports one OTLP signal, either traces or metrics, to the collector.
 struct OtlpExporter {
     collector: CollectorClient,
     /// Timeout for one OTLP export request to the OpenTelemetry collector.

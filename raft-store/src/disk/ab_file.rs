@@ -22,7 +22,7 @@ use prost::Message;
 
 const SLOT_BYTES: usize = 4_096;
 const MAGIC: &[u8; 4] = b"flot";
-/// Size in bytes of the header of each record file: magic, format, CRC, length, sequence number.
+/// Header size in bytes of a Raft metadata file: magic, format, CRC, length, sequence number.
 const HEADER_BYTES: usize = 4 + 1 + 4 + 4 + 8;
 
 #[derive(Debug)]

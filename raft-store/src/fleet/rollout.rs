@@ -45,8 +45,8 @@ pub enum Promotion {
     /// The rollout has been promoted, so it continues past the point where `auto_promote = false` makes it wait for
     /// manual approval.
     Promoted,
-    /// The rollout skips the monitoring periods and canary analysis. It still waits until nodes are ready, and updates
-    /// them in batches.
+    /// The rollout is fully promoted: it skips the monitoring periods and canary analysis, but still waits until nodes
+    /// are ready and updates them in batches.
     Full,
 }
 

@@ -26,7 +26,8 @@ const CAS_MAX: usize = 2;
 /// cluster from whose backup this cluster was restored.
 const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
-/// Maximum number of keys per user, who has one for each machine. At the limit, a new key replaces the oldest.
+/// Maximum number of client certificate keys per user; each of a user's machines has its own key. At the limit, a new
+/// key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
 /// Prefix of the error message for an attempt to remove a secret that does not exist. The text must not change, because
 /// the errors of rejected commands are stored in the replicated state.
@@ -154,7 +155,7 @@ pub enum Role {
     Deployer,
     /// The operator role: a user who may change nodes, external load balancers, certificates and secrets.
     Operator,
-    /// An admin may admit nodes, and manage users and their roles.
+    /// The admin role: a user who may admit nodes to the cluster, and manage users and their roles.
     Admin,
 }
 

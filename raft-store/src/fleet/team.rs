@@ -134,7 +134,7 @@ impl Teams {
         self.team_of(&Object::App(app.clone()))
     }
 
-    /// All apps, secrets and certificates that a team owns, each with the name of its team.
+    /// All apps, secrets and certificates that are owned by any team, each with the name of the owning team.
     pub fn objects(&self) -> impl Iterator<Item = (&Object, &str)> {
         self.owners.iter().map(|(object, owner)| (object, owner.team.as_str()))
     }

@@ -1,4 +1,4 @@
-//! Strategies for random commands: some are valid for the current fleet, and some are nonsense.
+//! Proptest strategies that generate random Raft commands, both valid and invalid for the current cluster state.
 
 use std::time::Duration;
 
@@ -230,7 +230,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
     })
 }
 
-/// The first `count` versions of an app, as stored in a backup.
+/// Builds a test app's version history with `count` versions, as stored in a backup.
 pub(crate) fn history_of(spec: &AppSpec, count: u64) -> Vec<HistoryEntry> {
     let entry = |version| HistoryEntry {
         version,

@@ -24,8 +24,8 @@ use crate::{
     },
 };
 
-/// Starts a provider, and a fleet whose dashboard has single sign-on at `url`. The fleet has the team `shop`, but not yet
-/// the client secret. Returns `None` if the test is skipped.
+/// Starts an OpenID provider, and a test cluster whose dashboard at `url` uses it for single sign-on. The cluster has a
+/// team named `shop`, but the OAuth client secret is not stored yet. Returns `None` if the test is skipped.
 async fn start(url: &str, nodes: usize) -> Option<(TestFleet, Provider)> {
     let mut fleet = TestFleet::empty(PROGRAM);
     let client = Client {

@@ -128,7 +128,7 @@ async fn follow(transcript: &str) {
     }
 }
 
-/// Returns the last lines of the logs of the nodes that a transcript has started.
+/// Returns the last log lines of each node that the shell commands under test have started in the directory `home`.
 fn log_tails(home: &Path) -> String {
     let tail =
         std::process::Command::new("sh").args(["-c", "tail -v -n 15 n?.log"]).current_dir(home).output();
@@ -186,7 +186,8 @@ impl Job {
         String::from_utf8_lossy(&fs::read(self.output.path()).unwrap()).into_owned()
     }
 
-    /// Sends SIGINT to the process group, like Ctrl-C. The command must not have failed before.
+    /// Sends SIGINT to the command's process group, like Ctrl-C, and waits for the command to exit. Panics if it has
+    /// failed.
     async fn interrupt(mut self) {
         let group = Pid::from_raw(self.child.id().unwrap().cast_signed());
         killpg(group, Signal::SIGINT).unwrap();

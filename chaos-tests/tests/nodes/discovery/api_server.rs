@@ -64,7 +64,7 @@ impl ApiServer {
         )
     }
 
-    /// Writes an `EndpointSlice` of a Service.
+    /// Writes an `EndpointSlice` for `service` to the test's Kubernetes API server.
     pub(crate) async fn put_slice(&self, service: &str, name: &str, pods: &[Value]) {
         let is_v6 = pods.iter().any(|pod| pod["addresses"][0].as_str().unwrap().contains(':'));
         let slice = json!({

@@ -22,7 +22,8 @@ use crate::PROGRAM;
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 
-/// Starts a proxy without a cluster that uses a kubeconfig with this `user`, and returns it with its address.
+/// Starts a standalone proxy whose kubeconfig has the given `user` entry. Returns the proxy's process and listen
+/// address.
 fn start_with_kubeconfig(server: &ApiServer, port: u16, user: &str) -> (Child, SocketAddr) {
     let [kubeconfig_file, spec] = ["kubeconfig", "toml"].map(|kind| server.file(&format!("{port}.{kind}")));
     fs::write(&kubeconfig_file, server.kubeconfig(user)).unwrap();

@@ -68,7 +68,7 @@ fn publish_names(count: u8) {
     fs::write("/etc/hosts", (0..count).map(record).collect::<String>()).unwrap();
 }
 
-/// Runs a command in the first pod until it succeeds with `text` in its output, and returns that output.
+/// Runs a CLI command in the test's first pod until it succeeds with `text` in its output, and returns that output.
 async fn exec(arguments: &str, text: &str) -> String {
     let script = format!("ip netns exec m1 {PROGRAM} --addr {} {arguments}", address(1));
     eventually(&format!("`{arguments}` prints {text}"), SOON * 2, async || {

@@ -1,4 +1,4 @@
-//! Upstream servers that record the requests they receive.
+//! Upstream servers for the WebAssembly filter tests. They record the requests that they receive.
 
 use std::{
     convert::Infallible,
@@ -24,7 +24,7 @@ use super::grpc;
 const PROXY_SPECIFIC_HEADERS: &[&str] =
     &["x-forwarded-", "x-envoy-", "x-request-id", "x-real-ip", "forwarded", "via", "date", "server"];
 
-/// The requests that the targets have received, as text, in order of completion.
+/// A text log of the requests that the test's upstream servers have received, in order of completion.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestLog(Arc<Mutex<String>>);
 

@@ -181,8 +181,8 @@ async fn check_callbacks(site: &Site) {
     }
 }
 
-/// Checks that a UserInfo failure during a login creates no session without the claim `nickname`, which a route requires
-/// and only UserInfo has.
+/// Checks that an OpenID Connect login fails if the UserInfo request fails, instead of creating a session with missing
+/// claims. The test route requires the claim `nickname`, which only UserInfo provides.
 async fn check_userinfo_failure(site: &Site) {
     let (mut agent, url) = (site.visitor(0), format!("{WIKI}/ann"));
     site.provider.set_mode(Mode::DenyingUserInfo).await;

@@ -1,4 +1,4 @@
-//! Tests the login in Chromium, over HTTPS and through HAProxy.
+//! Tests the OpenID Connect login in Chromium, over HTTPS and through HAProxy.
 
 use std::{net::Ipv4Addr, process::Command};
 

@@ -61,18 +61,19 @@ pub(crate) struct Client {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Mode {
     Up,
-    /// The provider refuses connections.
+    /// The test's OpenID provider refuses connections.
     Down,
-    /// The provider responds to every request with 503.
+    /// The test's OpenID provider responds to every request with 503.
     Failing,
     /// The test's OpenID provider accepts requests, but neither processes them nor responds.
     Hanging,
-    /// The provider delays the responses of its token endpoint, so that concurrent refreshes overlap.
+    /// The test's OpenID provider delays the responses of its token endpoint, so that concurrent token refreshes
+    /// overlap.
     SlowTokens,
     /// The test's OpenID provider processes requests to its token endpoint but never responds, so the tokens that it
     /// issues are lost.
     LosingTokens,
-    /// The provider's UserInfo endpoint responds with 403.
+    /// The test OpenID provider responds to UserInfo requests with 403.
     DenyingUserInfo,
 }
 
@@ -139,7 +140,8 @@ impl Provider {
         self.call(json!(["setMode", format!("{mode:?}")])).await;
     }
 
-    /// Sets the lifetime of the access tokens that the provider issues from now on. It is an hour at first.
+    /// Sets the lifetime of the access tokens that the test's OpenID provider issues from now on. The default is one
+    /// hour.
     pub(crate) async fn set_token_lifetime(&self, seconds: u32) {
         self.call(json!(["setTokenLifetime", seconds])).await;
     }
@@ -149,7 +151,8 @@ impl Provider {
         self.call(json!(["setAccount", name, groups])).await;
     }
 
-    /// Creates an account in the group `staff`, and in random groups whose names have at least `bytes` bytes together.
+    /// Creates an account at the test OpenID provider that belongs to the group `staff` and to random groups whose
+    /// names total at least `bytes` bytes.
     pub(crate) async fn set_large_account(&self, name: &str, bytes: usize) {
         let random = RandomState::new();
         let group = |index| {

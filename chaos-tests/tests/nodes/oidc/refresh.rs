@@ -1,4 +1,4 @@
-//! Tests token refreshes: their coordination between nodes, and their failures.
+//! Tests how nodes coordinate OpenID Connect token refreshes and handle failed ones.
 
 use flotilla_chaos_tests::{poll::eventually, process::SOON};
 use futures_util::future::join_all;
@@ -56,7 +56,8 @@ async fn a_refresh_applies_the_changes_of_an_account() {
     check_access_denied_page(&site).await;
 }
 
-/// Checks that the 403 page links to a login that applies a new group without waiting for a refresh.
+/// Checks that the 403 page links to an OIDC login that picks up the user's new group membership without waiting for a
+/// token refresh.
 async fn check_access_denied_page(site: &Site) {
     let mut ann = site.log_in(0, "ann").await;
     assert_eq!(ann.get(FIELDS, &[]).await.header("content-type"), "text/plain");
@@ -115,7 +116,8 @@ async fn check_old_cookie(site: &Site) {
     assert_eq!((old.cookies, site.provider.counters().await), (current.cookies, before));
 }
 
-/// Checks that sessions continue while the provider is unavailable, and are refreshed when it is back.
+/// Checks that OpenID Connect sessions stay valid during a provider outage, and that their tokens are refreshed once
+/// the provider recovers.
 async fn check_outages(site: &Site) {
     let mut sessions = site.log_in_until_due(["ann"; 3]).await;
     let mut newcomer = site.visitor(0);

@@ -1,4 +1,4 @@
-//! Tests that sessions and logouts apply on every node, through rollouts, crashes and the loss of the quorum.
+//! Tests that OpenID Connect sessions and logouts apply on every node, despite rollouts, crashes and quorum loss.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_chaos_tests::{poll::eventually, process::SOON};
@@ -73,14 +73,15 @@ async fn restart(site: &mut Site, node: usize) {
     site.wait_for_status(node, &UserAgent::default(), 401).await;
 }
 
-/// Waits until all nodes reject a session that was logged out.
+/// Waits until all nodes reject a logged-out OpenID Connect session.
 async fn wait_until_ended(site: &Site, session: &UserAgent) {
     for node in 0..3 {
         site.wait_for_status(node, session, 401).await;
     }
 }
 
-/// Signs a user out at the app. Returns a copy of the cookies from before the logout.
+/// Tests an OpenID Connect logout that the user starts at the proxied app. Returns a test browser that still has the
+/// cookies from before the logout.
 async fn check_logout(site: &Site) -> UserAgent {
     let copy = site.log_in(0, "ann").await;
     let mut agent = site.via(1, &copy);
@@ -156,7 +157,8 @@ async fn check_logouts_in_maintenance(site: &Site) {
     }
 }
 
-/// Kills node 0 after it has redeemed an authorization code, and checks that a reload on another node signs the user in.
+/// Kills node 0 after it has redeemed an OAuth authorization code, and checks that reloading the callback URL through
+/// another node signs the user in.
 async fn check_crash_during_code_exchange(site: &mut Site) {
     let mut agent = site.visitor(0);
     let callback = agent.authorize(FIELDS, "ann").await;

@@ -23,7 +23,8 @@ const REDIRECTS_MAX: usize = 20;
 #[derive(Clone, Default)]
 pub(crate) struct UserAgent {
     pub(crate) cookies: CookieJar,
-    /// The address of each host name. The client uses no DNS, so a URL's host must be in here or be a loopback address.
+    /// Maps host names to IP addresses. The test client uses no DNS, so a URL's host must be in this map or be a
+    /// loopback address.
     pub(crate) hosts: BTreeMap<String, IpAddr>,
     /// The CAs that the client trusts for `https` URLs.
     pub(crate) roots: Option<Arc<RootCertStore>>,
@@ -43,7 +44,8 @@ pub(crate) struct Page {
 }
 
 impl UserAgent {
-    /// Loads `url`, submits the provider's login form as `account`, and returns the page after the last redirect.
+    /// Loads `url`, submits the OpenID provider's login form as `account`, and returns the page after the last
+    /// redirect.
     pub(crate) async fn log_in(&mut self, url: &str, account: &str) -> Page {
         let callback = self.authorize(url, account).await;
         self.open(&callback).await
@@ -57,7 +59,7 @@ impl UserAgent {
         self.get(&resume, &[NAVIGATION]).await.location()
     }
 
-    /// Submits the provider's logout form, and returns the provider's redirect.
+    /// Submits the OpenID provider's logout form, and returns the redirect response.
     pub(crate) async fn confirm_logout(&mut self, form: &Page) -> Page {
         let attribute = |start: &str| {
             let (_, rest) = form.body.split_once(start).unwrap_or_else(|| panic!("no logout form: {form:?}"));

@@ -148,7 +148,7 @@ impl Collector {
         self.store.0.lock().unwrap().authorization.clone()
     }
 
-    /// Returns the sum of all series of a counter, from the latest export that contains it.
+    /// Returns the sum of all series of a counter metric, from the latest OTLP export that contains the metric.
     pub(crate) fn metric(&self, name: &str) -> Option<i64> {
         let telemetry = self.store.0.lock().unwrap();
         let metrics = telemetry.metrics.iter().rev().flat_map(|request| &request.resource_metrics);

@@ -13,7 +13,7 @@ use crate::oidc::user_agent::{Page, UserAgent};
 pub(super) const HOST: &str = "fleet.example.com";
 pub(super) const URL: &str = "https://fleet.example.com:7401";
 
-/// The browser of an operator who uses the dashboard.
+/// A test client that simulates the browser of a dashboard user.
 pub(super) struct Dashboard {
     /// The certificate that the admin port of every node is expected to present.
     pub(super) certificate: CertificateDer<'static>,
@@ -33,7 +33,8 @@ impl Dashboard {
         assert_eq!(page.status, 200, "{page:?}");
     }
 
-    /// Checks that the session has ended, and that the operator gets a new one without the provider's login form.
+    /// Checks that the user's dashboard session has ended, and that signing in again succeeds without showing the
+    /// OpenID provider's login form.
     pub(super) async fn sign_in_again(&mut self, node: &Machine) {
         self.switch_to(node).await;
         assert_eq!(self.get("/v1/apps").await.status, 401);
@@ -41,7 +42,8 @@ impl Dashboard {
         assert_eq!((page.status, page.url), (200, format!("{URL}/")));
     }
 
-    /// Checks that every running node accepts the session on the first attempt, with the role of the operator's group.
+    /// Checks that every running node accepts the test user's dashboard session on the first attempt, and grants the
+    /// `admin` role that the user's group maps to.
     pub(super) async fn check(&mut self, nodes: &[Machine]) {
         for node in nodes.iter().filter(|node| node.is_running()) {
             self.switch_to(node).await;
@@ -55,7 +57,8 @@ impl Dashboard {
         }
     }
 
-    /// Sends the following requests to `node`, and waits until its admin port presents the expected certificate.
+    /// Directs the test browser's subsequent requests to `node`, and waits until that node's admin port presents the
+    /// expected certificate.
     async fn switch_to(&mut self, node: &Machine) {
         self.browser.hosts.insert(HOST.to_owned(), node.address.into());
         wait_until(&format!("{} has the dashboard's certificate", node.name), async || {

@@ -86,7 +86,8 @@ impl Machine {
         self.process.is_some()
     }
 
-    /// Points the symlink from which the node is started at the binary of a release.
+    /// Installs a Flotilla release on the test machine by pointing the node's `flotilla` symlink at that release's
+    /// binary.
     pub(super) async fn install(&mut self, release: &'static str) {
         self.release = release;
         sh(&format!("ln -sfn {} {}/flotilla", binary(release), self.root())).await;

@@ -1,4 +1,4 @@
-//! The CAs and keys that an organization has before it deploys the fleet.
+//! Test CAs and keys that simulate an organization's existing PKI in the production deployment tests.
 
 use std::{fs, sync::Arc};
 
@@ -29,7 +29,7 @@ pub(super) struct Identity(pub(super) String);
 pub(super) struct Pki {
     /// A test CA that stands in for the commercial CA that issues the imported certificates.
     pub(super) public: Ca,
-    /// The CA that issues the certificates of the targets, of the identity provider and of the ACME server.
+    /// The test CA that issues the TLS certificates of the upstream targets, the identity provider and the ACME server.
     pub(super) backend: Ca,
     pub(super) staff: Ca,
     token_key: KeyPair,
@@ -148,7 +148,7 @@ pub(super) fn write_users(version: u32) {
     write_secret("users", &[STEADY_LOGIN, (user, &password)].map(line).concat());
 }
 
-/// The API key that the app `api` sends to its targets.
+/// The API key that the proxy sends to the upstream targets of the test app `api`.
 pub(super) const API_KEY: &str = "key-for-the-targets";
 
 pub(super) fn write_api_key() {

@@ -1,4 +1,5 @@
-//! Checks that the reference deployment uses every table of the app schema, so that its test covers each new feature.
+//! Checks that the production deployment test uses every TOML table of the app spec schema, so that it covers each new
+//! feature.
 
 use std::{collections::BTreeSet, fs};
 

@@ -1,8 +1,7 @@
-//! The network and the files that surround the fleet in the production test. They exist only in namespaces that the
-//! test creates.
+//! The network and files of the production deployment test. They exist only in Linux namespaces that the test creates.
 //!
 //! The load balancer and each node have their own network namespace. One bridge connects them to the test's namespace,
-//! which has the addresses of the operator, the clients and the targets.
+//! which has the addresses of the operator, the clients and the upstream targets.
 
 use std::{
     env, fs,

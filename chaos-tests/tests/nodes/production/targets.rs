@@ -143,7 +143,7 @@ impl Targets {
     }
 }
 
-/// Returns the Consul registration of the backend of the app `help` at 10.0.1.`host`.
+/// Returns the JSON that registers 10.0.1.`host` in Consul as a backend of the test app `help`.
 pub(super) fn help_instance(host: u8) -> serde_json::Value {
     let address = format!("10.0.1.{host}");
     json!({ "Name": "help", "ID": host.to_string(), "Address": address, "Port": 3000, "Tags": ["production"] })

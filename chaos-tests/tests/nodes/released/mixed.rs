@@ -31,7 +31,8 @@ fn released_binary() -> PathBuf {
     env::var_os("FLOTILLA_RELEASED").expect("FLOTILLA_RELEASED must be the path of a released binary").into()
 }
 
-/// Starts three nodes of the released version, and forms a cluster with that version's CLI.
+/// Starts three nodes with `old`, the binary of an earlier Flotilla release, and forms a cluster with that release's
+/// CLI.
 async fn start_released_fleet(old: &Path) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {

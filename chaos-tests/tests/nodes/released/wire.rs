@@ -65,8 +65,8 @@ impl OldMember {
         member
     }
 
-    /// Sends a status report after each AppendEntries request. A leader that gets no reports assumes that it has lost
-    /// its quorum.
+    /// Sends the fake cluster member's status report to the leader after each AppendEntries request. A leader that gets
+    /// no reports assumes that it has lost its quorum.
     async fn report(mut appends: watch::Receiver<v1::Envelope>) {
         let endpoint = tonic::transport::Endpoint::from_static("http://127.0.0.1:7400");
         let (mut leader, mut sequence) = (PeerClient::new(endpoint.connect_lazy()), 0);

@@ -15,7 +15,8 @@ use crate::{
 };
 
 const DAY: i64 = 24 * 3600;
-/// The maximum time that a node takes to check whether its certificate is due for renewal.
+/// How long the test waits for certificate renewal. It covers the longest delay before a node checks whether its
+/// certificate is due.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts three nodes whose clocks are ahead by the given numbers of seconds.

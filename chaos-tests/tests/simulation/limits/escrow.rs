@@ -27,7 +27,8 @@ use super::{
 };
 use crate::seeds_or;
 
-/// Sends 100 requests per second to each of some nodes, each from a new client, until this is dropped.
+/// A load generator that sends 100 requests per second to each selected node until it is dropped. Every request comes
+/// from a new client.
 #[derive(Default)]
 struct NewClients {
     rejected: Arc<AtomicU64>,

@@ -1,4 +1,5 @@
-//! The host functions for HTTP and gRPC calls. They only queue a call; the proxy sends it.
+//! The Proxy-Wasm host functions with which a filter makes outbound HTTP and gRPC calls. They only queue a call, which
+//! the proxy then sends.
 
 use std::time::Duration;
 

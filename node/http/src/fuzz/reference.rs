@@ -199,8 +199,8 @@ pub(crate) fn sorted(mut headers: Vec<Header>) -> Vec<Header> {
     headers
 }
 
-/// Checks that an accepted HTTP/2 or HTTP/3 request has the content of the header list that was sent and nothing else,
-/// and that it is the same request after it was written and parsed as HTTP/1.1.
+/// Checks that a parsed HTTP/2 or HTTP/3 request contains exactly what its header list `sent` specified, and that it is
+/// unchanged by a round trip through HTTP/1.1 serialization and parsing.
 pub(crate) fn check_request(head: &Head, sent: &[Header]) {
     let values = |wanted: &'static [u8]| {
         sent.iter().filter(move |(name, _)| name == wanted).map(|(_, value)| value.as_slice())

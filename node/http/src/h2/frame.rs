@@ -22,7 +22,7 @@ pub(crate) const PRIORITY_FLAG: u8 = 0x20;
 
 /// The client connection preface (RFC 9113 §3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Length of a frame header, in bytes.
+/// Length of an HTTP/2 frame header, in bytes.
 pub(crate) const HEADER_BYTES: usize = 9;
 /// Maximum HTTP/2 frame payload that the peer may send, in bytes: the default of SETTINGS_MAX_FRAME_SIZE (RFC 9113
 /// §4.2).

@@ -10,7 +10,7 @@ mod encode;
 pub(crate) use decode::{DecodeError, Decoder};
 pub use encode::{Encoder, PseudoOptions};
 
-/// Size of a table entry in addition to its name and value, in bytes (RFC 7541 §4.1).
+/// Size of an HPACK dynamic table entry in addition to its name and value, in bytes (RFC 7541 §4.1).
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The default of SETTINGS_HEADER_TABLE_SIZE, in bytes (RFC 9113 §6.5.2).
 const DEFAULT_TABLE_BYTES: usize = 4096;

@@ -19,7 +19,8 @@ pub struct Http2Limits {
     /// Size of the header compression table (HPACK), in bytes.
     pub header_table_bytes: u32,
     /// Maximum number of HTTP/2 streams that the client may reset within ten seconds; one more closes the connection.
-    /// The limit grows by one for each request whose response has started, or for which the client has waited.
+    /// The limit grows by one for each request whose response has started, or that was cancelled too late to be a rapid
+    /// reset.
     pub resets: u32,
     /// Maximum number of PING frames within ten seconds; one more closes the connection. PINGs that accompany data are
     /// not counted, because clients use them to estimate bandwidth.

@@ -1,4 +1,4 @@
-//! QPACK encoding and decoding of header blocks (RFC 9204 §4.5). Pure.
+//! QPACK encoding and decoding of header blocks (RFC 9204 §4.5). Performs no I/O.
 //!
 //! Only the static table is used. A dynamic table would save some bytes on later requests, but a lost packet could then
 //! block requests that have arrived completely.
@@ -20,7 +20,8 @@ use crate::head::{
     builder::{HeadBuilder, push_trailer},
 };
 
-/// Size of a header in addition to its name and value, for the header list size limit (RFC 9114 §4.2.2).
+/// Per-header overhead in bytes that counts towards the header list size limit, in addition to the name and value (RFC
+/// 9114 §4.2.2).
 const HEADER_OVERHEAD_BYTES: usize = 32;
 
 /// Why a QPACK header block was rejected.

@@ -227,7 +227,8 @@ impl Head {
         self.reset(&[], false);
     }
 
-    /// Adds the next header of a response. `max` is the size limit of the head, in bytes of HTTP/1.1 text.
+    /// Adds a header to the response head that is being built. `max` is the head's size limit, in bytes of HTTP/1.1
+    /// text.
     pub(crate) fn push_response_header(
         &mut self,
         name: &[u8],

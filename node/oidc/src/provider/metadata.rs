@@ -26,7 +26,8 @@ pub(crate) type Metadata = ProviderMetadata<
     CoreSubjectIdentifierType,
 >;
 
-/// The fields that other specifications add to an OpenID provider's discovery document.
+/// The fields of an OpenID provider's discovery document that are defined by extensions, rather than by OpenID Connect
+/// Discovery itself.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Extensions {
     /// The URL of the provider's logout page (RP-Initiated Logout 1.0 §2.1).

@@ -140,7 +140,7 @@ fn header_list(request: &Head, name: &str) -> Vec<u8> {
     if list.len() <= HEADER_BYTES_MAX { list } else { Vec::new() }
 }
 
-/// The consumer of the traces of all apps. While there is no consumer, no request is traced.
+/// A subscription to the request traces of all apps. Without a subscriber, no request is traced.
 pub struct Traces {
     log: Arc<AccessLog>,
     batches: mpsc::Receiver<Arc<Batch>>,

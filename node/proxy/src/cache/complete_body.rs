@@ -16,7 +16,7 @@ const MAPPED_BYTES_MIN: u64 = 64 * 1024;
 #[derive(Clone)]
 pub(crate) struct CompleteBody {
     pub(super) bytes: Bytes,
-    /// The memory mapping that holds the body's bytes; `None` if they are on the heap.
+    /// The memory mapping that holds the cached response body; `None` if the body is on the heap.
     pub(super) mapping: Option<Arc<Mapping>>,
 }
 
@@ -55,7 +55,7 @@ impl CompleteBody {
         self.bytes.len() as u64
     }
 
-    /// The memory that the body takes, in bytes.
+    /// The memory used by the cached response body, in bytes.
     pub(super) fn memory(&self) -> u64 {
         if self.mapping.is_some() { Mapping::memory_for(self.length()) } else { self.length() }
     }

@@ -48,7 +48,8 @@ impl Directives {
         directives
     }
 
-    /// Adds the directives in the comma-separated `members` of a cache header.
+    /// Parses cache directives and adds them to this set. `members` are the comma-separated items of a header such as
+    /// `Cache-Control`.
     fn with<'a>(mut self, members: impl Iterator<Item = &'a [u8]>) -> Directives {
         for member in members {
             let (name, value) = split_directive(member);

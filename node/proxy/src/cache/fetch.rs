@@ -49,9 +49,9 @@ pub(crate) struct Lookup<'a> {
     pub(crate) policy: &'a Arc<CachePolicy>,
     pub(crate) key: &'a [u8],
     pub(crate) selector: &'a [u8],
-    /// The request in the form in which it is forwarded.
+    /// The request head as it is forwarded upstream.
     pub(crate) request: &'a Head,
-    /// The request as the client sent it; `None` if it is not authenticated.
+    /// The request head as the client sent it; `None` if the request is not authenticated.
     pub(crate) sent_request: Option<&'a Head>,
     pub(crate) credentials: Credentials,
     pub(crate) now: u64,
@@ -69,7 +69,8 @@ pub(crate) enum Collapse {
     By(Vary),
 }
 
-/// How a request that has missed the cache gets its response.
+/// How a cache miss is handled: with a response that has been cached since, by waiting for a concurrent request's
+/// upstream fetch, or with a new fetch.
 pub(crate) enum Start {
     /// No upstream request is needed: another request has stored this fresh response in the cache since this request's
     /// cache miss.

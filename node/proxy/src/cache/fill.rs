@@ -290,7 +290,7 @@ impl BodyCursor {
         &self.bytes
     }
 
-    /// Returns the unread rest of the body if it lies in a memory mapping, from which it can be sent without a copy.
+    /// Returns the unread part of the cached response body if it is memory-mapped, and so can be sent without a copy.
     pub(crate) fn mapped_bytes(&self) -> Option<MappedBytes<'_>> {
         self.mapping.as_ref()?.subslice(&self.bytes)
     }

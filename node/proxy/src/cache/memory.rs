@@ -29,7 +29,7 @@ impl Budget {
         self.limit.load(Relaxed)
     }
 
-    /// Returns by how many bytes a further reservation of `bytes` would exceed the budget; zero if it fits.
+    /// Returns by how many bytes reserving another `bytes` would exceed the cache's memory budget; zero if it fits.
     pub(super) fn shortfall(&self, bytes: u64) -> u64 {
         (self.used() + bytes).saturating_sub(self.limit())
     }

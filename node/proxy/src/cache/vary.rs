@@ -55,8 +55,9 @@ impl Vary {
 }
 
 impl RewrittenHeaders {
-    /// Compares the request as the client `sent` it with the request that is `forwarded`. Headers for content
-    /// negotiation, such as `Accept-Encoding`, are ignored: routes often normalize them, and they hold no credentials.
+    /// Finds the client's request headers that the proxy has rewritten, by comparing the request as `sent` and as
+    /// `forwarded`. Content negotiation headers, such as `Accept-Encoding`, are ignored: routes often normalize them,
+    /// and they hold no credentials.
     pub(super) fn between(sent: &Head, forwarded: &Head) -> RewrittenHeaders {
         let names = sent.iter().map(|header| header.name.to_ascii_lowercase());
         let is_negotiation = |name: &[u8]| name == b"accept" || name.starts_with(b"accept-");

@@ -9,8 +9,8 @@ pub use flotilla_spec::LogFormat;
 pub struct LogConfig {
     pub format: LogFormat,
     pub to: LogTo,
-    /// Fields of JSON and logfmt lines, in this order; empty = all that have a value. If [`LogField::TraceId`] is
-    /// listed, a request without trace context starts a new trace.
+    /// Fields of JSON and logfmt access log lines, in output order; empty = all that have a value. If
+    /// [`LogField::TraceId`] is listed, a request without trace context starts a new trace.
     pub fields: Vec<LogField>,
     /// Lower-case names of the request headers to include in JSON and logfmt access log lines.
     pub headers: Vec<String>,

@@ -8,10 +8,10 @@ use super::{
     TraceConfig,
 };
 
-/// An app's configuration with only the policies of its routes. The router has the rest of the routes, which can be most
-/// of an app's memory. The other fields are those of [`AppConfig`].
+/// An [`AppConfig`] in which each route is reduced to its name and policy. The remaining route data, which can be most
+/// of an app's memory, is kept in the router.
 ///
-/// This is a separate type so that it cannot be passed to code that reads the routes.
+/// This is a separate type so that it cannot be passed to code that needs complete routes.
 #[derive(Clone)]
 pub(crate) struct AppSettings {
     /// The name and the policy of each route, in the order of the app's configuration; empty if no route has a policy.
@@ -39,7 +39,7 @@ pub(crate) struct AppSettings {
 }
 
 impl AppSettings {
-    /// Returns the policies of the routes that have one.
+    /// Returns the per-route overrides of the app's settings, skipping routes that have none.
     pub(crate) fn policies(&self) -> impl Iterator<Item = &RoutePolicy> {
         self.route_policies.iter().filter_map(|(_, policy)| policy.as_deref())
     }

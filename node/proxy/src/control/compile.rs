@@ -1,4 +1,5 @@
-//! Validates a configuration and compiles it into a generation. All configuration errors are detected here.
+//! Validates one version (generation) of an app's configuration and compiles it into its runtime form. All
+//! configuration errors are detected here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

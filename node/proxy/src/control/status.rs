@@ -33,13 +33,13 @@ pub struct GenerationStatus {
     pub digest: [u8; 32],
     pub ports: Vec<PortStatus>,
     pub targets: Vec<TargetStatus>,
-    /// Number of sessions, requests and tunnels that still use the generation.
+    /// Number of sessions, requests and tunnels that still use this version of the app's configuration.
     pub pins: u64,
     /// Cumulative traffic counters of the config generation.
     pub tally: GenerationStats,
 }
 
-/// Status of a port of a config generation. A closed port is missing from the status.
+/// The status of one listening port of a config generation. Closed ports are not reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortStatus {
     pub address: IpAddr,

@@ -1,4 +1,4 @@
-//! Decides which requests and sessions of a generation are recorded for the access log and for traces.
+//! Selects which of a config generation's requests and sessions are written to the access log or traced.
 
 use std::{net::IpAddr, time::Duration};
 

@@ -136,7 +136,7 @@ impl LocalUserCount {
     }
 }
 
-/// Marks a generation as in use by one TCP session, request or tunnel, until it is dropped.
+/// A guard that marks a config generation as in use by one TCP session, request or tunnel.
 pub(crate) struct GenerationGuard(Rc<LocalUserCount>);
 
 impl GenerationGuard {
@@ -265,8 +265,8 @@ pub(crate) struct ActiveConfig {
 /// generation that removed it.
 #[derive(Clone)]
 pub(crate) struct RemovedListener {
-    /// The app's last config generation that had the listener which has since been removed. That generation's port
-    /// settings stay in effect until the port closes.
+    /// The last version of the app's configuration that included the removed listener. Its port settings stay in effect
+    /// until the port closes.
     last: Arc<Generation>,
     /// The id of the config generation that removed this listener from the app. Until the port closes, the listener
     /// still handles requests, and applies that newer generation's request policy to them.

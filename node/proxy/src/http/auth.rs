@@ -170,7 +170,8 @@ impl Auth {
         self.login_rule.as_ref()
     }
 
-    /// Whether there are files that [`Auth::refresh`] has to poll for changes.
+    /// Whether authentication uses a file of API keys, passwords or JWT keys, which [`Auth::refresh`] must poll for
+    /// changes.
     pub(crate) fn has_files(&self) -> bool {
         let keys = self.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
         self.api_key.is_some()

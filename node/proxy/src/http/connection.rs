@@ -77,8 +77,8 @@ pub(crate) trait Downstream: BodyIo {
     fn send_raw_response(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// A hook for moving `future`, the large future that processes a request until the response head is available, to
-    /// the heap. The default implementation does not box it, so it is stored inline in the client connection's task.
+    /// Optionally boxes `future`, the large future that processes a request until the response head is available. By
+    /// default it is not boxed, and is stored inline in the client connection's task.
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         future
     }
@@ -244,7 +244,7 @@ pub(crate) struct Connection<C> {
     idle_timeout: Duration,
     /// How long the client may take to send a request head.
     header_timeout: Duration,
-    /// Largest request head, in bytes.
+    /// Maximum size of a request head, in bytes.
     header_bytes_max: usize,
     /// Maximum length of a request line on this client connection, in bytes.
     line_bytes_max: u16,

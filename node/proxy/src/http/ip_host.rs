@@ -1,4 +1,5 @@
-//! IP addresses as hosts. An IPv6 address has many text forms, so hosts are compared in the canonical one (RFC 5952).
+//! Handles IP addresses in the host part of a URL. An IPv6 address has many text forms, so hosts are compared in the
+//! canonical one (RFC 5952).
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -90,7 +90,7 @@ pub(super) struct Subrequest<'a> {
     pub(super) response_bytes_max: u64,
 }
 
-/// The response to a [`Subrequest`], without its body.
+/// The head and trailers of the response to a [`Subrequest`], a request that the proxy itself originates.
 pub(super) struct SubrequestResponse {
     pub(super) response: Head,
     /// The trailers of the subrequest's response, serialised as header lines.

@@ -412,7 +412,7 @@ impl<'a> RetryState<'a> {
         should_retry
     }
 
-    /// Records a failed attempt, and returns it as an error unless the request may be retried.
+    /// Records a failed upstream attempt. Returns `Ok` if the request may be retried, and the error otherwise.
     fn handle_failure(
         &self,
         failure: AttemptError,

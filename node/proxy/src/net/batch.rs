@@ -36,7 +36,8 @@ pub(crate) use socket::BatchedSocket;
 /// Maximum number of socket operations in one io_uring system call. Further ones go into the next call.
 const OPERATIONS_MAX: usize = 128;
 /// Size of the buffer for one batched socket read or write, in bytes. Larger transfers are not batched, because the
-/// extra copy would cost as much as the system call. With a power of two, all buffers would share a few CPU cache sets.
+/// extra copy would cost as much as the system call. The size is not a power of two, which would map all buffers to a
+/// few CPU cache sets.
 const BUFFER_BYTES: usize = 7 * 1024;
 
 thread_local! {
@@ -50,7 +51,7 @@ struct Batch {
     queue: RefCell<VecDeque<(Weak<SocketState>, Direction)>>,
     buffers: FreeList<Vec<u8>>,
     backoff: Backoff,
-    /// Wakes the task that submits the queued operations; `None` if that task is already scheduled.
+    /// Waker of the task that submits queued socket operations to io_uring; `None` if that task is already scheduled.
     submitter: Cell<Option<Waker>>,
 }
 

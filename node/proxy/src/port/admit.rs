@@ -79,8 +79,8 @@ pub(crate) enum RejectReason {
     ClientClosed,
 }
 
-/// Applies the connection limits and access rules to a new connection on a port without listener filters, such as TLS
-/// or the PROXY protocol. Returns `None` if the connection was rejected.
+/// Applies the connection limits and access rules to a new connection on a port that needs no TLS, PROXY protocol or
+/// other listener filter. Returns `None` if the connection was rejected.
 pub(crate) fn admit(
     worker: &Worker,
     binding: &LocalBinding,

@@ -1,7 +1,7 @@
 //! Maps host names to apps, for any number of apps.
 //!
-//! The table is copy-on-write. A modified clone shares all untouched shards with the original, so adding one name to a
-//! hundred thousand copies only a few hundred entries.
+//! The table is copy-on-write. A modified clone shares all untouched shards with the original, so only a few hundred
+//! entries are copied when a name is added to a table of 100,000 names.
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -54,7 +54,7 @@ impl fmt::Display for HostClaim {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HostClaims {
     pub(crate) names: BTreeSet<HostClaim>,
-    /// Whether the app also handles all other host names while it is the only app on the port.
+    /// Whether the app serves any host name, not just those in `names`, while it is the only app on the port.
     pub(crate) is_catch_all_if_exclusive: bool,
 }
 

@@ -245,7 +245,7 @@ impl Timer {
         self.0.abort_for_ban();
     }
 
-    /// Whether the timer was aborted because its client was banned.
+    /// Whether this timer was aborted in order to end the connection of a banned client.
     pub(crate) fn is_banned(&self) -> bool {
         self.0.is_banned.get()
     }

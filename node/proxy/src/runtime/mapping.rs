@@ -29,7 +29,7 @@ pub(crate) struct Mapping {
 #[derive(Clone, Copy)]
 pub(crate) struct MappedBytes<'a>(&'a [u8]);
 
-/// One unit of a bounded counter, which is decremented when this value is dropped.
+/// A permit under the limit on the number of memory mappings, released on drop.
 struct Slot(&'static AtomicUsize);
 
 // SAFETY: a mapping owns its memory, and never writes to it after its construction.

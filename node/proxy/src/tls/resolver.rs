@@ -143,9 +143,9 @@ impl Resolver {
         ranked
     }
 
-    /// Returns the certificates for a client that sends no SNI or an unknown one. They are the certificates of the
-    /// first configured host name that has any. If no host name has one, they are the first entries of the certificate
-    /// store and of the configuration.
+    /// Returns the default certificates, for a client that sends no SNI or an unknown name: those of the first
+    /// configured host name that has a certificate. If there is no such host name, returns the first certificates in
+    /// the certificate store and in the configuration.
     fn defaults(&self, now: i64) -> Vec<Arc<Entry>> {
         let mut hosts = self.stores.iter().flat_map(|source_hosts| source_hosts.ordered.iter());
         if let Some(ranked) =

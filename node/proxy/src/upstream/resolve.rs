@@ -62,8 +62,8 @@ pub(super) struct Query {
     pub(super) min_ttl: Duration,
     pub(super) max_ttl: Duration,
     pub(super) stale: Duration,
-    /// Whether the target needs UDP ports, for a target that a service discovery source resolves. Always false for a
-    /// target that is resolved by DNS.
+    /// Whether service discovery looks up UDP ports for this upstream target. Always false for a target that is
+    /// resolved by DNS.
     pub(super) is_udp: bool,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Query {
 pub(super) enum QueryKind {
     /// The DNS query is for a host name's A or AAAA records.
     Host,
-    /// A service name, whose SRV records point to host names.
+    /// The DNS query is for a service name's SRV records, which point to host names.
     Srv,
     /// The upstream target is resolved by a service discovery source that the embedding program has registered, instead
     /// of by DNS. In place of a host name, the query then holds the target's whole configured address.

@@ -65,7 +65,8 @@ impl Overload {
     }
 }
 
-/// Returns how long memory usage needs no new sample, because it cannot come close to the budget in that time.
+/// Returns the delay until memory usage is sampled again. The delay is short enough that usage cannot come close to
+/// `budget` in the meantime.
 fn sample_interval(used: u64, budget: u64) -> Duration {
     let headroom = (budget / 100 * LOW_WATERMARK_PERCENT).saturating_sub(used);
     Duration::from_millis(headroom / GROWTH_BYTES_PER_MILLI).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX)

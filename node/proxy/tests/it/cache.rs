@@ -123,7 +123,7 @@ impl Cached {
         stream
     }
 
-    /// Returns the body of the response to a GET request, without its padding.
+    /// Sends a GET request, and returns the response body without surrounding whitespace.
     async fn get(&self, path: &str, headers: &str) -> String {
         read_response(&mut self.begin(&format!("GET {path}"), headers).await).await.1.trim().to_owned()
     }

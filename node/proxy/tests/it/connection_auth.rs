@@ -1,4 +1,5 @@
-//! NTLM and Negotiate authenticate an upstream connection, which then belongs to its client alone (RFC 4559 §6).
+//! Tests that an upstream connection authenticated with NTLM or Negotiate is never shared with other clients (RFC 4559
+//! §6).
 
 use std::{
     sync::{

@@ -476,8 +476,8 @@ async fn a_malformed_response_fails_only_its_own_stream() {
     assert_eq!(origin.accepted(), 1);
 }
 
-/// Checks that no request to an nginx target is lost, although nginx by default closes each connection after a number
-/// of requests and ignores those in flight.
+/// Checks that no request to an nginx upstream is lost. By default, nginx closes an HTTP/2 connection after a fixed
+/// number of requests, and ignores further requests that are already in flight.
 #[tokio::test]
 async fn nginx_as_a_target_loses_no_request_however_often_it_closes_a_connection() {
     let authority = TestCa::new();

@@ -295,7 +295,7 @@ impl App {
 }
 
 /// Checks that an access log record, as `flotilla tap` and the trace exporter receive it, contains no data from another
-/// app or request. Returns whether it belongs to the last request.
+/// app or request. Returns whether it is the record of the test's final request, to `/last`.
 fn check_record(record: &Record<'_>) -> bool {
     let texts = [record.method(), record.host(), record.path(), record.request_id(), record.trace_id()];
     let texts: Vec<&[u8]> = texts.into_iter().chain(record.headers().map(|(_, value)| value)).collect();

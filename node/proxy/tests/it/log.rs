@@ -1,4 +1,4 @@
-//! Access logs as written to files, sent to syslog servers and streamed to subscribers.
+//! Tests writing access logs to files, sending them to syslog servers and streaming them to subscribers.
 
 use std::{fs, path::Path, process::Stdio, sync::Arc, time::Duration};
 

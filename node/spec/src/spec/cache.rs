@@ -16,7 +16,8 @@ pub struct Cache {
     /// Cache lifetime of a response that does not specify one; zero = the lifetime is estimated from `Last-Modified`.
     #[serde(deserialize_with = "units::duration")]
     pub default_ttl: Duration,
-    /// Longest lifetime that is estimated from `Last-Modified`; zero = such responses are not stored.
+    /// Maximum heuristic freshness lifetime, which the cache estimates from `Last-Modified`; zero = responses that rely
+    /// on this estimate are not stored.
     #[serde(deserialize_with = "units::duration")]
     pub heuristic_max: Duration,
     /// How long a stale cached response is served while no target responds, unless the response's headers forbid

@@ -46,7 +46,6 @@ pub struct Check {
     pub headers: BTreeMap<String, String>,
 }
 
-/// Kind of a health check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckKind {

@@ -10,7 +10,7 @@ use crate::{AppSpec, serde_impls::LimitsTable, units};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timeouts {
-    /// How long one session or request may take to reach a target, over all its attempts.
+    /// Timeout for connecting to an upstream target, in total over all attempts of one session or request.
     #[serde(deserialize_with = "units::duration")]
     pub connect: Duration,
     /// How long a TLS handshake with a client may take.

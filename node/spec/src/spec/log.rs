@@ -44,7 +44,7 @@ pub enum LogOutput {
     Nowhere,
     /// A file in the node's directory for access logs, written as `"file:NAME"`.
     File(String),
-    /// A syslog server over UDP, written as `"syslog:udp:HOST:PORT"`.
+    /// Sends the access log to a syslog server over UDP, written as `"syslog:udp:HOST:PORT"`.
     SyslogUdp(String),
     /// Sends the access log to a syslog server over TCP, written as `"syslog:tcp:HOST:PORT"`.
     SyslogTcp(String),

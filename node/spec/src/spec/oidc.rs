@@ -33,7 +33,8 @@ pub struct Oidc {
     pub userinfo: bool,
     /// Claims that a signed-in user must have, each mapped to its accepted values, of which one must match.
     pub require: BTreeMap<String, Vec<String>>,
-    /// Request headers that pass the signed-in user to the target, each mapped to a value with placeholders.
+    /// Request headers that pass the signed-in user's identity to the upstream target, as a map from header name to
+    /// value template.
     pub headers: BTreeMap<String, String>,
 }
 

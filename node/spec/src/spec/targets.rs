@@ -1,4 +1,4 @@
-//! Targets, DNS resolution and load balancing.
+//! App spec settings for upstream targets, DNS resolution and load balancing.
 
 use std::time::Duration;
 
@@ -246,7 +246,8 @@ impl Policy {
     pub(crate) const WORDS: [&str; 8] =
         ["p2c", "peak_ewma", "least_conn", "random", "round_robin", "maglev", "ring_hash", "rendezvous"];
 
-    /// Returns the name of the load balancing strategy, without the prefix in `custom:NAME`.
+    /// Returns the name of the load balancing strategy. For a custom strategy, written as `custom:NAME`, returns only
+    /// `NAME`.
     pub fn name(&self) -> &str {
         match self {
             Self::P2c => "p2c",

@@ -37,7 +37,8 @@ use crate::security::{
 /// The content type of the record that starts a TLS handshake (RFC 8446 §5.1). Plaintext HTTP/2 starts with the `P` of
 /// its preface.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
-/// How long a connection may take from accept to the end of the handshake before it is closed.
+/// Timeout for a connection to the cluster port, from accept to the end of its handshake. The connection is closed when
+/// it expires.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes on the cluster port, whose callers are not identified yet. Further
 /// connections wait in the listen backlog.

@@ -122,7 +122,7 @@ pub(crate) fn with_health(
     v1::App { suspension, health, ..app }
 }
 
-/// Returns the generation and the version of each entry in an app's history.
+/// Returns the config generation id and the version number of each entry in an app's version history.
 pub(super) fn versions(fleet: &Fleet, name: &AppName) -> impl Iterator<Item = (u64, u64)> {
     let history = fleet.apps.get(name).into_iter().flat_map(|app| &app.history);
     history.map(|entry| (entry.generation.0, entry.version))

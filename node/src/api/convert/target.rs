@@ -34,8 +34,8 @@ pub(crate) fn targets_to_pb(fleet: &Fleet, app: &str, observed: Option<&Observed
     listed
 }
 
-/// Lists the targets of each version that nodes prepare or serve, for one app, or for all apps if `app` is empty. Apps
-/// that run only one version are left out.
+/// Lists the upstream targets of each version of an app that nodes are preparing or serving. Covers all apps if `app`
+/// is empty. Apps that run only one version are omitted.
 pub(crate) fn targets_by_version_to_pb(
     fleet: &Fleet,
     app: &str,
@@ -75,7 +75,8 @@ fn selected_apps<'a>(fleet: &'a Fleet, app: &'a str) -> impl Iterator<Item = (&'
     apps.filter(move |(name, of)| !of.deleted && (app.is_empty() || name.as_str() == app))
 }
 
-/// Converts a target of `spec` to protobuf. `nodes` pairs each node with the config generation whose report is used.
+/// Converts an upstream target of `spec` to protobuf. `nodes` selects the status reports from which its health is
+/// taken, by node and config generation.
 fn target_to_pb(
     fleet: &Fleet,
     (app, spec): (&App, &AppSpec),

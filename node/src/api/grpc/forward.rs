@@ -18,7 +18,7 @@ const FORWARDED: &str = "flotilla-forwarded";
 /// moved to another node. The call itself may have requested the leadership transfer, in which case the former leader
 /// still responds.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
-/// How often a forwarded call checks whether the leader has changed.
+/// How often a node checks for a change of Raft leader while it waits for an API call that it forwarded to the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) enum Leader {

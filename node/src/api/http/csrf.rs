@@ -15,8 +15,8 @@ use http::{HeaderMap, Method, header};
 /// Headers that proxies add when they forward a request.
 const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
-/// The source of an HTTP API request as determined from its headers, for authentication and CSRF protection. Performs
-/// no I/O.
+/// The classification of an HTTP API request by its headers, for authentication and CSRF protection: it has a bearer
+/// token, or is direct, possibly proxied, or cross-origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestSource<'a> {
     /// The HTTP API request has this bearer token in its `Authorization` header. It cannot be a forged cross-site
@@ -33,8 +33,8 @@ pub(super) enum RequestSource<'a> {
     CrossOrigin,
 }
 
-/// Determines the source of an HTTP API request. `external_origin` is the dashboard's origin behind a proxy, if it is
-/// configured.
+/// Classifies an HTTP API request for authentication and CSRF protection: it has a bearer token, or is direct, possibly
+/// proxied, or cross-origin. `external_origin` is the dashboard's origin behind a proxy, if configured.
 pub(super) fn classify<'a>(headers: &'a HeaderMap, external_origin: Option<&str>) -> RequestSource<'a> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
     if let Some(authorization) = text("authorization") {

@@ -66,8 +66,8 @@ pub(super) async fn attach_session(
     Ok(response)
 }
 
-/// Returns the user of the session in an API request's cookies; `None` if the request has a bearer token or no valid
-/// session.
+/// Authenticates an API request by its OpenID Connect session cookie, and returns the user; `None` if the request has a
+/// bearer token or no valid session.
 async fn authenticate(login: &OidcLogin, parts: &Parts) -> Result<Option<User>, Problem> {
     if parts.headers.contains_key(header::AUTHORIZATION) || !has_login_cookie(&parts.headers) {
         return Ok(None);

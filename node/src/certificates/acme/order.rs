@@ -246,7 +246,8 @@ impl AcmeClient {
         }
     }
 
-    /// Waits until every live node has applied the Raft log up to `index`, because the CA may connect to any of them.
+    /// Waits until every live node has applied the Raft log up to `index`, because the CA may validate an ACME
+    /// challenge against any node.
     async fn wait_for_nodes(&self, index: u64) {
         let all_applied = async {
             let mut heartbeats = self.replica.liveness.changes();

@@ -1,4 +1,4 @@
-//! Converts member records from and to the messages that nodes exchange.
+//! Converts cluster member records to and from protobuf.
 
 use flotilla_api::v1;
 use flotilla_raft_store::{Availability, Member};

@@ -32,8 +32,8 @@ const SEND_MARGIN: Duration = Duration::from_secs(60);
 /// How long the cluster member with the lowest id waits for a TLS session ticket key from its peers before it generates
 /// one.
 const GENERATION_DELAY: Duration = Duration::from_secs(1);
-/// The delay per cluster member with a lower id that a member waits before it generates a new TLS session ticket key.
-/// Staggering the members in this way means that usually only one of them generates the key.
+/// Before generating a TLS session ticket key, a member waits this long for each member with a lower id, so that
+/// usually only one member generates the key.
 const GENERATION_STAGGER: Duration = Duration::from_millis(500);
 /// Interval between exchanges of TLS session ticket keys with a peer. A change of the keys triggers an earlier
 /// exchange.

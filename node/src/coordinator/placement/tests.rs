@@ -31,7 +31,7 @@ fn fleet(nodes: &[&str]) -> Fleet {
     fleet
 }
 
-/// Assigns the given number of unrelated apps to a node.
+/// Adds load to a node in a placement test by assigning it `apps` unrelated apps.
 fn add_load(fleet: &mut Fleet, node: NodeId, apps: u64) {
     let assignment = Arc::new(Assignment {
         desired: Desired::Serve,

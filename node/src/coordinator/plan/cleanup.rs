@@ -1,4 +1,5 @@
-//! Cleans up after rollouts: removes old generations, and updates placements when nodes join or leave.
+//! Cleans up after rollouts: removes old config generations, and updates which nodes run each app when nodes join or
+//! leave.
 
 use std::collections::BTreeSet;
 

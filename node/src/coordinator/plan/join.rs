@@ -30,8 +30,7 @@ impl Join {
         matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
     }
 
-    /// Whether this plan, which adds one node to an app during a rollout, assigns the version `generation` of the app's
-    /// configuration to `node`.
+    /// Whether this plan for adding a node to a rollout assigns the config generation `generation` to `node`.
     pub(super) fn assigns(&self, node: NodeId, generation: GenerationId) -> bool {
         self.next.is_ok() && (self.node, self.generation) == (node, generation)
     }

@@ -133,8 +133,8 @@ impl WaitStatus {
         self.reason == WaitReason::Promotion
     }
 
-    /// Describes the fault for which a rollout is waiting on a node. Returns `None` if the wait is a normal part of the
-    /// rollout, or is only a consequence of another wait.
+    /// Describes the fault that blocks a rollout on a node. Returns `None` if the delay is a normal part of the
+    /// rollout, or only results from another delay.
     pub(crate) fn blocker(&self, fleet: &Fleet) -> Option<String> {
         let node = fleet.node_name(self.node);
         match &self.reason {

@@ -59,7 +59,7 @@ struct Service {
     weights: Option<Weights>,
 }
 
-/// The additional addresses of a Consul node or service instance.
+/// The `TaggedAddresses` of a Consul node or service instance: alternative addresses, such as its WAN address.
 #[derive(Clone, Debug, Deserialize)]
 struct TaggedAddresses<T> {
     /// The address for clients in other Consul datacenters.

@@ -34,8 +34,9 @@ struct Entry {
     unknown_since: Option<Instant>,
     /// Whether the latest response from Consul contains the instance.
     is_listed: bool,
-    /// Whether the instance disappeared during an outage of Consul. Consul may then have lost its data, and a new
-    /// catalog can register a node with the same id and index as before, so the loss looks like a deregistration.
+    /// Whether the service instance disappeared during a Consul outage, possibly because Consul lost its data. Such a
+    /// loss looks like a deregistration, because the new catalog can register a node with the same id and index as
+    /// before.
     may_be_lost: bool,
 }
 

@@ -13,7 +13,7 @@ use super::interfaces::Interface;
 /// The Docker label that sets the port to which a container's traffic is sent, for images that expose no port or
 /// several.
 const PORT_LABEL: &str = "flotilla.port";
-/// Label that names the network on which a container is reached, for containers on several networks.
+/// Docker label that selects the network to connect through, for containers on several networks.
 const NETWORK_LABEL: &str = "flotilla.network";
 
 /// A parsed `docker:` target: the labels that a container must have (`key` or `key=value`), and an optional port.

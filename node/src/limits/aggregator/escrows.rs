@@ -33,11 +33,10 @@ const RECALL_KEYS_MAX: usize = 8192;
 /// keeps the buckets. That node must revoke the reservation for every key that gets near its limit. Reservations are
 /// inefficient if there are too many such keys, or if revoking costs more messages than the reservations save.
 const REFUSAL_TIME: Duration = Duration::from_secs(60);
-/// The message budget added for each proxy that leases tokens of a fleet-wide rate limit. A lease saves round trips to
-/// the node that coordinates the limit, but revoking leased tokens costs messages.
+/// Per-proxy message budget for revoking token leases of a fleet-wide rate limit.
 ///
-/// The cost may exceed the savings by this many messages per proxy. It is also the maximum number of saved round trips
-/// per proxy that can offset later costs.
+/// Leases save round trips to the coordinating node, but revoking them costs messages. The cost may exceed the savings
+/// by this many messages per proxy, and accumulated savings are capped at that number too.
 const CREDIT_PER_HOLDER: i64 = 32;
 
 /// Identifies one proxy's escrow: its lease on one token of each bucket of a fleet-wide rate limit.
@@ -99,9 +98,8 @@ struct Holder {
     /// When a proxy's escrow expires unless the proxy renews it. An escrow is a lease on tokens of a fleet-wide rate
     /// limit that are reserved for that proxy.
     expires_at: u64,
-    /// A point in time that records which recalls a proxy has confirmed. A recall is a request that the proxy stop
-    /// using its reserved tokens for one rate limit key, and each recall has an expiry time. All recalls that expire at
-    /// or before this time are confirmed.
+    /// The proxy has confirmed all recalls that expire at or before this time. A recall makes a proxy temporarily stop
+    /// using the tokens reserved for it under one rate limit key.
     confirmed_until: u64,
     /// The keys of a fleet-wide rate limit, such as client addresses, that are close to the limit and are queued for
     /// the next recall message to this proxy. That message makes the proxy stop using the tokens reserved for it under
@@ -328,8 +326,9 @@ impl Reservations<'_> {
         has_tokens(unconfirmed.count() as u64 + in_transit, now)
     }
 
-    /// Whether the reporting proxy has yet to respond to a recall of the rate limit key `key`. That response may
-    /// contain a used token, which is then missing from the proxy's usage report, and the report may arrive first.
+    /// Whether a proxy's usage report may omit a reserved token that it spent on the rate limit key `key`. The proxy
+    /// reports such a token when it acknowledges that its reservation was revoked, and that acknowledgement may arrive
+    /// after the usage report.
     fn may_have_token_in_transit(&mut self, key: u64) -> bool {
         let recalled_until = self.escrows.recalled.full_at(key);
         self.reporter.and_then(|id| self.escrows.holders.get(&id)).is_some_and(|holder| {

@@ -42,14 +42,15 @@ struct Limit {
     /// The rate limit's token buckets, one per client key. The table has room for twice the configured number of keys
     /// (`max_keys`), so that hardly any key is evicted early.
     buckets: Buckets,
-    /// The token buckets that have moved from this table to a rate whose burst was too small for all their used tokens.
-    /// They apply again if a node reports the key at this table's rate, as one with the old config does in a rollout.
+    /// Saved token buckets of keys whose usage was carried over to another configured rate, but exceeded that rate's
+    /// burst size. A saved bucket is restored if a node reports its key at this table's rate again, as a node that
+    /// still has the old config does during a rollout.
     moved_away: Buckets,
     max_keys: u32,
     /// When the last of the rate limit's buckets is fully replenished, in nanoseconds.
     all_full_at: u64,
-    /// The time, in nanoseconds, by which every token bucket from which tokens were taken under a reduced rate is full
-    /// again. The rate of a fleet-wide limit is reduced while some nodes cannot reach the node that aggregates usage.
+    /// When all token buckets that were used under a reduced rate are full again, in nanoseconds. The rate of a
+    /// fleet-wide limit is reduced while some nodes cannot reach the node that aggregates usage.
     reduced_until: u64,
     /// The fleet-wide rate limit keys whose token buckets have changed since they were last replicated to the standby
     /// node, which takes over the buckets if this node fails.

@@ -64,7 +64,7 @@ pub(crate) fn guess(pid: i32) -> Option<PathBuf> {
     invocation.candidates().into_iter().find(|path| path.is_absolute() && is_program(path))
 }
 
-/// Makes the path of an existing file absolute, and keeps its symbolic links.
+/// Makes the path of an existing file absolute without resolving symbolic links.
 pub(crate) fn absolute(path: &Path) -> io::Result<PathBuf> {
     fs::metadata(path)?;
     if path.is_absolute() { Ok(path.to_owned()) } else { Ok(logical_current_dir()?.join(path)) }

@@ -52,7 +52,8 @@ impl Connector {
         Ok(endpoint(address)?.connect_with_connector_lazy(tower::service_fn(connect)))
     }
 
-    /// Creates a lazily connecting channel to a port of another node that has no TLS, even in a cluster with mTLS.
+    /// Creates a lazily connecting gRPC channel to a plaintext port of another node. The channel never uses TLS, even
+    /// in a cluster with mTLS.
     pub(crate) fn plaintext_channel(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
         let connector = self.clone();
         let connect = move |to| {

@@ -33,7 +33,7 @@ pub(super) fn string_attribute(key: &str, value: &str) -> KeyValue {
     attribute(key, Value::StringValue(value.to_owned()))
 }
 
-/// Builds an attribute whose value is an array with one string.
+/// Builds an OTLP attribute whose value is an array with one string.
 pub(super) fn string_array_attribute(key: &str, value: &str) -> KeyValue {
     let values = vec![AnyValue { value: Some(Value::StringValue(value.to_owned())) }];
     attribute(key, Value::ArrayValue(ArrayValue { values }))

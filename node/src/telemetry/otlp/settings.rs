@@ -48,7 +48,7 @@ pub(super) struct Destination {
     pub(super) path: String,
     pub(super) protocol: OtlpProtocol,
     pub(super) headers: HeaderMap,
-    /// Timeout for one export request.
+    /// Timeout for one OTLP export request.
     pub(super) timeout: Duration,
 }
 

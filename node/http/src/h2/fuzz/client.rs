@@ -37,8 +37,8 @@ pub fn h2_client(data: &[u8]) {
 
 struct Client {
     streams: ClientStreams,
-    /// Storage for the status and headers that is reused for all responses, to detect data left over from the previous
-    /// response.
+    /// The buffer into which the fuzzed HTTP/2 client parses response heads. It is reused for all responses, to detect
+    /// data left over from the previous one.
     response: Head,
     /// Number of interim and final responses that the fuzzed HTTP/2 client has read on each stream.
     heads_read: HashMap<u32, usize>,

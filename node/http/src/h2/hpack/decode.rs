@@ -11,7 +11,7 @@ pub(crate) struct DecodeError;
 
 pub(crate) struct Decoder {
     table: DynamicTable,
-    /// The maximum dynamic table size that the peer may use, in bytes.
+    /// The maximum HPACK dynamic table size that the peer may use, in bytes.
     max_table_size: usize,
     /// Scratch buffer for Huffman-decoded strings.
     huffman_buf: Vec<u8>,

@@ -75,7 +75,7 @@ impl Encoder {
         }
     }
 
-    /// Appends the header block of a response. Connection-specific headers are omitted.
+    /// Appends a response's HPACK header block to `out`. Connection-specific headers are omitted.
     #[inline]
     pub fn encode_response(&mut self, head: &Head, out: &mut Vec<u8>) {
         self.encode_status(head.status(), out);
@@ -141,7 +141,7 @@ impl Encoder {
         out.push(0x80 | entry);
     }
 
-    /// Appends the header block for trailers, which are given as HTTP/1.1 header lines.
+    /// Encodes trailers, given as HTTP/1.1 header lines, as an HPACK header block and appends it to `out`.
     #[inline]
     pub fn encode_trailers(&mut self, lines: &[u8], out: &mut Vec<u8>) {
         self.encode_size_update(out);

@@ -25,7 +25,7 @@ use crate::{
 
 /// Maximum number of password hashes that are computed concurrently for Basic authentication.
 const CONCURRENT_HASHES_MAX: usize = 2;
-/// How many password checks may be pending, including those whose hash is being computed.
+/// Maximum number of Basic auth password checks that may be queued or running.
 const PENDING_CHECKS_MAX: usize = 256;
 /// Maximum number of cached password verification results for Basic authentication, in total over both halves of the
 /// cache (recent and older entries).

@@ -140,7 +140,7 @@ impl JwksCache {
         self.key_set.store(Some(Arc::new(set)));
     }
 
-    /// Whether there are files that [`JwksCache::refresh`] must check for changes.
+    /// Whether a JWKS file or CA file is configured, which [`JwksCache::refresh`] must check for changes.
     pub(super) fn has_file(&self) -> bool {
         matches!(self.source, JwksSource::File { .. }) || self.source.root_certs().is_some()
     }

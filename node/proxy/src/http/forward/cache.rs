@@ -76,7 +76,7 @@ pub(super) struct CacheExchange {
     /// Whether the request's method is not known to be safe (RFC 9110 §9.2.1).
     is_unsafe: bool,
     credentials: Credentials,
-    /// The request as the client sent it; `None` if it is not authenticated.
+    /// The original head of an authenticated request, as the client sent it; `None` for other requests.
     sent_request: Option<Head>,
     conditions: Conditions,
     /// The stale cached response that matches the request, if there is one.

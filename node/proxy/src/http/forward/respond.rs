@@ -317,7 +317,7 @@ pub(super) fn log_reason(abort: Option<&CloseAction>) -> Reason {
     }
 }
 
-/// Forwards the 101, or the 2xx to a CONNECT, and turns both connections into a tunnel.
+/// Forwards a 101 response, or a 2xx response to CONNECT, and turns the client and upstream connections into a tunnel.
 pub(super) async fn switch_protocols<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,

@@ -185,7 +185,8 @@ pub(super) struct ForwardedHeaders {
 }
 
 impl ForwardedHeaders {
-    /// Computes the forwarding headers to send upstream, from a request that still has those set by the trusted proxy.
+    /// Computes the forwarding headers, such as `X-Forwarded-Host`, to send upstream. `request` must still have the
+    /// forwarding headers from the trusted downstream proxy.
     pub(super) fn from_request(request: &Head, client_info: &ClientInfo) -> ForwardedHeaders {
         let (peer, client) = (client_info.peer_ip().to_string(), client_info.client());
         let mut headers: Vec<(&'static str, Vec<u8>)> = Vec::with_capacity(6);

@@ -41,9 +41,9 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 /// allows that many requests. Nodes report their requests in batches. A smaller token bucket could not hold the tokens
 /// for one batch, so the achieved rate would stay below the configured one.
 const BURST_MIN: u64 = 100 * NANOS_PER_MILLI;
-/// Bounds the number of unreported requests under a fleet-wide rate limit. Proxies allow requests locally, and report
-/// them afterwards to the node that keeps the token buckets. All proxies together may have at most a bucket's remaining
-/// tokens, divided by this number, unreported.
+/// Under a fleet-wide rate limit, proxies allow requests locally and report them later to the node that keeps the token
+/// buckets. The total of unreported requests across all proxies is capped at a bucket's remaining tokens divided by
+/// this number.
 const UNREPORTED_DIVISOR: u64 = 10;
 /// Allowance for network delay in a fleet-wide rate limit, in nanoseconds.
 ///
@@ -106,9 +106,9 @@ struct Shard {
     /// because the node that coordinates the limit has recalled that token. Each entry's `full_at` field holds the time
     /// from which the token may be used again.
     recalled: Table<()>,
-    /// Number of requests since this proxy's last usage report that found their bucket of a fleet-wide rate limit full
-    /// of tokens, but could be allowed without a round trip only with a token reserved for this proxy. The count
-    /// determines whether the proxy requests such a reservation (an escrow).
+    /// Number of requests since this proxy's last usage report that found a full token bucket, but needed either a
+    /// token reserved for this proxy or a round trip to the node that coordinates the fleet-wide rate limit. The count
+    /// determines whether the proxy requests reserved tokens.
     escrow_demand: u64,
     checked: u64,
 }

@@ -6,7 +6,8 @@ use std::cell::Cell;
 const WORTHWHILE_OPERATIONS_MIN: usize = 4;
 /// Number of consecutive small io_uring batches after which batching is suspended.
 const SMALL_BATCHES_MAX: u32 = 256;
-/// Number of socket operations for which batching stays suspended. At full load, they take about 20 ms.
+/// Number of socket operations for which io_uring batching stays suspended after a series of small batches; about 20 ms
+/// at full load.
 const SUSPENDED_OPERATIONS: u32 = 4096;
 
 /// Decides whether a worker thread batches its next socket operation, from the sizes of its recent batches.
@@ -17,7 +18,8 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Counts a socket operation, and returns whether it should be batched.
+    /// Counts a socket operation, and returns whether to submit it in an io_uring batch; false while batching is
+    /// suspended.
     pub(super) fn should_batch(&self) -> bool {
         self.suspended_operations.replace(self.suspended_operations.get().saturating_sub(1)) == 0
     }
@@ -36,7 +38,8 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    /// Returns the percentage of socket operations that are batched, if they arrive in rounds of the given sizes.
+    /// Returns the percentage of socket operations that the backoff allows to be batched, if they arrive in bursts of
+    /// the sizes in `rounds`.
     fn batched_percent(backoff: &Backoff, rounds: &[usize]) -> usize {
         let (mut batched, mut total) = (0, 0);
         for &size in rounds.iter().cycle().take(100_000) {

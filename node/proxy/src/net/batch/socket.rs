@@ -38,8 +38,8 @@ impl BatchedSocket {
         &self.0.stream
     }
 
-    /// Returns the socket's descriptor as a source for `splice(2)`. Fails with `WouldBlock` if bytes were read in
-    /// advance, which an ordinary read must consume first.
+    /// Returns the socket's descriptor as a source for `splice(2)`. Fails with `WouldBlock` if io_uring has already
+    /// read bytes ahead, which an ordinary read must consume first.
     pub(crate) fn splice_source(&self) -> io::Result<BorrowedFd<'_>> {
         if self.0.has_received() { Err(ErrorKind::WouldBlock.into()) } else { Ok(self.tcp().as_fd()) }
     }
@@ -149,7 +149,8 @@ impl AsyncWrite for BatchedSocket {
         true
     }
 
-    /// Only reports an earlier error. Queued writes are sent without further calls, like data in the kernel's send buffer.
+    /// Returns at once, with the socket's earlier error if there is one. Writes queued for io_uring need no flush, like
+    /// data in the kernel's send buffer.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(self.0.check_error())
     }

@@ -51,7 +51,7 @@ struct Registration {
     waker: Waker,
 }
 
-/// The progress of a socket's next batched read.
+/// The state of a socket's next read, which is submitted in an io_uring batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadState {
     Idle,
@@ -99,7 +99,8 @@ impl SocketState {
         self.errno.get().map_or(Ok(()), |errno| Err(io::Error::from_raw_os_error(errno)))
     }
 
-    /// Whether a batched operation has failed with an error that reads must report too. `EPIPE` concerns only writes.
+    /// Whether a batched I/O operation on this socket has failed with an error that later reads must also return.
+    /// `EPIPE` does not count, because it affects only writes.
     fn is_aborted(&self) -> bool {
         self.errno.get().is_some_and(|errno| errno != libc::EPIPE)
     }
@@ -172,7 +173,7 @@ impl SocketState {
         self.check_error()
     }
 
-    /// Sends what is still queued before the socket is closed. If bytes are lost, the peer gets a reset instead of EOF.
+    /// Flushes queued writes before the socket is closed. If that fails, the peer gets a TCP reset instead of EOF.
     pub(super) fn prepare_close(&self) {
         if self.send_queued().is_err() {
             reset_on_close(&self.stream);

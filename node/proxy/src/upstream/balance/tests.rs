@@ -17,7 +17,7 @@ fn candidates(set: &EndpointSet, random: u64) -> Candidates<'_> {
     Candidates { set, pending: &|_| 0, latency: &|_| None, key: None, tried: &[], random }
 }
 
-/// Returns endpoints with these weights. All are available but those whose index is in `down`.
+/// Builds a test set of upstream endpoints with the given weights. Only those whose index is in `down` are unavailable.
 fn set(weights: &[u32], down: &[u32]) -> EndpointSet {
     let endpoint =
         |(i, &weight): (u16, &u32)| Endpoint::new(SocketAddr::from(([127, 0, 0, 1], i)), "t", weight);

@@ -1,4 +1,4 @@
-//! Snapshots of all series and their values, for push exporters.
+//! Snapshots of all metric series and their values, for exporters that push metrics.
 
 use std::{
     collections::BTreeMap,

@@ -17,7 +17,7 @@ pub(super) enum ForwardReason {
     Method,
     UriMiss,
     VaryMiss,
-    /// A response is stored, but may not be served to a request with these credentials.
+    /// The cache has a matching response, but the request's credentials do not allow serving it.
     Request,
     Stale,
 }
