@@ -135,5 +135,5 @@ impl Wake for ReadinessWaker {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests;
