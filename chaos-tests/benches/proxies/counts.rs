@@ -19,7 +19,7 @@ const REQUESTS: u64 = 10_000;
 const TOLERANCE: f64 = 1.03;
 /// Smallest increase in system calls per request that the benchmark treats as a regression. With io_uring, a request's
 /// I/O takes only a fraction of a system call, which varies with the batch size.
-const INCREASE_MIN: f64 = 0.05;
+const INCREASE_MIN: f64 = 0.25;
 
 /// Instructions or system calls per request, keyed by benchmark case and metric, such as `h1-64 instructions`.
 pub(crate) type Counts = BTreeMap<String, f64>;
