@@ -52,6 +52,8 @@ pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
     };
     report("create all apps", &fleet, leader, 1.0, create).await;
     sleep(SETTLE).await;
+    // An overloaded machine may have caused an election.
+    let leader = fleet.leader().await;
     report("idle", &fleet, leader, IDLE.as_secs_f64(), sleep(IDLE)).await;
     let memory: Vec<_> = fleet.nodes().iter().map(memory_mib).collect();
     let changes = async {
