@@ -188,7 +188,7 @@ impl RunningProxy {
         pending.extend(capabilities.h2c.then_some(running.ports.h2c));
         pending.extend(capabilities.tls.then_some(running.ports.tls));
         harness.serve_until(|| {
-            assert!(start.elapsed() < Duration::from_secs(20), "{} is not listening", proxy.name);
+            assert!(start.elapsed() < Duration::from_secs(60), "{} is not listening", proxy.name);
             pending.retain(|port| TcpStream::connect(("127.0.0.1", *port)).is_err());
             pending.is_empty()
         });
