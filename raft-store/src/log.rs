@@ -1,12 +1,12 @@
 //! openraft's log storage for entries and the vote, implemented on the writer thread and sled.
 //!
-//! Writes return once they are durable. Reads run on blocking threads, because sled may have to read from disk. Every
-//! error is fatal, because openraft shuts down on a `StorageError`.
+//! Writes return once they are durable. The newest entries are cached. Other reads run on blocking threads, because
+//! sled may have to read from disk. Every error is fatal, because openraft shuts down on a `StorageError`.
 
 use std::{
     fmt,
     ops::{Bound, Range, RangeBounds},
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use openraft::{
@@ -14,6 +14,7 @@ use openraft::{
     storage::{LogFlushed, RaftLogStorage},
 };
 
+use self::tail::LogTail;
 use crate::{
     NodeId, codec,
     disk::{
@@ -24,6 +25,8 @@ use crate::{
     types::{Entry, LogId, StorageError, TypeConfig, Vote},
 };
 
+mod tail;
+
 /// Maximum number of bytes that one read for replication returns, except for a single larger entry. Otherwise 64 large
 /// entries could exceed the 4 MiB gRPC message limit, and that append would fail forever.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -32,6 +35,7 @@ const READ_BYTES_MAX: usize = 1 << 20;
 pub struct LogStore {
     engine: Engine,
     writer: Writer,
+    tail: Arc<Mutex<LogTail>>,
     /// The lock on the data directory. It is the last field, so that the directory is unlocked only after the sled
     /// database is dropped.
     _lock: Arc<DirLock>,
@@ -39,7 +43,7 @@ pub struct LogStore {
 
 impl LogStore {
     pub(crate) fn new(engine: Engine, writer: Writer, lock: Arc<DirLock>) -> Self {
-        Self { engine, writer, _lock: lock }
+        Self { engine, writer, tail: Arc::default(), _lock: lock }
     }
 
     /// Returns a handle for reading the id of the last Raft log entry. The handle may outlive the Raft store.
@@ -53,6 +57,10 @@ impl LogStore {
         let indexes = indexes.start.max(first_retained)..indexes.end;
         if indexes.is_empty() {
             return Ok(Vec::new());
+        }
+        let is_durable = self.view().last.is_some_and(|last| indexes.end <= last.index + 1);
+        if is_durable && let Some(entries) = self.tail().get(&indexes, bytes_max) {
+            return Ok(entries);
         }
         let engine = self.engine.clone();
         let (start, subject) = (indexes.start, ErrorSubject::LogIndex(indexes.start));
@@ -94,6 +102,10 @@ impl LogStore {
                 Err(write_error(ErrorSubject::LogIndex(first), poisoned))
             }
         }
+    }
+
+    fn tail(&self) -> MutexGuard<'_, LogTail> {
+        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn view(&self) -> LogView {
@@ -177,6 +189,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(());
         };
         self.wait_until_appendable(encoded[0].0).await?;
+        encoded.iter().for_each(|(_, entry)| self.tail().push(entry));
         // openraft 0.9 awaits the callback before it does anything else, so waiting here costs nothing.
         let written = self.writer.write(WriteOp::Append { entries: encoded, last }).await;
         callback.log_io_completed(written.map_err(std::io::Error::other));
@@ -184,6 +197,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        self.tail().clear();
         let truncated = self.writer.write(WriteOp::Truncate { since: log_id.index }).await;
         truncated.map_err(|err| write_error(ErrorSubject::Log(log_id), err))
     }

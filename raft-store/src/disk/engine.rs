@@ -24,7 +24,9 @@ use super::{
 };
 use crate::{codec, types::LogId};
 
-const CACHE_BYTES: u64 = 32 << 20;
+/// Size of sled's page cache. It is small because the newest log entries have their own cache, and older ones are
+/// rarely read.
+const CACHE_BYTES: u64 = 4 << 20;
 const PURGED_KEY: &[u8] = b"purged";
 /// The database key under which the Raft log stores the identity of the node that it belongs to. A wrong or missing
 /// value reveals that the log was swapped for another, or that sled has lost all data.

@@ -73,6 +73,11 @@ pub struct Generation {
     pub state: GenerationState,
 }
 
+// The only floats in a spec are sample rates, which validation keeps from being NaN. With `Eq`, two `Arc`s of the same
+// value are compared by address, so a diff of two fleets does not compare unchanged specs field by field.
+impl Eq for App {}
+impl Eq for Generation {}
+
 /// Lifecycle state of a config generation. It only advances, in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GenerationState {

@@ -5,18 +5,40 @@ use std::collections::BTreeSet;
 use flotilla_spec::AppName;
 use imbl::{OrdMap, ordmap::DiffItem};
 
-use super::Fleet;
+use super::{Fleet, NodeId};
 
 impl Fleet {
     /// The apps whose record, config generations, rollouts or node assignments differ from those in the earlier cluster
     /// state `before`.
     pub fn apps_changed_since(&self, before: &Self) -> BTreeSet<AppName> {
+        let rollouts = changed_keys(&before.rollouts, &self.rollouts).map(|(app, _)| app.clone());
+        let mut names = self.apps_changed_for(before, changed_keys(&before.assignments, &self.assignments));
+        names.extend(rollouts);
+        names
+    }
+
+    /// The apps whose changes since the cluster state `before` concern `node`. Unlike [`Fleet::apps_changed_since`], it
+    /// ignores the assignments of other nodes and the progress within a rollout, whose number grows with the cluster.
+    pub fn apps_changed_on(&self, node: NodeId, before: &Self) -> BTreeSet<AppName> {
+        let state = |fleet: &Self, key| fleet.rollouts.get(key).map(|rollout| rollout.state);
+        let rollouts = changed_keys(&before.rollouts, &self.rollouts);
+        let rollouts = rollouts.filter(|key| state(before, *key) != state(self, *key));
+        let mut names = self.apps_changed_for(before, [&node]);
+        names.extend(rollouts.map(|(app, _)| app.clone()));
+        names
+    }
+
+    /// The apps whose record, config generations or assignments to one of `nodes` differ from those in `before`.
+    fn apps_changed_for<'a>(
+        &self,
+        before: &Self,
+        nodes: impl IntoIterator<Item = &'a NodeId>,
+    ) -> BTreeSet<AppName> {
         let apps = changed_keys(&before.apps, &self.apps).cloned();
         let generations = changed_keys(&before.generations, &self.generations).map(|(app, _)| app.clone());
-        let rollouts = changed_keys(&before.rollouts, &self.rollouts).map(|(app, _)| app.clone());
-        let mut names: BTreeSet<AppName> = apps.chain(generations).chain(rollouts).collect();
+        let mut names: BTreeSet<AppName> = apps.chain(generations).collect();
         let empty = OrdMap::new();
-        for node in changed_keys(&before.assignments, &self.assignments) {
+        for node in nodes {
             let [before, after] = [before, self].map(|fleet| fleet.assignments.get(node).unwrap_or(&empty));
             names.extend(changed_keys(before, after).map(|(app, _)| app.clone()));
         }

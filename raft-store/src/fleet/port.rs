@@ -254,6 +254,9 @@ impl Fleet {
         let key = (node, PortId::of(listen, listen.port));
         let held = self.ports.get(&key).map(Arc::as_ref);
         let taken = claims.taken.get(&key);
+        if taken.is_none() && held.is_none_or(|held| held.other_than(app).is_none()) {
+            return Ok(Vec::new());
+        }
         let is_catch_all = hosts.iter().all(|host| host == ANY_HOST);
         // Members before 0.3 also require equal TLS settings, and cannot change the settings of several apps at once.
         let is_strict = self.supported_schema_version() < SchemaVersion::V0_3;

@@ -42,6 +42,28 @@ fn changed_apps(before: &Fleet, after: &Fleet) -> BTreeSet<AppName> {
     names.into_iter().cloned().collect()
 }
 
+/// Removes the assignments of all other nodes from a cluster state, and everything but the state from its rollouts.
+fn relevant_to(node: NodeId, fleet: &Fleet) -> Fleet {
+    let only_state = |state| Rollout {
+        state,
+        from: None,
+        steps: Default::default(),
+        started: Timestamp(0),
+        progressed: Timestamp(0),
+        reason: String::new(),
+        promotion: Default::default(),
+    };
+    Fleet {
+        assignments: fleet.assignments.get(&node).map(|own| (node, own.clone())).into_iter().collect(),
+        rollouts: fleet
+            .rollouts
+            .iter()
+            .map(|(key, rollout)| (key.clone(), only_state(rollout.state)))
+            .collect(),
+        ..fleet.clone()
+    }
+}
+
 /// Returns the keys of the first map that are absent from the second map or have a different value there.
 fn missing<'a, K: Ord, V: PartialEq>(
     one: &'a OrdMap<K, V>,
@@ -65,6 +87,10 @@ fn step(
     prop_assert_eq!(first.digest(), second.digest());
     prop_assert_eq!(first.check(), Ok(()), "after {:?}", command);
     prop_assert_eq!(first.apps_changed_since(&before), changed_apps(&before, first), "after {:?}", command);
+    for &node in first.members.keys() {
+        let expected = changed_apps(&relevant_to(node, &before), &relevant_to(node, first));
+        prop_assert_eq!(first.apps_changed_on(node, &before), expected, "after {:?}", command);
+    }
     if result.is_err() {
         prop_assert_eq!(
             without_requests(first),
