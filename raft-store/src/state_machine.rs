@@ -17,7 +17,7 @@ use openraft::{
 use tokio::sync::watch;
 
 use crate::{
-    Batch, Fleet,
+    Batch, Change, Fleet,
     codec::{self, DecodeError},
     disk::{
         DirLock,
@@ -32,6 +32,9 @@ use crate::{
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// An amount of free disk space that is enough for any snapshot.
 const AMPLE_FREE_SPACE_BYTES: u64 = 512 << 20;
+/// Maximum number of commands and app placements that the state machine applies on an async thread at once. More take
+/// milliseconds to seconds, and are applied on a blocking thread so that they do not delay Raft heartbeats.
+const INLINE_WORK_MAX: usize = 256;
 
 #[derive(Debug)]
 pub struct StateMachine {
@@ -136,7 +139,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let results = entries.into_iter().map(|entry| self.state.apply(entry)).collect();
+        let entries = Vec::from_iter(entries);
+        let is_large = entries.iter().map(work_in).sum::<usize>() > INLINE_WORK_MAX;
+        let mut state = std::mem::take(&mut self.state);
+        let apply = move || (entries.into_iter().map(|entry| state.apply(entry)).collect(), state);
+        let results;
+        (results, self.state) = match is_large {
+            true => tokio::task::spawn_blocking(apply)
+                .await
+                .map_err(|panic| storage_error(ErrorSubject::StateMachine, ErrorVerb::Write, panic))?,
+            false => apply(),
+        };
         self.publish.send_replace(self.state.fleet.clone());
         Ok(results)
     }
@@ -225,6 +238,21 @@ fn build(disk: &Disk, state: &State) -> Result<(SnapshotMeta, File), StateError>
     disk.writer.raise_purge_limit(disk.snapshots.purge_limit(deleted.as_ref(), last.as_ref()));
     disk.writer.state().status.subtract_log_bytes(covered);
     Ok((meta, file))
+}
+
+/// Estimates the work of applying a Raft log entry, as its number of commands and app placements.
+fn work_in(entry: &Entry) -> usize {
+    let EntryPayload::Normal(Batch(commands)) = &entry.payload else { return 0 };
+    commands.iter().map(|command| 1 + placements_in(&command.change)).sum()
+}
+
+fn placements_in(change: &Change) -> usize {
+    match change {
+        Change::ApplyApps { apps } => apps.iter().map(|app| app.placed.len()).sum(),
+        Change::RestoreApps { apps } => apps.iter().map(|app| app.apply.placed.len()).sum(),
+        Change::By { change, .. } | Change::InTeam { change, .. } => placements_in(change),
+        _ => 0,
+    }
 }
 
 /// Installs a received snapshot. Everything is checked before anything is replaced.

@@ -95,7 +95,7 @@ impl PortOwners {
 pub(super) struct PortClaims {
     /// The apps that own each port, with the listener settings (`listen` entry) of one of them; all apps on a port have
     /// matching settings.
-    taken: BTreeMap<PortKey, (PortOwners, Listen)>,
+    taken: BTreeMap<PortKey, (PortOwners, Box<Listen>)>,
     /// For each port with HTTP/3 enabled, one app that enables it.
     http3: BTreeMap<(NodeId, u16), AppName>,
     /// The new spec of each app that the Raft command changes, and the nodes on which that app will be placed.
@@ -133,7 +133,8 @@ impl PortClaims {
     }
 
     fn take(&mut self, key: PortKey, app: &AppName, hosts: BTreeSet<String>, listen: &Listen) {
-        let (owners, _) = self.taken.entry(key).or_insert_with(|| (PortOwners::default(), listen.clone()));
+        let (owners, _) =
+            self.taken.entry(key).or_insert_with(|| (PortOwners::default(), Box::new(listen.clone())));
         owners.apps.insert(app.clone());
         owners.hosts.extend(hosts.into_iter().map(|host| (host, app.clone())));
         if listen.has_http3() {
