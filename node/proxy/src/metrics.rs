@@ -631,10 +631,10 @@ pub(crate) fn health_check_sent() {
     counter!("flotilla_health_checks_sent_total").increment(1);
 }
 
-/// Counts a health check result that one of an app's pools has received.
-pub(crate) fn target_checked(app: &Arc<str>, has_passed: bool) {
+/// Returns the counter of the passed or failed health checks of an app's pools.
+pub(crate) fn target_checks(app: &Arc<str>, has_passed: bool) -> Counter {
     let result = if has_passed { "pass" } else { "fail" };
-    counter!("flotilla_target_health_checks_total", "app" => app.clone(), "result" => result).increment(1);
+    counter!("flotilla_target_health_checks_total", "app" => app.clone(), "result" => result)
 }
 
 /// Counts an endpoint that was ejected after consecutive failures.

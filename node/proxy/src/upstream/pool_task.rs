@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -33,7 +33,7 @@ use super::{
     outlier::{self, Ejection},
     resolve::{self, NameState, Query, QueryKind, ResolvedAddress, Resolver, SrvData, Zones},
     select::{self, Candidate, Selection},
-    shared_check::{CheckOutcome, SharedCheck},
+    shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
 use crate::{
     config::{
@@ -80,11 +80,14 @@ pub(super) struct PoolTask {
     /// load-balanced as a single endpoint.
     endpoints: BTreeMap<Address, EndpointState>,
     /// When each endpoint's next health check is due. Every health-checked endpoint is listed here, except while its
-    /// check is running.
+    /// check is running or suspended.
     due: BTreeSet<(Instant, Address)>,
     /// Endpoints whose health check is running. An endpoint that is removed and re-added in the meantime does not get a
     /// second, concurrent check.
     checking: HashSet<Address>,
+    /// One future for each endpoint whose health checks are left to another pool. It yields the check with which this
+    /// pool must resume, or `None` if the endpoint was removed.
+    suspended: FuturesUnordered<BoxFuture<'static, Option<(Instant, Address)>>>,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
     /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
@@ -147,7 +150,9 @@ struct EndpointState {
     health: Health,
     /// Keeps the endpoint's health check and its schedule alive; `None` before the first check. Pools with identical
     /// settings share one check.
-    shared_check: Option<Arc<SharedCheck>>,
+    subscription: Option<Subscription>,
+    /// Whether the endpoint's health checks are left to another pool until one of them fails.
+    is_suspended: bool,
     /// Whether the endpoint is one of the app's own listeners, which would cause a forwarding loop.
     is_loop: bool,
     /// Whether the endpoint is outside the networks that the app is allowed to connect to.
@@ -208,6 +213,7 @@ impl PoolTask {
             endpoints: BTreeMap::new(),
             due: BTreeSet::new(),
             checking: HashSet::new(),
+            suspended: FuturesUnordered::new(),
             published: None,
             weights: Arc::default(),
             log_messages: Vec::new(),
@@ -254,7 +260,7 @@ impl PoolTask {
             let due =
                 due.into_iter().chain(self.next_slow_start_step()).chain(self.next_evaluation_at()).min();
             let timer = async { tokio::time::sleep_until(due.unwrap_or_else(Instant::now)).await };
-            // All arms are cancel-safe: a token, three sets that keep their pending futures, notifications and a timer.
+            // All arms are cancel-safe: a token, four sets that keep their pending futures, notifications and a timer.
             let has_changed = tokio::select! {
                 () = stop.cancelled() => return,
                 Some((name, target)) = name_updates.next() => {
@@ -269,6 +275,10 @@ impl PoolTask {
                         has_changed |= self.record_check(address, outcome);
                     }
                     has_changed | self.remove_replaced()
+                }
+                Some(resumed) = self.suspended.next() => {
+                    resumed.into_iter().for_each(|(due_at, address)| self.resume_checks(due_at, address));
+                    false
                 }
                 () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
                     let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
@@ -290,6 +300,10 @@ impl PoolTask {
                 // ejection.
                 () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
             };
+            if has_changed {
+                // An endpoint that has become usable may allow the ejection of another one.
+                self.evaluate_outcomes();
+            }
             let log_messages = std::mem::take(&mut self.log_messages);
             if has_changed && self.publish() || !log_messages.is_empty() {
                 changed(&log_messages);
@@ -409,7 +423,8 @@ impl PoolTask {
                     };
                     EndpointState {
                         health,
-                        shared_check: None,
+                        subscription: None,
+                        is_suspended: false,
                         is_loop,
                         is_denied,
                         slow_start_since: (!is_checked).then(Instant::now),
@@ -443,7 +458,9 @@ impl PoolTask {
         let shared_check = SharedCheck::get_or_create(&probe, self.check.interval);
         let endpoint_state =
             self.endpoints.get_mut(&address).expect("every address with a due check is an endpoint");
-        let is_first = endpoint_state.shared_check.replace(Arc::clone(&shared_check)).is_none();
+        let is_first = endpoint_state.subscription.is_none();
+        endpoint_state.subscription.take_if(|current| !Arc::ptr_eq(&current.check, &shared_check));
+        endpoint_state.subscription.get_or_insert_with(|| shared_check.subscribe());
         Some(async move {
             let outcome = match is_first {
                 true => shared_check.first_outcome(&probe, due_at).await,
@@ -451,6 +468,13 @@ impl PoolTask {
             };
             (address, outcome)
         })
+    }
+
+    fn resume_checks(&mut self, due_at: Instant, address: Address) {
+        // An endpoint that was removed and added again in the meantime has its own schedule.
+        if self.endpoints.get_mut(&address).is_some_and(|state| std::mem::take(&mut state.is_suspended)) {
+            self.due.insert((due_at, address));
+        }
     }
 
     /// Returns a future that health-checks an endpoint outside its schedule, and yields the current time if the check
@@ -561,10 +585,13 @@ impl PoolTask {
     fn record_check(&mut self, address: Address, outcome: CheckOutcome) -> bool {
         let CheckOutcome { result, mut next_at, .. } = outcome;
         self.checking.remove(&address);
-        metrics::target_checked(&self.app, result.is_ok());
+        let counter = metrics::target_checks(&self.app, result.is_ok());
+        counter.increment(1);
         // The endpoint may have been removed or denied while its check was running.
         let Some(EndpointState {
             health,
+            subscription,
+            is_suspended,
             slow_start_since,
             session_token,
             starting_since,
@@ -600,7 +627,15 @@ impl PoolTask {
                 std::mem::take(session_token).cancel();
             }
         }
-        self.due.insert((next_at, address.clone()));
+        let is_steady = health.available() == Some(true) && health.last_error().is_none();
+        match subscription.as_ref().filter(|_| is_steady).and_then(|check| check.suspend(next_at, counter)) {
+            Some(resumed) => {
+                *is_suspended = true;
+                let address = address.clone();
+                self.suspended.push(resumed.map(|due_at| Some((due_at.ok()?, address))).boxed());
+            }
+            None => drop(self.due.insert((next_at, address.clone()))),
+        }
         let (app, pool) = (&self.app, &self.pool);
         match (before, health.available(), health.last_error()) {
             (before, after, _) if before == after => {}

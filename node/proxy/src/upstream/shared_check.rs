@@ -3,27 +3,37 @@
 //!
 //! This module spawns no task. Each result includes the time of the next check, so all pools request that check at the
 //! same time. The first pool runs it, and the others wait for the result. If the first pool stops meanwhile, the next
-//! one runs the check. Each pool keeps its own thresholds and health state.
+//! one runs the check. Each pool keeps its own thresholds and health state. While the check passes, only one pool
+//! follows the schedule; see `subscribers`.
 
 use std::{
     collections::HashMap,
     hash::{BuildHasher as _, RandomState},
-    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, LazyLock, Mutex, Weak},
     time::Duration,
 };
 
-use tokio::{runtime, sync::Semaphore, time::Instant};
+use ::metrics::Counter;
+use tokio::{
+    runtime,
+    sync::{Semaphore, oneshot},
+    time::Instant,
+};
 
+use self::subscribers::Subscribers;
 use super::{
     health,
     health_check::{self, Probe},
 };
 use crate::{
     config::{CheckKind, ProxyVersion},
+    limit::lock,
     metrics,
     net::address::Address,
     tls::upstream::TlsFingerprint,
 };
+
+mod subscribers;
 
 /// Minimum time from the start of an endpoint's last health check until a newly created upstream pool may trigger an
 /// extra check of it. A pool that is created sooner uses the result of that last check.
@@ -41,6 +51,13 @@ pub(super) struct SharedCheck {
     key: Arc<CheckKey>,
     /// The result of the latest health check. The lock is held while a check runs, so that only one runs at a time.
     latest: tokio::sync::Mutex<Option<CheckOutcome>>,
+    subscribers: Mutex<Subscribers>,
+}
+
+/// One pool's use of a shared health check. It keeps the check and its schedule alive.
+pub(super) struct Subscription {
+    pub(super) check: Arc<SharedCheck>,
+    key: usize,
 }
 
 /// The result of a health check, with the time at which it started and the time at which the next one is due.
@@ -79,13 +96,22 @@ impl SharedCheck {
     /// called inside a tokio runtime.
     pub(super) fn get_or_create(probe: &Probe, interval: Duration) -> Arc<Self> {
         let key = CheckKey::new(probe, interval);
-        let mut checks = registry();
+        let mut checks = lock(&CHECKS);
         if let Some(check) = checks.get(&key).and_then(Weak::upgrade) {
             return check;
         }
-        let check = Arc::new(Self { key: Arc::new(key), latest: tokio::sync::Mutex::default() });
+        let check = Arc::new(Self {
+            key: Arc::new(key),
+            latest: tokio::sync::Mutex::default(),
+            subscribers: Mutex::default(),
+        });
         checks.insert(Arc::clone(&check.key), Arc::downgrade(&check));
         check
+    }
+
+    /// Registers a pool that will request every scheduled result of this health check, except while it is suspended.
+    pub(super) fn subscribe(self: &Arc<Self>) -> Subscription {
+        Subscription { check: Arc::clone(self), key: lock(&self.subscribers).add() }
     }
 
     /// Returns an endpoint's first health check result for an upstream pool created at `created_at`. Reuses the result
@@ -125,16 +151,36 @@ impl SharedCheck {
             Some(latest) if started_at < latest.next_at => latest.next_at,
             Some(_) | None => {
                 let random = RandomState::new().hash_one(started_at);
-                Instant::now() + health::next_check_delay(self.key.interval, latest.is_none(), random)
+                let next_at =
+                    Instant::now() + health::next_check_delay(self.key.interval, latest.is_none(), random);
+                lock(&self.subscribers).record(&result, next_at);
+                next_at
             }
         };
         latest.insert(CheckOutcome { result, started_at, next_at }).clone()
     }
 }
 
+impl Subscription {
+    /// Tries to leave the health checks from `due_at` on to another pool, until one fails; see [`Subscribers::suspend`].
+    pub(super) fn suspend(&self, due_at: Instant, passes: Counter) -> Option<oneshot::Receiver<Instant>> {
+        // A suspended pool would not notice that its own TLS files were reloaded.
+        if self.check.key.tls.is_some() {
+            return None;
+        }
+        lock(&self.check.subscribers).suspend(self.key, due_at, passes)
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        lock(&self.check.subscribers).remove(self.key);
+    }
+}
+
 impl Drop for SharedCheck {
     fn drop(&mut self) {
-        let mut checks = registry();
+        let mut checks = lock(&CHECKS);
         // Another thread may already have replaced the entry.
         if checks.get(&self.key).is_some_and(|check| check.strong_count() == 0) {
             checks.remove(&self.key);
@@ -166,8 +212,4 @@ impl CheckKey {
             tls,
         }
     }
-}
-
-fn registry() -> MutexGuard<'static, Registry> {
-    CHECKS.lock().unwrap_or_else(PoisonError::into_inner)
 }

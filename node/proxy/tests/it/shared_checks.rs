@@ -243,6 +243,26 @@ async fn apps_keep_their_own_thresholds_and_the_check_ends_with_the_last_app() {
 }
 
 #[tokio::test]
+async fn all_apps_follow_a_target_that_fails_after_many_passes_whichever_app_is_removed() {
+    let ((origin, is_healthy), proxy) = (switchable_origin().await, proxy());
+    let mut apps = vec!["a", "b", "c", "d", "e"];
+    for app in &apps {
+        start(&proxy, app, checked(origin.address, http("/"), INTERVAL)).await;
+    }
+    while apps.len() > 1 {
+        // After a pass, one app runs the check for all others.
+        assert_one_check_per_interval(|| origin.accepted()).await;
+        remove(&proxy, apps.remove(0)).await;
+        apps.reverse();
+        for expected in [false, true] {
+            is_healthy.store(expected, SeqCst);
+            let follows = |app: &&str| available(&proxy, app) == Some(expected);
+            eventually("all apps have the new state", || apps.iter().all(follows)).await;
+        }
+    }
+}
+
+#[tokio::test]
 async fn another_app_takes_over_a_check_whose_app_is_removed_while_it_runs() {
     let is_first = AtomicBool::new(true);
     let origin = Origin::new(move |mut stream| {
