@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::OptionFuture;
 use tokio::{
     runtime::{Builder, LocalOptions, RuntimeMetrics},
     sync::{mpsc, oneshot},
@@ -98,9 +99,16 @@ pub(crate) fn start(
             return;
         }
         runtime.block_on(async {
-            let _batching = uses_io_uring.then(|| start_batching(index));
+            let batching = uses_io_uring.then(|| start_batching(index)).flatten();
             let worker = Rc::new(Worker::new(index, shared));
-            run(worker, inbox).await;
+            // Without its batch task, a worker would accept connections and look healthy, but perform no I/O. A worker
+            // that has ended sends no heartbeats, which the watchdog reports.
+            tokio::select! {
+                () = run(worker, inbox) => {}
+                Some(Err(error)) = OptionFuture::from(batching) => {
+                    tracing::error!(worker = index, %error, "the io_uring task failed; stopping the worker");
+                }
+            }
         });
     })?;
     let runtime = starting.recv().map_err(io::Error::other)??;
