@@ -230,9 +230,8 @@ async fn finish_response<C: Downstream>(connection: &mut Connection<C>) -> Resul
     let sent = poll_fn(|cx| {
         let sent = io.poll_send_buffered(cx);
         // A client may send its whole request before it reads, so its input is discarded meanwhile.
-        while sent.is_pending() {
-            read_buf.consume(read_buf.bytes().len());
-            let Poll::Ready(Ok(1..)) = read_buf.poll_fill(cx, &worker.buffers, io) else { break };
+        if sent.is_pending() {
+            let _eof = linger::poll_discard(cx, io, read_buf, worker, || {});
         }
         sent
     });

@@ -126,14 +126,8 @@ pub(super) async fn close<C: Downstream>(
             }
             is_shut = true;
         }
-        while !is_eof {
-            read_buf.consume(read_buf.bytes().len());
-            match read_buf.poll_fill(cx, &worker.buffers, io) {
-                Poll::Ready(Ok(1..)) => linger.on_received(worker.clock.now()),
-                Poll::Ready(Ok(0) | Err(_)) => is_eof = true,
-                Poll::Pending => break,
-            }
-        }
+        let on_received = || linger.on_received(worker.clock.now());
+        is_eof = is_eof || poll_discard(cx, io, read_buf, worker, on_received).is_ready();
         if is_shut && is_eof {
             return Poll::Ready(true);
         }
@@ -141,6 +135,24 @@ pub(super) async fn close<C: Downstream>(
     });
     if is_closed.await {
         deliver_before_exit(io, worker, timer).await;
+    }
+}
+
+/// Reads and discards the input of a client connection, and calls `on_received` after each read. Returns `Ready` at EOF
+/// or after an error.
+pub(super) fn poll_discard(
+    cx: &mut Context<'_>,
+    io: &mut impl Downstream,
+    read_buf: &mut ReadBuffer,
+    worker: &Worker,
+    mut on_received: impl FnMut(),
+) -> Poll<()> {
+    loop {
+        read_buf.consume(read_buf.bytes().len());
+        match ready!(read_buf.poll_fill(cx, &worker.buffers, io)) {
+            Ok(1..) => on_received(),
+            Ok(0) | Err(_) => return Poll::Ready(()),
+        }
     }
 }
 

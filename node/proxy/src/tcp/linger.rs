@@ -22,7 +22,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Returns the number of bytes written to a TCP socket that the peer has yet to acknowledge.
+/// Returns the number of bytes written to a TCP socket that the peer has yet to acknowledge. Writes that are queued
+/// for io_uring are sent first, if possible.
 pub(crate) fn undelivered(to: &BatchedSocket) -> u32 {
     let queued = if to.flushed().is_ok() { 0 } else { u32::try_from(to.unsent_bytes()).unwrap_or(u32::MAX) };
     let left = kernel::undelivered(to.tcp()).saturating_add(queued);

@@ -29,6 +29,7 @@ fn worker() -> Worker {
         shutdown_idle_millis: 0.into(),
         heartbeats: vec![0.into()],
         listener_restarts: 0.into(),
+        config_version: 0.into(),
         request_counts: Arc::default(),
         acme_challenges: Default::default(),
         quic: Default::default(),

@@ -98,11 +98,8 @@ impl UpstreamConn {
         let mut byte = [0];
         let mut byte = ReadBuf::new(&mut byte);
         match &mut self.stream {
-            UpstreamIo::Http1(Stream::Plain(stream)) => {
-                Pin::new(stream).poll_read(cx, &mut byte).is_pending()
-            }
             // TLS session tickets may arrive at any time, and carry no application data.
-            UpstreamIo::Http1(Stream::Tls(stream)) => Pin::new(stream).poll_read(cx, &mut byte).is_pending(),
+            UpstreamIo::Http1(stream) => Pin::new(stream).poll_read(cx, &mut byte).is_pending(),
             UpstreamIo::Http2(_) => false,
         }
     }
