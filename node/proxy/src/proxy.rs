@@ -7,7 +7,10 @@ use std::{
     net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicU64,
+            Ordering::{Relaxed, Release},
+        },
     },
     thread::{self, JoinHandle},
     time::Duration,
@@ -214,6 +217,7 @@ impl Proxy {
             shutdown_idle_millis: AtomicU64::new(0),
             heartbeats: (0..workers).map(|_| AtomicU64::new(0)).collect(),
             listener_restarts: AtomicU64::new(0),
+            config_version: AtomicU64::new(0),
             request_counts: Arc::default(),
             acme_challenges: acme_challenge::ChallengeStore::default(),
             quic: OnceLock::new(),
@@ -625,6 +629,12 @@ impl Proxy {
         self.0.shared.admission.open_connections() as u64
     }
 
+    /// Returns the number of requests and sessions that have started, over all apps. It is much cheaper than
+    /// [`Proxy::loads`], and may still include apps that were removed.
+    pub fn requests_started(&self) -> u64 {
+        self.0.shared.request_counts.total()
+    }
+
     /// Returns the current load (open connections and request count) of each app that has had at least one client.
     pub fn loads(&self) -> Vec<AppLoad> {
         let state = self.0.state();
@@ -734,6 +744,7 @@ impl Inner {
             names.lock().unwrap_or_else(PoisonError::into_inner).extend(apps.iter().cloned());
             true
         });
+        self.shared.config_version.fetch_add(1, Release);
         self.changed.send_modify(|version| *version += 1);
     }
 

@@ -10,7 +10,10 @@ use std::{
     rc::{Rc, Weak},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicU64,
+            Ordering::{Acquire, Relaxed},
+        },
     },
     time::Duration,
 };
@@ -55,6 +58,11 @@ pub(crate) mod watchdog;
 const LOOP_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between maintenance passes, which flush metrics, close idle connections and free unused state.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a worker without connections visits its apps during maintenance, if it has served many. With a thousand
+/// apps, visiting them in every pass takes half a percent of a core.
+const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of served apps from which an idle worker visits them only every [`IDLE_SWEEP_INTERVAL`].
+const IDLE_SWEEP_APPS_MIN: usize = 64;
 /// Idle timeout of a client connection that is being drained. The connection is not closed at once, so that a client in
 /// the middle of a page load can send its next request and get a response that announces the close.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,6 +82,8 @@ pub(crate) struct WorkerShared {
     /// Time of each worker thread's last heartbeat, in milliseconds of that worker's clock.
     pub(crate) heartbeats: Vec<AtomicU64>,
     pub(crate) listener_restarts: AtomicU64,
+    /// Incremented after every change to the proxy's apps or ports.
+    pub(crate) config_version: AtomicU64,
     pub(crate) request_counts: Arc<RequestCounts>,
     pub(crate) acme_challenges: acme_challenge::ChallengeStore,
     /// QUIC state common to all ports, created for the first port with HTTP/3.
@@ -146,6 +156,11 @@ pub(crate) struct Worker {
 pub(crate) struct SweepLists {
     generations: SweepList<u64>,
     ports: SweepList<Weak<LocalPort>>,
+    /// The value of [`WorkerShared::config_version`] when the worker last visited its ports. They can hold no outdated
+    /// state until it changes.
+    ports_version: Cell<u64>,
+    /// When the worker must next visit its apps even if it is idle, in milliseconds of its clock.
+    apps_due_at: Cell<u64>,
     bindings: Rc<KnownBindings>,
     pub(crate) tls_clients: SweepList<Weak<TlsClient>>,
 }
@@ -285,11 +300,24 @@ impl Worker {
         self.services.shrink();
         self.request_buffers.shrink();
         self.log.shrink();
+        let version = self.shared.config_version.load(Acquire);
+        if self.sweep_lists.ports_version.replace(version) != version {
+            self.clock.mark_active();
+            self.sweep_lists
+                .ports
+                .sweep(|port| port.upgrade().inspect(|port| port.release_stale()).is_some())
+                .await;
+        }
+        let may_skip = self.clock.is_idle() && self.apps.count() >= IDLE_SWEEP_APPS_MIN;
+        if !may_skip || self.clock.now() >= self.sweep_lists.apps_due_at.get() {
+            self.sweep_lists.apps_due_at.set(self.clock.after(IDLE_SWEEP_INTERVAL));
+            self.sweep_apps().await;
+        }
+    }
+
+    /// Flushes the metrics of all apps that this worker has served, and frees the state that they no longer use.
+    async fn sweep_apps(self: &Rc<Self>) {
         self.registry.flush().await;
-        self.sweep_lists
-            .ports
-            .sweep(|port| port.upgrade().inspect(|port| port.release_stale()).is_some())
-            .await;
         let forget_old = |(port, binding_id): &(Weak<LocalPort>, u64)| {
             port.upgrade().is_some_and(|port| port.release_stale_binding(self, *binding_id))
         };

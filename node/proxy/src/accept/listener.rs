@@ -350,6 +350,8 @@ fn spawn_connection(
     stream: std::net::TcpStream,
     peer: SocketAddr,
 ) {
+    // A rejected connection gets no timer, but changes metrics.
+    worker.clock.mark_active();
     sockets.prepare_accepted(&stream);
     let register = |stream| match TcpStream::from_std(stream) {
         Ok(stream) => Some(stream),

@@ -32,6 +32,8 @@ pub(crate) struct Clock {
     start: Instant,
     now: Cell<u64>,
     ticks: Cell<u64>,
+    /// The last tick in which the worker thread scheduled a timer or was marked as active.
+    active_tick: Cell<u64>,
     wheel: RefCell<Vec<Vec<Rc<TimerEntry>>>>,
     /// Tasks to wake on the next tick of the worker thread's timer wheel.
     tick_waiters: RefCell<Vec<Waker>>,
@@ -74,6 +76,7 @@ impl Clock {
             start: Instant::now(),
             now: Cell::new(0),
             ticks: Cell::new(0),
+            active_tick: Cell::new(0),
             wheel: RefCell::new(wheel),
             tick_waiters: RefCell::default(),
         }
@@ -87,6 +90,17 @@ impl Clock {
     /// Returns `NEVER` if `after` is zero, which disables the timeout.
     pub(crate) fn after(&self, after: Duration) -> u64 {
         if after.is_zero() { NEVER } else { self.now.get().saturating_add(millis(after)) }
+    }
+
+    /// Whether the worker thread has had no timer, and so no session or request, for a whole rotation of the timer
+    /// wheel. Every live timer is scheduled again at least that often.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.ticks.get() > self.active_tick.get() + SLOTS
+    }
+
+    /// Records activity of the worker thread that involves no timer; see [`Clock::is_idle`].
+    pub(crate) fn mark_active(&self) {
+        self.active_tick.set(self.ticks.get());
     }
 
     pub(crate) fn timer(&self) -> Timer {
@@ -219,6 +233,7 @@ impl Clock {
     }
 
     fn insert(&self, entry: &Rc<TimerEntry>, tick: u64) {
+        self.mark_active();
         entry.scheduled.set(tick);
         self.wheel.borrow_mut()[slot_index(tick)].push(Rc::clone(entry));
     }
@@ -329,6 +344,21 @@ mod tests {
 
     fn expired(clock: &Clock, timer: &Timer) -> bool {
         clock.poll_expired(timer, &Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn a_worker_is_idle_only_while_it_has_no_timer() {
+        let clock = Clock::new();
+        let is_idle_at = |tick: u32| {
+            clock.tick(clock.start + TICK * tick);
+            clock.is_idle()
+        };
+        let without_deadline = clock.timer();
+        assert!(!(1..200).any(is_idle_at));
+        drop(without_deadline);
+        assert!((200..270).any(is_idle_at));
+        drop(clock.timer());
+        assert!(!(270..300).any(is_idle_at));
     }
 
     #[test]

@@ -60,6 +60,14 @@ impl LocalEndpoints {
         });
     }
 
+    /// Whether the connection pool of any of these upstream endpoints holds a connection.
+    pub(crate) fn has_connections(&self) -> bool {
+        self.0
+            .values()
+            .flatten()
+            .any(|endpoint| !endpoint.idle.borrow().is_empty() || !endpoint.multiplexed.is_empty())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

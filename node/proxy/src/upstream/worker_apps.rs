@@ -42,6 +42,10 @@ impl RequestCounts {
         apps.iter().map(|(app, count)| (Arc::clone(app), count.load(Relaxed))).collect()
     }
 
+    pub(crate) fn total(&self) -> u64 {
+        self.apps().values().map(|count| count.load(Relaxed)).sum()
+    }
+
     fn apps(&self) -> MutexGuard<'_, HashMap<Arc<str>, Arc<AtomicU64>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -69,7 +73,11 @@ impl LocalApps {
     /// Closes upstream connections that have been idle for too long, and drops this worker's state for apps that are no
     /// longer used.
     pub(crate) async fn sweep(&self, services: &Services) {
-        self.sweep_list.sweep(|app| self.sweep_app(services.clock.now(), app)).await;
+        self.sweep_list.sweep(|app| self.sweep_app(services, app)).await;
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.apps.borrow().len()
     }
 
     pub(crate) fn metrics(&self, services: &Services, app: &Arc<str>) -> Rc<AppMetrics> {
@@ -129,10 +137,14 @@ impl LocalApps {
 
     /// Closes an app's upstream connections that have been idle for too long, and removes this worker's upstream state
     /// for the app if it is no longer used. Returns whether that state is still in use.
-    fn sweep_app(&self, now: u64, app: &Arc<str>) -> bool {
+    fn sweep_app(&self, services: &Services, app: &Arc<str>) -> bool {
         let mut apps = self.apps.borrow_mut();
         let Some(existing) = apps.get_mut(app) else { return false };
-        existing.endpoints.sweep(now);
+        existing.endpoints.sweep(services.clock.now());
+        if existing.endpoints.has_connections() {
+            // Their idle timeouts depend on the next sweep.
+            services.clock.mark_active();
+        }
         let is_used = existing.metrics.strong_count() > 0 || !existing.endpoints.is_empty();
         if !is_used {
             apps.remove(app);
