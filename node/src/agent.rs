@@ -258,7 +258,7 @@ impl Agent {
                 if is_first || fleet.teams != self.applied_fleet.teams {
                     self.proxy.set_groups(teams::groups(&fleet));
                 }
-                if is_first || path_prefixes::may_differ(&fleet, &self.applied_fleet) {
+                if is_first || path_prefixes::may_differ(&fleet, identity.node, &self.applied_fleet) {
                     self.reserved_prefixes = path_prefixes::reserved(
                         &fleet,
                         identity.node,
@@ -374,7 +374,7 @@ impl Agent {
     /// cluster state.
     fn changed_apps(&mut self, fleet: &Fleet, changed_in_proxy: BTreeSet<Arc<str>>) -> BTreeSet<AppName> {
         let mut apps = std::mem::take(&mut self.dirty);
-        apps.extend(fleet.apps_changed_since(&self.applied_fleet));
+        apps.extend(fleet.apps_changed_on(self.me, &self.applied_fleet));
         apps.extend(changed_in_proxy.iter().filter_map(|app| AppName::parse(app).ok()));
         apps.extend(self.probes.take_changed());
         let previous = &self.applied_fleet;

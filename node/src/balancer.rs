@@ -71,13 +71,13 @@ pub(crate) async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
     let mut leading: Option<SyncController> = None;
     let mut is_dirty = true;
     loop {
-        let term = replica::leader_term(&metrics.borrow_and_update());
+        let leadership = replica::Leadership::of(&metrics.borrow_and_update());
         // Mark earlier changes as seen before reading, so that later ones wake the loop again.
         is_dirty |= fleet.has_changed()? || reports.has_changed()?;
         reports.borrow_and_update();
         statuses.borrow_and_update();
         let current = fleet.borrow_and_update().clone();
-        leading = match (term, leading) {
+        leading = match (leadership.own_term, leading) {
             (None, None) => None,
             (None, Some(_)) => {
                 state.statuses.retain(|_| false);
@@ -94,13 +94,14 @@ pub(crate) async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
             leading.update(&state, &current, is_dirty);
         }
         publish(&state, &current, leading.is_some());
-        // Cancel-safe: watch channels and intervals keep their state.
+        // Cancel-safe: watch channels, notifications and intervals keep their state.
         is_dirty = tokio::select! {
             changed = fleet.changed() => changed.map(|()| true)?,
             changed = reports.changed(), if leading.is_some() => changed.map(|()| true)?,
             changed = statuses.changed(), if leading.is_some() => changed.map(|()| false)?,
-            changed = metrics.changed(), if leading.is_none() => changed.map(|()| true)?,
-            _ = tick.tick(), if leading.is_some() => false,
+            changed = replica::leadership_changed(&mut metrics, leadership) => changed.map(|()| true)?,
+            () = state.subscribed.notified() => false,
+            _ = tick.tick(), if leading.as_ref().is_some_and(SyncController::tracks_liveness) => false,
         };
     }
 }
@@ -137,6 +138,11 @@ impl SyncController {
             syncs: BTreeMap::new(),
             tasks: JoinSet::new(),
         }
+    }
+
+    /// Whether an external load balancer or an export currently depends on which nodes are live.
+    fn tracks_liveness(&self) -> bool {
+        self.last_liveness.is_some()
     }
 
     /// Records which nodes are live, and returns whether that has changed since the last call. The caller uses the

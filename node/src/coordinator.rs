@@ -12,7 +12,11 @@ use flotilla_raft_store::{
     Change, Fleet, NodeId, Presence, SchemaVersion, Timestamp, Transition, Trust, WallClockOffset,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use tokio::{sync::watch, task::JoinHandle, time::Instant};
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{Instant, sleep_until},
+};
 use tracing::{debug, info, warn};
 
 mod autoscale;
@@ -39,9 +43,15 @@ use dirty_set::DirtySet;
 use plan::Plan;
 use traffic_window::BakeWindows;
 
-/// How often the rollout coordinator replans when nothing changes. This is needed because rollout observation periods,
-/// deadlines and heartbeat timeouts expire without a notification.
+/// How often the rollout coordinator replans while it has work in progress. This is needed because rollout observation
+/// periods and deadlines expire without a notification.
 const TICK: Duration = Duration::from_millis(100);
+/// A round of rollout planning that takes at least this long is followed by a pause. In a large cluster, reports arrive
+/// faster than the leader can plan, and the pause lets their commands share Raft log entries.
+const SLOW_PLAN: Duration = Duration::from_millis(1);
+/// The pause after a slow round of rollout planning, as a multiple of the time that the planning took.
+const PLAN_PAUSE_FACTOR: u32 = 4;
+const PLAN_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How long the rollout coordinator waits after a Raft proposal with an unknown outcome. The cluster state is read
 /// again before the next proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -99,15 +109,11 @@ pub(crate) async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
     let mut reports = context.reports.changes();
     let mut balancers = context.balancers.clone();
     let mut metrics = replica.raft.metrics();
-    let mut tick = tokio::time::interval(TICK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut coordinator: Option<Coordinator> = None;
     let mut last_leader = None;
     loop {
-        let (term, leader) = {
-            let metrics = metrics.borrow_and_update();
-            (replica::leader_term(&metrics), metrics.current_leader)
-        };
+        let leadership @ replica::Leadership { leader, own_term: term } =
+            replica::Leadership::of(&metrics.borrow_and_update());
         if leader.is_some() && leader != last_leader {
             metrics::record_leader_change();
             last_leader = leader;
@@ -122,23 +128,28 @@ pub(crate) async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
                 None
             }
             (Some(term), Some(coordinator)) if coordinator.term == term => Some(coordinator),
-            (Some(term), _) => Some(Coordinator::new(term)),
+            (Some(term), _) => Some(Coordinator::new(term, replica.liveness.leader_since(term))),
         };
         context.reports.set_leader_since(coordinator.as_ref().map(|coordinator| coordinator.since));
-        if let Some(coordinator) = &mut coordinator
-            && !coordinator.run_round(&context).await
-        {
-            tokio::time::sleep(RETRY_DELAY).await;
+        let mut next_round_at = Instant::now() + TICK;
+        if let Some(coordinator) = &mut coordinator {
+            if !coordinator.run_round(&context).await {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            if let Some(paused_until) = coordinator.paused_until.take() {
+                sleep_until(paused_until).await;
+            }
+            next_round_at = coordinator.idle_until.take().map_or(next_round_at, |at| at.max(next_round_at));
         }
-        // Cancel-safe: watch channels and intervals keep their state.
+        // Cancel-safe: watch channels keep their state, and the deadline is computed in every round.
         tokio::select! {
             // Every branch triggers the same round. A fixed polling order keeps simulated runs deterministic.
             biased;
             changed = fleet.changed() => changed?,
             changed = reports.changed() => changed?,
             changed = balancers.changed() => changed?,
-            changed = metrics.changed(), if coordinator.is_none() => changed?,
-            _ = tick.tick(), if coordinator.is_some() => {}
+            changed = replica::leadership_changed(&mut metrics, leadership) => changed?,
+            () = sleep_until(next_round_at), if coordinator.is_some() => {}
         }
     }
 }
@@ -171,6 +182,10 @@ struct Coordinator {
     resynced_at: Instant,
     /// Raft log index at which this leader took over coordinating the cluster's rollouts; `None` if it has not yet.
     in_control_since: Option<u64>,
+    /// The earliest time for the next round of rollout planning; `None` unless the last one was slow.
+    paused_until: Option<Instant>,
+    /// Until when no round of rollout planning is needed unless its inputs change; `None` if work is in progress.
+    idle_until: Option<Instant>,
 }
 
 /// The inputs from which the leader decides whether to move apps between nodes to balance the load: the cluster state's
@@ -185,12 +200,12 @@ struct RebalanceInputs {
 }
 
 impl Coordinator {
-    fn new(term: u64) -> Self {
+    fn new(term: u64, since: Instant) -> Self {
         let now = Instant::now();
         let (demands, windows) = (autoscale::DemandHistory::default(), BakeWindows::default());
         Self {
             term,
-            since: now,
+            since,
             clock_corrected_at: now,
             rebalanced_at: now,
             rebalance_task: None,
@@ -202,6 +217,8 @@ impl Coordinator {
             resynced_at: now,
             cleanup_deferred_since: None,
             in_control_since: None,
+            paused_until: None,
+            idle_until: None,
         }
     }
 }
@@ -219,12 +236,16 @@ impl Coordinator {
             return self.propose(replica, [change]).await;
         }
         let since = *self.in_control_since.get_or_insert(fleet.index);
+        let (started, next_expiry) = (Instant::now(), replica.liveness.next_expiry());
         let mut observed = context.reports.observed(self.since.elapsed());
         observed.balancers = context.balancers.borrow().clone();
         self.windows.suspended = context.suspended.borrow().clone();
         observed.lost_after = Some(context.lost_after);
         let now = replica.now();
         let mut plan = self.plan(&fleet, &mut observed, now);
+        let planning = started.elapsed();
+        self.paused_until = (planning >= SLOW_PLAN)
+            .then(|| Instant::now() + PLAN_PAUSE_MAX.min(planning * PLAN_PAUSE_FACTOR));
         if self.sampled_at.elapsed() >= SAMPLE_INTERVAL {
             self.sampled_at = Instant::now();
             self.demands.sample(&fleet, &observed, now);
@@ -235,6 +256,10 @@ impl Coordinator {
             plan.commands = self.rebalance(&fleet, &observed).await;
         } else {
             self.rebalance_task = None;
+        }
+        let is_steady = !self.dirty_set.has_active() && plan.drains.is_empty() && fleet.absences.is_empty();
+        if is_idle && is_steady && self.rebalance_task.is_none() {
+            self.idle_until = next_expiry.map(|at| at.min(self.sampled_at + SAMPLE_INTERVAL));
         }
         self.defer_cleanup(&mut plan.commands);
         plan.commands.truncate(COMMANDS_MAX);
@@ -285,11 +310,13 @@ impl Coordinator {
     fn plan(&mut self, fleet: &Arc<Fleet>, observed: &mut ObservedState, now: Timestamp) -> Plan {
         let mut plan = match self.dirty_set.dirty_apps(fleet, observed) {
             Some(mut names) => {
-                if self.resynced_at.elapsed() >= TICK {
+                let elapsed = self.resynced_at.elapsed().min(SAMPLE_INTERVAL);
+                if elapsed >= TICK {
                     self.resynced_at = Instant::now();
-                    let ticks =
-                        resync::period(RESYNC_PERIOD_MIN, fleet.apps.len()).as_millis() / TICK.as_millis();
-                    let batch_size = fleet.apps.len().div_ceil(usize::try_from(ticks).unwrap_or(usize::MAX));
+                    let batches =
+                        resync::period(RESYNC_PERIOD_MIN, fleet.apps.len()).as_millis() / elapsed.as_millis();
+                    let batch_size =
+                        fleet.apps.len().div_ceil(usize::try_from(batches).unwrap_or(usize::MAX));
                     names.extend(self.dirty_set.next_resync_batch(fleet, batch_size));
                 }
                 observed.windows = self.windows.update(fleet, &names, &observed.reports, now);

@@ -35,6 +35,8 @@ pub(crate) struct LoadMeter {
     cpu_percent: u32,
     total_started: u64,
     quiet_since: Instant,
+    /// Whether any app had open connections or new requests when the node last measured its load.
+    had_load: bool,
     /// The completed time windows in which this node's load was measured, newest first.
     history: VecDeque<PastWindow>,
 }
@@ -57,6 +59,7 @@ impl LoadMeter {
             cpu_percent: 0,
             total_started: 0,
             quiet_since: now,
+            had_load: false,
             history: VecDeque::new(),
         }
     }
@@ -68,6 +71,25 @@ impl LoadMeter {
 
     pub(crate) fn measure(&mut self, proxy: &Proxy) -> NodeLoad {
         let now = Instant::now();
+        // An idle node need not visit each of its apps.
+        let was_idle = !self.had_load && self.quiet_since <= self.window_start;
+        let apps = if was_idle && proxy.connections() == 0 && proxy.requests_started() == self.total_started {
+            self.advance_window(now, None);
+            BTreeMap::new()
+        } else {
+            self.measure_apps(proxy, now)
+        };
+        self.had_load = !apps.is_empty();
+        NodeLoad {
+            quiet_for: now.duration_since(self.quiet_since),
+            cpu_percent: self.cpu_percent,
+            apps,
+            overloaded: proxy.is_overloaded(),
+        }
+    }
+
+    /// Returns the load of each app on this node that has any.
+    fn measure_apps(&mut self, proxy: &Proxy, now: Instant) -> BTreeMap<AppName, AppLoad> {
         let loads: Vec<_> = proxy
             .loads()
             .into_iter()
@@ -78,28 +100,23 @@ impl LoadMeter {
             (self.total_started, self.quiet_since) = (total_started, now);
         }
         let started = loads.iter().map(|(app, _, started)| (app.clone(), *started)).collect();
-        self.advance_window(now, started);
+        self.advance_window(now, Some(started));
         let apps = loads.into_iter().map(|(app, connections, _)| {
             let requests_per_second = self.rates.get(&app).copied().unwrap_or(0);
             (app, AppLoad { connections, requests_per_second })
         });
-        NodeLoad {
-            quiet_for: now.duration_since(self.quiet_since),
-            cpu_percent: self.cpu_percent,
-            apps: apps.filter(|(_, load)| *load != AppLoad::default()).collect(),
-            overloaded: proxy.is_overloaded(),
-        }
+        apps.filter(|(_, load)| *load != AppLoad::default()).collect()
     }
 
     /// Ends the current time window over which the node measures its load, if the window has lasted long enough, and
-    /// starts a new one.
-    fn advance_window(&mut self, now: Instant, started: BTreeMap<AppName, u64>) {
+    /// starts a new one. `started` has each app's total number of sessions; `None` if none has started in the window.
+    fn advance_window(&mut self, now: Instant, started: Option<BTreeMap<AppName, u64>>) {
         let window = now.duration_since(self.window_start);
         if window < WINDOW {
             return;
         }
         let millis = u64::try_from(window.as_millis()).unwrap_or(u64::MAX).max(1);
-        let counts = started.iter().map(|(app, started)| {
+        let counts = started.iter().flatten().map(|(app, started)| {
             let previous = self.started.get(app).copied().unwrap_or(0);
             // The count restarts at 0 if an app is removed and added again.
             (app.clone(), started.saturating_sub(previous))
@@ -116,7 +133,10 @@ impl LoadMeter {
         let used = cpu_time.saturating_sub(self.cpu_time).as_millis() * 100;
         self.cpu_percent =
             u32::try_from(used / (u128::from(millis) * self.cpus as u128)).unwrap_or(100).min(100);
-        (self.window_start, self.started, self.cpu_time) = (now, started, cpu_time);
+        (self.window_start, self.cpu_time) = (now, cpu_time);
+        if let Some(started) = started {
+            self.started = started;
+        }
     }
 }
 

@@ -18,13 +18,13 @@ pub(super) type Prefixes = BTreeSet<(SocketAddr, String)>;
 
 /// Whether any app that serves a URL path prefix of a host has changed between two cluster states. The cost depends
 /// only on the number of changed apps.
-pub(super) fn may_differ(fleet: &Fleet, before: &Fleet) -> bool {
+pub(super) fn may_differ(fleet: &Fleet, node: NodeId, before: &Fleet) -> bool {
     let has_prefix = |name| {
         [fleet, before]
             .iter()
             .any(|fleet| fleet.apps.get(&name).is_some_and(|app| has_path_prefix(fleet, app)))
     };
-    fleet.apps_changed_since(before).into_iter().any(has_prefix)
+    fleet.apps_changed_on(node, before).into_iter().any(has_prefix)
 }
 
 /// Returns the URL path prefixes, such as `shop.example/api`, that `node` reserves for the apps that own them, so that

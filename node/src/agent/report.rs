@@ -73,7 +73,7 @@ pub(crate) async fn report(
                     .agent_check_clients
                     .confirmed_drains(&balancers.app_health.borrow(), Instant::now()),
                 extensions: extensions::names(),
-                stats: comparisons.generation_stats(&replica.fleet(), &proxy),
+                stats: comparisons.generation_stats(replica.me(), &replica.fleet(), &proxy),
                 baselines: comparisons.update_baselines(replica.me(), &meter, &proxy),
                 generations: previous.map_or_else(
                     || GenerationReports::Full(generations.clone()),
@@ -146,10 +146,11 @@ struct RolloutComparisons {
 impl RolloutComparisons {
     fn generation_stats(
         &mut self,
+        me: NodeId,
         fleet: &Arc<Fleet>,
         proxy: &Proxy,
     ) -> BTreeMap<GenerationKey, GenerationStats> {
-        for app in fleet.apps_changed_since(&self.fleet) {
+        for app in fleet.apps_changed_on(me, &self.fleet) {
             self.track_generations(fleet, &app);
             match compared_generations(fleet, &app) {
                 Some(keys) => drop(self.pairs.insert(app, keys)),

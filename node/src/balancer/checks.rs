@@ -73,7 +73,7 @@ pub(crate) async fn run(
     let mut awaiting = BTreeSet::new();
     loop {
         let current = fleet.borrow_and_update().clone();
-        let mut apps = current.apps_changed_since(&previous);
+        let mut apps = current.apps_changed_on(state.replica.me(), &previous);
         apps.extend(running.take().iter().filter_map(|app| AppName::parse(app).ok()));
         // Challenge ports belong to no app, so these apps get no change event when the ports open or close.
         apps.append(&mut awaiting);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use flotilla_raft_store::NodeId;
 use flotilla_spec::AppName;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::{
     app_health::AppHealthMap,
@@ -33,6 +33,8 @@ pub(crate) struct Balancers {
     pub(crate) statuses: BalancerStatuses,
     /// The desired state of the external load balancers. It is computed only on the leader, and only on demand.
     pub(crate) services: watch::Sender<Arc<Services>>,
+    /// Wakes the task that computes the desired state of the external load balancers when that state gets a subscriber.
+    pub(super) subscribed: Notify,
     /// Updates the configuration of the external load balancers that this node connects to directly, so that it matches
     /// the desired state.
     pub(crate) local_syncer: LocalSyncer,
@@ -55,12 +57,20 @@ impl Balancers {
             observed: watch::Sender::default(),
             statuses: BalancerStatuses::default(),
             services: watch::Sender::default(),
+            subscribed: Notify::new(),
             local_syncer: LocalSyncer::new(config.nginx.clone()),
             xds_subscribers: XdsSubscribers::default(),
             app_health: watch::Sender::default(),
             agent_check_clients: AgentCheckClients::default(),
             drained: watch::Sender::default(),
         }
+    }
+
+    /// Subscribes to the desired state of the external load balancers, which makes the leader compute it.
+    pub(crate) fn subscribe_to_services(&self) -> watch::Receiver<Arc<Services>> {
+        let services = self.services.subscribe();
+        self.subscribed.notify_one();
+        services
     }
 
     /// Whether all external load balancers have stopped sending new sessions to `node`, which is shutting down, for

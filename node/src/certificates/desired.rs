@@ -7,8 +7,9 @@ use flotilla_proxy::certificate::{
     select::{Candidate, Fit, Request, Validity, rank},
     store::wildcard_of,
 };
-use flotilla_raft_store::{Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
+use flotilla_raft_store::{App, Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
 use flotilla_spec::{AppName, AppSpec};
+use imbl::ordmap::DiffItem;
 
 use crate::security::app_certificates::{INTERNAL_SUFFIX, host_groups, kind_of, required_hosts};
 
@@ -17,8 +18,21 @@ pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
 
 /// Returns the certificates that all apps need, covering both the spec that each app is serving and its latest spec.
 pub(super) fn for_fleet(fleet: &Fleet) -> DesiredCertificates {
-    let apps = fleet.apps.values().filter(|app| !app.deleted);
-    apps.flat_map(|app| fleet.specs_in_use(app)).flat_map(|spec| required_hosts(spec)).collect()
+    fleet.apps.values().flat_map(|app| for_app(fleet, app)).collect()
+}
+
+/// Whether any app needs other certificates than in the cluster state `before`. The cost depends only on the number of
+/// changed apps.
+pub(super) fn may_differ(fleet: &Fleet, before: &Fleet) -> bool {
+    before.apps.diff(&fleet.apps).any(|change| match change {
+        DiffItem::Add(_, app) => !for_app(fleet, app).is_empty(),
+        DiffItem::Remove(_, app) => !for_app(before, app).is_empty(),
+        DiffItem::Update { old: (_, old), new: (_, new) } => for_app(before, old) != for_app(fleet, new),
+    })
+}
+
+fn for_app(fleet: &Fleet, app: &App) -> DesiredCertificates {
+    fleet.specs_in_use(app).filter(|_| !app.deleted).flat_map(|spec| required_hosts(spec)).collect()
 }
 
 pub(crate) fn request_of(origin: Origin) -> Request {

@@ -9,8 +9,7 @@ use std::{
 };
 
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{App, Certificate, CertificateChange, Fleet, Issuer, OrderChange, Origin};
-use flotilla_spec::AppName;
+use flotilla_raft_store::{Certificate, CertificateChange, Fleet, Issuer, OrderChange, Origin};
 use imbl::{OrdMap, ordmap::DiffItem};
 use tokio::{
     task::{JoinError, JoinSet},
@@ -106,8 +105,8 @@ struct Manager {
     /// How many more background tasks that order, sign or renew certificates may be started in the current pass of the
     /// certificate manager.
     free_slots: usize,
-    /// The cluster's apps at the time when the cached set of required certificates was last computed.
-    apps: OrdMap<AppName, Arc<App>>,
+    /// The cluster state for which the cached set of required certificates is valid.
+    fleet: Arc<Fleet>,
     desired: DesiredCertificates,
     /// A snapshot of the cluster's stored certificates, taken when their validity periods were last computed and
     /// cached.
@@ -156,7 +155,7 @@ impl Manager {
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
             free_slots: 0,
-            apps: OrdMap::new(),
+            fleet: Arc::default(),
             desired: DesiredCertificates::new(),
             certificates: OrdMap::new(),
             validities: BTreeMap::new(),
@@ -199,12 +198,13 @@ impl Manager {
             self.finish(result);
         }
         // Read the fleet after joining the finished tasks, so that it includes their changes.
-        let fleet = &*self.client.replica.fleet();
+        let fleet = &self.client.replica.fleet();
         if fleet.trust.as_ref().is_none_or(|trust| trust.is_open) {
             return;
         }
-        if !self.apps.ptr_eq(&fleet.apps) {
-            (self.apps, self.desired) = (fleet.apps.clone(), desired::for_fleet(fleet));
+        let before = std::mem::replace(&mut self.fleet, Arc::clone(fleet));
+        if desired::may_differ(fleet, &before) {
+            self.desired = desired::for_fleet(fleet);
         }
         self.refresh_validities(fleet);
         self.free_slots = free_slots(self.running.values().map(Instant::elapsed));

@@ -37,6 +37,8 @@ use keyring::{Epoch, ExchangeResult, ExpiringKey, Keyring, Sharing};
 
 /// How often a node checks whether its TLS session ticket keys are due to be rotated or exchanged with peers.
 const TICK: Duration = Duration::from_millis(250);
+/// Maximum time between two checks of the TLS session ticket keys while the node has a usable key and needs no new one.
+const IDLE_TICK: Duration = Duration::from_secs(5);
 /// Timeout for one exchange of TLS session ticket keys with a peer, including the time to connect.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -94,9 +96,13 @@ impl SharedTicketKeys {
         loop {
             let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
             let connections = replica.borrow_and_update().as_ref().map(|replica| replica.peers.clone());
+            let mut pause = TICK;
             // A node that has just joined is not in its own cluster state yet.
             if fleet.members.contains_key(&identity.node) {
                 let (version, keys, due) = self.advance(&fleet, identity.node);
+                if due.is_empty() {
+                    pause = self.update(|keyring, now| keyring.idle_time(now)).clamp(TICK, IDLE_TICK);
+                }
                 for peer in due {
                     let Some(connections) = connections.clone().filter(|_| exchanging.insert(peer)) else {
                         continue;
@@ -109,7 +115,7 @@ impl SharedTicketKeys {
             }
             // Cancel-safe: watch channels and a JoinSet lose nothing.
             tokio::select! {
-                () = sleep(TICK) => {}
+                () = sleep(pause) => {}
                 Ok(()) = served.changed() => {}
                 Ok(()) = replica.changed() => {}
                 Some(ended) = exchanges.join_next() => {

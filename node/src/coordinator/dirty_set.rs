@@ -94,6 +94,11 @@ impl DirtySet {
         }
     }
 
+    /// Whether any app must be planned again in the rollout coordinator's next round, even if its state does not change.
+    pub(crate) fn has_active(&self) -> bool {
+        self.previous.as_ref().is_some_and(|round| !round.active.is_empty())
+    }
+
     /// Returns the next `batch_size` apps for the rollout coordinator's periodic resync, which replans every app in
     /// turn and wraps around after the last one.
     pub(crate) fn next_resync_batch(&mut self, fleet: &Fleet, batch_size: usize) -> Vec<AppName> {

@@ -8,9 +8,13 @@
 //! it. If it returns, the app has one replica too many. The app is then removed from the node that [`place_among`]
 //! would have chosen last: the most loaded node in the zone with the most replicas, which is usually the replacement.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use flotilla_raft_store::{Availability, Desired, Fleet, Member, NodeId};
+use flotilla_raft_store::{Assignment, Availability, Desired, Fleet, GenerationId, Member, NodeId};
 use flotilla_spec::{AppName, AppSpec, Placement, Replicas, Spread};
 use imbl::OrdMap;
 
@@ -32,30 +36,45 @@ pub(crate) struct LivenessSets<'a> {
 /// Number of app listening ports assigned to each node, including planned ones. It measures a node's load when apps are
 /// placed on nodes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PortLoads(BTreeMap<NodeId, u64>);
+pub(crate) struct PortLoads {
+    assignments: OrdMap<NodeId, Assignments>,
+    /// Number of ports that are already assigned to each node. It is counted on first use, because that visits every
+    /// assignment in the cluster, and most placements have no choice between nodes.
+    assigned: OnceCell<BTreeMap<NodeId, u64>>,
+    /// The planned change in the number of ports on each node.
+    planned: BTreeMap<NodeId, i64>,
+}
+
+type Assignments = OrdMap<(AppName, GenerationId), Arc<Assignment>>;
 
 impl PortLoads {
     pub(crate) fn of(fleet: &Fleet) -> Self {
-        let of_node = |of_node: &OrdMap<_, std::sync::Arc<flotilla_raft_store::Assignment>>| {
-            let assignment = of_node.values().filter(|assignment| assignment.desired <= Desired::Serve);
-            assignment.map(|assignment| assignment.ports.len().max(1) as u64).sum()
-        };
-        Self(fleet.assignments.iter().map(|(node, assigned)| (*node, of_node(assigned))).collect())
+        Self { assignments: fleet.assignments.clone(), ..Self::default() }
     }
 
     pub(crate) fn add(&mut self, node: NodeId, spec: &AppSpec) {
-        *self.0.entry(node).or_default() += port_count(spec);
+        *self.planned.entry(node).or_default() += port_count(spec).cast_signed();
     }
 
     fn subtract(&mut self, node: NodeId, spec: &AppSpec) {
-        let load = self.0.entry(node).or_default();
-        *load = load.saturating_sub(port_count(spec));
+        *self.planned.entry(node).or_default() -= port_count(spec).cast_signed();
+    }
+
+    fn ports(&self, node: NodeId) -> u64 {
+        let count = |assignments: &Assignments| {
+            let active = assignments.values().filter(|assignment| assignment.desired <= Desired::Serve);
+            active.map(|assignment| assignment.ports.len().max(1) as u64).sum()
+        };
+        let count_all =
+            || self.assignments.iter().map(|(node, assignments)| (*node, count(assignments))).collect();
+        let assigned = self.assigned.get_or_init(count_all).get(&node).copied().unwrap_or(0);
+        assigned.saturating_add_signed(self.planned.get(&node).copied().unwrap_or(0))
     }
 
     /// Returns a node's load for app placement: its number of assigned ports plus `extra_ports`, relative to its
     /// weight.
     fn relative(&self, node: NodeId, extra_ports: u64, weight: u32) -> u64 {
-        let load = self.0.get(&node).copied().unwrap_or(0) + extra_ports;
+        let load = self.ports(node) + extra_ports;
         load.saturating_mul(10_000) / u64::from(weight.max(1))
     }
 }

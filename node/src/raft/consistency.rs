@@ -203,7 +203,9 @@ async fn refresh_digest(replica: &Replica) {
         state.digest.as_ref().is_none_or(|digest| digest.index != fleet.index)
             && state.next_digest.is_none_or(|next| next <= started)
     };
-    if !is_due || replica.store_error.is_some() {
+    // Digests are compared only at equal log indexes, which members rarely have while entries keep arriving.
+    let is_changing = replica.now().since(fleet.time) < replica.heartbeat;
+    if !is_due || is_changing || replica.store_error.is_some() {
         return;
     }
     let digest_of =

@@ -38,8 +38,6 @@ use tracing::{debug, info, warn};
 
 use crate::raft::{convert, peer, replica::Replica};
 
-/// How many times per heartbeat interval a voter checks its election timeout.
-const TICKS_PER_HEARTBEAT: u32 = 5;
 /// Number of consecutive elections after which the election backoff stops growing.
 const BACKOFF_EXPONENT_MAX: u32 = 5;
 /// Lower bound of the timeout for a pre-vote response.
@@ -234,7 +232,7 @@ pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
     send: impl Fn(NodeId, Option<LogId>) -> F,
 ) -> anyhow::Result<()> {
     let Timings { heartbeat, election_min, election_max, .. } = replica.leadership.timings;
-    let mut ticker = tokio::time::interval(heartbeat / TICKS_PER_HEARTBEAT);
+    let mut ticker = tokio::time::interval(heartbeat);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let base_timeout = election_min + jitter(heartbeat);
     // After a full cluster restart, the previous leader is the most likely to win, so it starts at once.
@@ -242,7 +240,7 @@ pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
     let mut since = Instant::now();
     let mut attempts = 0;
     loop {
-        ticker.tick().await;
+        let _tick_or_timeout = tokio::time::timeout_at(since + election_timeout, ticker.tick()).await;
         let (state, voters) = {
             let metrics = replica.raft.metrics();
             let metrics = metrics.borrow();

@@ -55,8 +55,10 @@ impl Replica {
 /// Checks at every heartbeat interval which node is the Raft leader, so that leader changes are recorded even if
 /// nothing else queries them.
 pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
+    let mut ticker = tokio::time::interval(replica.heartbeat);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
+        ticker.tick().await;
         replica.leader_status();
-        tokio::time::sleep(replica.heartbeat).await;
     }
 }

@@ -69,6 +69,13 @@ impl Liveness {
         self.last(node).filter(|heartbeat| heartbeat.received_at.elapsed() <= self.timeout)
     }
 
+    /// Returns the earliest time at which a live node will count as down unless it reports again; `None` if no node is
+    /// live.
+    pub(crate) fn next_expiry(&self) -> Option<Instant> {
+        let now = Instant::now();
+        self.lock().values().map(|last| last.received_at + self.timeout).filter(|at| *at >= now).min()
+    }
+
     pub(crate) fn is_live(&self, node: NodeId) -> bool {
         self.current(node).is_some()
     }
@@ -89,16 +96,18 @@ impl Liveness {
         leader_for >= self.timeout
     }
 
+    /// Returns when this node became the Raft leader of `term`, which is the time of the first call in that term.
+    pub(crate) fn leader_since(&self, term: u64) -> Instant {
+        let mut since = self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+        since.take_if(|(known, _)| *known != term);
+        since.get_or_insert_with(|| (term, Instant::now())).1
+    }
+
     /// Whether this node, as the Raft leader of `term`, must not count `node` toward its quorum: the disk of `node` is
-    /// not writable, or it has sent no heartbeat for `timeout`. If it has never sent one, the timeout runs from the
-    /// first call of this method in that term.
+    /// not writable, or it has sent no heartbeat for `timeout`. Heartbeats from earlier terms are ignored.
     pub(crate) fn is_unavailable(&self, node: NodeId, term: u64, timeout: Duration) -> bool {
-        let leader_since = {
-            let mut since = self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
-            since.take_if(|(known, _)| *known != term);
-            since.get_or_insert_with(|| (term, Instant::now())).1
-        };
-        match self.last(node) {
+        let leader_since = self.leader_since(term);
+        match self.last(node).filter(|last| last.received_at >= leader_since) {
             Some(last) => last.received_at.elapsed() > timeout || last.is_disk_unwritable,
             None => leader_since.elapsed() > timeout,
         }
@@ -122,5 +131,26 @@ mod tests {
         tokio::time::sleep(timeout * 2).await;
         assert!(is_unavailable(1));
         assert!(!is_unavailable(2), "a new term restarts the wait");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_expired_heartbeat_neither_counts_in_a_later_term_nor_schedules_a_wake_up() {
+        let (liveness, node) = (Liveness::new(Duration::from_secs(1)), NodeId(2));
+        let received_at = liveness.leader_since(1);
+        liveness.record(
+            node,
+            Heartbeat {
+                received_at,
+                applied: 0,
+                is_stopping: false,
+                is_disk_unwritable: false,
+                is_disk_degraded: false,
+            },
+        );
+        assert_eq!(liveness.next_expiry(), Some(received_at + liveness.timeout));
+        tokio::time::sleep(liveness.timeout * 2).await;
+        assert_eq!(liveness.next_expiry(), None);
+        assert!(liveness.is_unavailable(node, 1, liveness.timeout));
+        assert!(!liveness.is_unavailable(node, 3, liveness.timeout));
     }
 }

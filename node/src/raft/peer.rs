@@ -17,6 +17,7 @@ use crate::{raft::consistency::log_check::AckedIndexes, security::TlsMode};
 
 pub(crate) mod channel;
 mod connector;
+mod entry_encoder;
 pub(crate) mod network;
 mod responses;
 
@@ -40,6 +41,7 @@ pub(crate) struct Peers {
     pub(crate) transfer_term: AtomicU64,
     pub(crate) acknowledged: AckedIndexes,
     pub(crate) pending_appends: responses::PendingAppends,
+    entry_encoder: entry_encoder::EntryEncoder,
 }
 
 #[derive(Default)]
@@ -67,6 +69,7 @@ impl Peers {
             state: Mutex::default(),
             transfer_term: AtomicU64::default(),
             acknowledged: AckedIndexes::default(),
+            entry_encoder: entry_encoder::EntryEncoder::default(),
             pending_appends: responses::PendingAppends::default(),
         })
     }

@@ -348,6 +348,29 @@ impl Replica {
     }
 }
 
+/// Which node is the Raft leader, according to this node's Raft metrics.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    pub(crate) leader: Option<NodeId>,
+    /// The Raft term in which this node is the leader; `None` if it is not the leader.
+    pub(crate) own_term: Option<u64>,
+}
+
+impl Leadership {
+    pub(crate) fn of(metrics: &RaftMetrics<NodeId, BasicNode>) -> Self {
+        Self { leader: metrics.current_leader, own_term: leader_term(metrics) }
+    }
+}
+
+/// Waits until the Raft leader, or the term in which this node leads, differs from `known`. Fails if Raft has stopped.
+/// Cancel-safe.
+pub(crate) async fn leadership_changed(
+    metrics: &mut watch::Receiver<RaftMetrics<NodeId, BasicNode>>,
+    known: Leadership,
+) -> Result<(), watch::error::RecvError> {
+    metrics.wait_for(|metrics| Leadership::of(metrics) != known).await.map(drop)
+}
+
 /// Monitors the store and Raft, and triggers snapshots. A failed store never recovers, so it is closed and reopened. If
 /// the Raft core fails for another reason, the process exits.
 pub(crate) async fn monitor(replica: Arc<Replica>) -> anyhow::Result<()> {

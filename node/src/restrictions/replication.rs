@@ -247,6 +247,7 @@ where
     /// returns the current number of cluster members.
     pub(crate) async fn run(self, cluster_size: impl Fn() -> usize) {
         let mut written = self.restrictions.written.subscribe();
+        let mut changes = self.restrictions.changes.subscribe();
         let (mut known, mut repair_at) = (VersionVector::new(), Instant::now());
         loop {
             let counter = *written.borrow_and_update();
@@ -266,6 +267,10 @@ where
             self.restrictions
                 .record_progress(self.node, |progress| progress.confirmed = progress.confirmed.max(counter));
             if is_repair_due {
+                if *changes.borrow_and_update() == 0 {
+                    // There is nothing to repair before this node has its first entry.
+                    let _changed = changes.changed().await;
+                }
                 let count = u32::try_from(cluster_size()).unwrap_or(u32::MAX);
                 repair_at = Instant::now() + REPAIR_INTERVAL.max(REPAIR_SPACING * count);
             }

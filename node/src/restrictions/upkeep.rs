@@ -111,7 +111,9 @@ fn add_batch(transaction: &mut Transaction<'_>, batch: Vec<AutomaticBan>, fleet:
 
 async fn forget_old_entries(restrictions: &Arc<Restrictions>, replica: &Replica) {
     let mut full_sync_at = Instant::now() + FULL_SYNC_INTERVAL;
+    let mut changes = restrictions.changes.subscribe();
     loop {
+        changes.mark_unchanged();
         let apps = KnownApps::of(replica);
         let is_full_sync_due = Instant::now() >= full_sync_at;
         if is_full_sync_due {
@@ -124,10 +126,13 @@ async fn forget_old_entries(restrictions: &Arc<Restrictions>, replica: &Replica)
                 transaction.map.reset_versions();
             }
             record_metrics(transaction);
-            started.elapsed()
+            (started.elapsed(), transaction.map.len())
         };
-        let elapsed = restrictions.transact(forget).await;
+        let (elapsed, entries) = restrictions.transact(forget).await;
         sleep(FORGET_INTERVAL.max(elapsed * FORGET_PAUSE_FACTOR)).await;
+        if entries == 0 {
+            let _changed_or_due = tokio::time::timeout_at(full_sync_at, changes.changed()).await;
+        }
     }
 }
 

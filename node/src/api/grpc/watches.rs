@@ -28,6 +28,9 @@ const WATCH_REFRESH: Duration = Duration::from_secs(1);
 /// Minimum time between two checks of an unchanged rollout status while it is streamed to an API client. Without it,
 /// progress in any other app's rollout would trigger a check immediately.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time between two checks of a streamed rollout status, for each node of each rollout that is being watched. This
+/// limits all watches together to a few percent of the leader's CPU, however large the cluster is.
+const POLL_INTERVAL_PER_STEP: Duration = Duration::from_micros(200);
 
 /// Streams the configuration for an external load balancer, once or after every change.
 pub(super) struct ExportWatch {
@@ -45,7 +48,7 @@ impl ExportWatch {
         for app in &apps {
             find_app(&replica.fleet(), app)?;
         }
-        Ok(Self { services: control.balancers.services.subscribe(), replica, apps, request, last: None })
+        Ok(Self { services: control.balancers.subscribe_to_services(), replica, apps, request, last: None })
     }
 
     pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::ExportReply, Status>, Option<Self>)> {
@@ -195,7 +198,9 @@ pub(super) fn rollout(
                     watcher.last = Some(current.clone());
                     return Some((Ok(current), watcher));
                 }
-                tokio::time::sleep(MIN_POLL_INTERVAL).await;
+                let steps = control.coordinator.waiting.receiver_count() * current.steps.len();
+                let pause = POLL_INTERVAL_PER_STEP * u32::try_from(steps).unwrap_or(u32::MAX);
+                tokio::time::sleep(pause.clamp(MIN_POLL_INTERVAL, WATCH_REFRESH)).await;
                 // Cancel-safe: a watch channel keeps its changed flag. If it is closed, the node is shutting down anyway.
                 tokio::select! {
                     _ = fleet.changed() => {}

@@ -138,7 +138,7 @@ impl XdsService {
         let responder = Responder::<S> {
             requests: request.into_inner(),
             session: S::new(term),
-            services: state.services.subscribe(),
+            services: state.subscribe_to_services(),
             metrics: state.replica.raft.metrics(),
             term,
             guard: SubscriberGuard { state, id },

@@ -170,6 +170,15 @@ impl Keyring {
         true
     }
 
+    /// Returns the time until the next scheduled exchange of TLS session ticket keys; zero while the node is waiting for
+    /// a new key, or for its first key to become usable.
+    pub(super) fn idle_time(&self, now: Instant) -> Duration {
+        if self.needs_key_since.is_some() || self.select(now).current.is_none() {
+            return Duration::ZERO;
+        }
+        self.next_exchange.values().min().map_or(Duration::MAX, |at| at.saturating_duration_since(now))
+    }
+
     pub(super) fn is_exchange_due(&self, peer: NodeId, now: Instant) -> bool {
         self.next_exchange.get(&peer).is_none_or(|due_at| *due_at <= now)
     }

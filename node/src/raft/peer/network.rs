@@ -13,7 +13,7 @@ use std::{
 use flotilla_api::v1::{self, peer_client::PeerClient};
 use flotilla_raft_store::{
     NodeId,
-    codec::raft::{encode_entry, encode_snapshot_meta},
+    codec::raft::encode_snapshot_meta,
     types::{LogId, TypeConfig},
 };
 use futures_util::StreamExt as _;
@@ -145,7 +145,7 @@ impl PeerConnection {
         };
         self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
         if self.inflight.is_none() {
-            let entries = rpc.entries.iter().map(encode_entry).collect();
+            let entries = rpc.entries.iter().map(|entry| self.peers.entry_encoder.encode(entry)).collect();
             let request = v1::AppendEntriesRequest { entries, ..self.heartbeat(&rpc) };
             let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
             let prev_log_id = match rpc.prev_log_id {
