@@ -39,7 +39,7 @@ const SOAK_GROWTH_MAX: f64 = 1.05;
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
     let (mut fleet, origin) = (start(program, nodes).await, Http::start("a"));
-    let (leader, target) = (fleet.leader().await, origin.address());
+    let target = origin.address();
     println!("{nodes} nodes, {APPS} apps");
     println!(
         "| work | seconds | leader's CPU, ms | median node's CPU, ms | between nodes, KiB |\n|{}",
@@ -50,20 +50,20 @@ pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
             apply(&fleet, (first..first + APPS_PER_APPLY).map(|app| spec(app, 0, target))).await;
         }
     };
-    report("create all apps", &fleet, leader, 1.0, create).await;
+    report("create all apps", &fleet, 1.0, create).await;
     sleep(SETTLE).await;
-    // An overloaded machine may have caused an election.
-    let leader = fleet.leader().await;
-    report("idle", &fleet, leader, IDLE.as_secs_f64(), sleep(IDLE)).await;
+    report("idle", &fleet, IDLE.as_secs_f64(), sleep(IDLE)).await;
     let memory: Vec<_> = fleet.nodes().iter().map(memory_mib).collect();
+    let leader_memory = memory[fleet.leader().await];
     let changes = async {
         for app in 0..CHANGES {
             apply(&fleet, [spec(app, 1, target)]).await;
         }
     };
-    report("change one app", &fleet, leader, CHANGES as f64, changes).await;
-    println!("idle memory: leader {:.0} MiB, median node {:.0} MiB", memory[leader], median(&memory));
+    report("change one app", &fleet, CHANGES as f64, changes).await;
+    println!("idle memory: leader {leader_memory:.0} MiB, median node {:.0} MiB", median(&memory));
 
+    let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let killed_at = Instant::now();
     let file = fleet.file("one.json", &json!({ "app": [spec(0, 2, target)] }).to_string());
@@ -138,14 +138,17 @@ async fn apply(fleet: &TestFleet, specs: impl IntoIterator<Item = Value>) {
 }
 
 /// Runs `work`, and prints its time, CPU time and traffic between nodes as a table row, each divided by `count`.
-async fn report(name: &str, fleet: &TestFleet, leader: usize, count: f64, work: impl Future<Output = ()>) {
+async fn report(name: &str, fleet: &TestFleet, count: f64, work: impl Future<Output = ()>) {
+    let leader = fleet.leader().await;
     let cpu = || fleet.nodes().iter().map(|node| cpu_seconds(&[node.pid()]));
     let (kib_before, cpu_before, start) = (cluster_kib(fleet), Vec::from_iter(cpu()), Instant::now());
     work.await;
     let seconds = start.elapsed().as_secs_f64() / count;
     let millis: Vec<_> = cpu().zip(cpu_before).map(|(now, before)| (now - before) * 1e3 / count).collect();
     let kib = (cluster_kib(fleet) - kib_before) / count;
-    println!("| {name} | {seconds:.2} | {:.1} | {:.1} | {kib:.0} |", millis[leader], median(&millis));
+    // An overloaded machine may cause an election.
+    let note = if fleet.leader().await == leader { "" } else { " (the leader changed)" };
+    println!("| {name}{note} | {seconds:.2} | {:.1} | {:.1} | {kib:.0} |", millis[leader], median(&millis));
 }
 
 /// Returns the KiB sent in both directions on all open connections to the nodes' cluster ports.
