@@ -247,10 +247,9 @@ fn work_in(entry: &Entry) -> usize {
 }
 
 fn placements_in(change: &Change) -> usize {
-    match change {
+    match change.inner() {
         Change::ApplyApps { apps } => apps.iter().map(|app| app.placed.len()).sum(),
         Change::RestoreApps { apps } => apps.iter().map(|app| app.apply.placed.len()).sum(),
-        Change::By { change, .. } | Change::InTeam { change, .. } => placements_in(change),
         _ => 0,
     }
 }
