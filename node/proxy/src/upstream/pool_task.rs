@@ -86,8 +86,8 @@ pub(super) struct PoolTask {
     /// second, concurrent check.
     checking: HashSet<Address>,
     /// One future for each endpoint whose health checks are left to another pool. It yields the check with which this
-    /// pool must resume, or `None` if the endpoint was removed.
-    suspended: FuturesUnordered<BoxFuture<'static, Option<(Instant, Address)>>>,
+    /// pool must resume.
+    suspended: FuturesUnordered<BoxFuture<'static, (Instant, Address)>>,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
     /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
@@ -150,6 +150,9 @@ struct EndpointState {
     health: Health,
     /// Keeps the endpoint's health check and its schedule alive; `None` before the first check. Pools with identical
     /// settings share one check.
+    shared_check: Option<Arc<SharedCheck>>,
+    /// Lets this pool and others run the endpoint's health check for each other. `None` in a pool with more than
+    /// [`CHECKS_PER_UPSTREAM_MAX`] endpoints, where hanging checks of other endpoints could delay it for all pools.
     subscription: Option<Subscription>,
     /// Whether the endpoint's health checks are left to another pool until one of them fails.
     is_suspended: bool,
@@ -276,8 +279,8 @@ impl PoolTask {
                     }
                     has_changed | self.remove_replaced()
                 }
-                Some(resumed) = self.suspended.next() => {
-                    resumed.into_iter().for_each(|(due_at, address)| self.resume_checks(due_at, address));
+                Some((due_at, address)) = self.suspended.next() => {
+                    self.resume_checks(due_at, address);
                     false
                 }
                 () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
@@ -423,6 +426,7 @@ impl PoolTask {
                     };
                     EndpointState {
                         health,
+                        shared_check: None,
                         subscription: None,
                         is_suspended: false,
                         is_loop,
@@ -441,6 +445,9 @@ impl PoolTask {
             }
         }
         before.into_values().for_each(EndpointState::remove);
+        if self.may_delay_checks() {
+            self.endpoints.values_mut().for_each(|endpoint_state| endpoint_state.subscription = None);
+        }
         self.ejected =
             self.endpoints.values().filter(|endpoint_state| endpoint_state.ejection.is_ejected()).count();
         self.due.retain(|(_, address)| {
@@ -456,11 +463,14 @@ impl PoolTask {
         let probe = self.probe(&address);
         // Looked up for every check, because reloaded TLS files make it a different check.
         let shared_check = SharedCheck::get_or_create(&probe, self.check.interval);
+        let may_subscribe = !self.may_delay_checks();
         let endpoint_state =
             self.endpoints.get_mut(&address).expect("every address with a due check is an endpoint");
-        let is_first = endpoint_state.subscription.is_none();
+        let is_first = endpoint_state.shared_check.replace(Arc::clone(&shared_check)).is_none();
         endpoint_state.subscription.take_if(|current| !Arc::ptr_eq(&current.check, &shared_check));
-        endpoint_state.subscription.get_or_insert_with(|| shared_check.subscribe());
+        if may_subscribe {
+            endpoint_state.subscription.get_or_insert_with(|| shared_check.subscribe());
+        }
         Some(async move {
             let outcome = match is_first {
                 true => shared_check.first_outcome(&probe, due_at).await,
@@ -468,6 +478,11 @@ impl PoolTask {
             };
             (address, outcome)
         })
+    }
+
+    /// Whether a due health check of this pool may have to wait for others to finish.
+    fn may_delay_checks(&self) -> bool {
+        self.endpoints.len() > CHECKS_PER_UPSTREAM_MAX
     }
 
     fn resume_checks(&mut self, due_at: Instant, address: Address) {
@@ -632,7 +647,7 @@ impl PoolTask {
             Some(resumed) => {
                 *is_suspended = true;
                 let address = address.clone();
-                self.suspended.push(resumed.map(|due_at| Some((due_at.ok()?, address))).boxed());
+                self.suspended.push(resumed.map(move |due_at| (due_at.unwrap_or(next_at), address)).boxed());
             }
             None => drop(self.due.insert((next_at, address.clone()))),
         }

@@ -54,7 +54,7 @@ pub(super) struct SharedCheck {
     subscribers: Mutex<Subscribers>,
 }
 
-/// One pool's use of a shared health check. It keeps the check and its schedule alive.
+/// A pool's commitment to run a shared health check on time, on which other pools may rely. It ends when dropped.
 pub(super) struct Subscription {
     pub(super) check: Arc<SharedCheck>,
     key: usize,

@@ -263,6 +263,38 @@ async fn all_apps_follow_a_target_that_fails_after_many_passes_whichever_app_is_
 }
 
 #[tokio::test]
+async fn an_app_whose_checks_hang_does_not_delay_those_of_another_app() {
+    let ((shared, is_healthy), proxy) = (switchable_origin().await, proxy());
+    let (hangs, hanging) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let mut others = Vec::new();
+    for _ in 0..64 {
+        let (hangs, hanging) = (Arc::clone(&hangs), Arc::clone(&hanging));
+        let origin = Origin::new(move |mut stream| {
+            let hangs = hangs.load(SeqCst);
+            hanging.fetch_add(hangs.into(), SeqCst);
+            Box::pin(async move {
+                if read_head(&mut stream).await.is_ok() && hangs {
+                    std::future::pending::<()>().await;
+                }
+                let _closed = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
+            })
+        });
+        others.push(origin.await);
+    }
+    let mut small = checked(shared.address, http("/"), INTERVAL);
+    small.check.timeout = NEVER;
+    let all: Vec<_> = [&shared].into_iter().chain(&others).map(|origin| origin.address).collect();
+    start(&proxy, "large", PoolConfig { check: small.check.clone(), ..pool(&all) }).await;
+    assert!(first_result(&proxy, "large").await);
+    start(&proxy, "small", small).await;
+    assert!(first_result(&proxy, "small").await);
+    hangs.store(true, SeqCst);
+    eventually("the large app can start no further check", || hanging.load(SeqCst) == others.len()).await;
+    is_healthy.store(false, SeqCst);
+    eventually("the small app marks its target down", || available(&proxy, "small") == Some(false)).await;
+}
+
+#[tokio::test]
 async fn another_app_takes_over_a_check_whose_app_is_removed_while_it_runs() {
     let is_first = AtomicBool::new(true);
     let origin = Origin::new(move |mut stream| {
