@@ -54,8 +54,8 @@ pub struct Settings {
     pub logout_redirect: Option<String>,
     /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
     pub uses_userinfo: bool,
-    /// The OpenID Connect claims that access depends on. If the ID token lacks one and the UserInfo response is
-    /// unusable, the login fails: a session without the claim would keep denying access after the provider has
+    /// The OpenID Connect claims that access or an identity header depends on. If the ID token lacks one and the
+    /// UserInfo response is unusable, the login fails: the session would still lack the claim after the provider has
     /// recovered.
     pub required_claims: BTreeSet<String>,
     /// Whether the access token is kept in the session cookie, so that it can be passed to upstream servers.

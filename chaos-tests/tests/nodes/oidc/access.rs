@@ -39,6 +39,8 @@ async fn a_login_admits_only_the_users_that_its_rules_allow() {
     };
     let clients = [notes, Client::new("wrong-secret", "http://wiki.example:8083/oauth2/callback")];
     let Some(site) = Site::start(&clients).await else { return };
+    site.fleet.apply(&site.wiki("[[app.route]]\nmatch = { path_prefix = \"/\" }")).await.assert_exit(0);
+    check_userinfo_failure(&site).await;
     site.fleet.apply(&site.wiki(WIKI_TABLES)).await.assert_exit(0);
     check_requests_without_a_session(&site).await;
     check_return_urls(&site).await;
@@ -182,7 +184,7 @@ async fn check_callbacks(site: &Site) {
 }
 
 /// Checks that an OpenID Connect login fails if the UserInfo request fails, instead of creating a session with missing
-/// claims. The test route requires the claim `nickname`, which only UserInfo provides.
+/// claims. Only UserInfo provides the claim `nickname`, which a header uses and a route may require.
 async fn check_userinfo_failure(site: &Site) {
     let (mut agent, url) = (site.visitor(0), format!("{WIKI}/ann"));
     site.provider.set_mode(Mode::DenyingUserInfo).await;

@@ -57,6 +57,11 @@ impl Logins {
             }
             let rule = LoginRule::compile(oidc)?;
             settings.required_claims.extend(rule.require.keys().cloned());
+            for part in rule.headers.iter().flat_map(|(_, parts)| parts) {
+                if let OidcHeaderPart::Claim(name) = part {
+                    settings.required_claims.insert(name.clone());
+                }
+            }
             settings.keeps_access_token |=
                 rule.headers.iter().any(|(_, parts)| parts.contains(&OidcHeaderPart::AccessToken));
         }

@@ -228,6 +228,6 @@ impl SessionCookies {
 }
 
 fn is_cache_control(name: &[u8]) -> bool {
-    let names = ["cache-control", "cdn-cache-control", "surrogate-control"];
+    let names = ["cache-control", "cdn-cache-control", "surrogate-control", "x-accel-expires"];
     names.iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
 }
