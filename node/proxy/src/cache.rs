@@ -143,6 +143,7 @@ pub(crate) struct AppCache {
 pub(crate) struct CachePolicy {
     pub(crate) id: u64,
     pub(crate) config: CacheConfig,
+    pub(crate) credential_headers: Arc<vary::CredentialHeaders>,
     pub(crate) app: Arc<AppCache>,
 }
 
@@ -309,8 +310,17 @@ impl AppCache {
         now < self.shared.synced_until.load(SeqCst).max(requested_at + millis(PURGE_LEASE))
     }
 
-    pub(crate) fn policy(self: &Arc<Self>, config: &CacheConfig) -> Arc<CachePolicy> {
-        Arc::new(CachePolicy { id: self.shared.next_id(), config: config.clone(), app: Arc::clone(self) })
+    pub(crate) fn policy(
+        self: &Arc<Self>,
+        config: &CacheConfig,
+        credential_headers: Arc<vary::CredentialHeaders>,
+    ) -> Arc<CachePolicy> {
+        Arc::new(CachePolicy {
+            id: self.shared.next_id(),
+            config: config.clone(),
+            credential_headers,
+            app: Arc::clone(self),
+        })
     }
 }
 

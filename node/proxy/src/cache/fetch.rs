@@ -273,9 +273,7 @@ impl Fetch {
             return;
         }
         self.partition.update(&fetches, &self.key, |resource| {
-            let is_replaced = |old: &Arc<CachedResponse>| {
-                old.metadata.selector == stored.metadata.selector && old.metadata.vary == stored.metadata.vary
-            };
+            let is_replaced = |old: &Arc<CachedResponse>| old.metadata.competes_with(&stored.metadata);
             resource.variants.retain(|old| Arc::as_ptr(old) != self.superseded.as_ptr());
             // A slow response must not replace one that was requested after it.
             if resource

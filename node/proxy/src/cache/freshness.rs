@@ -6,7 +6,7 @@ use flotilla_http::head::Head;
 
 use super::{
     directives::{self, Directives},
-    vary::varies_on_credentials,
+    vary::CredentialHeaders,
 };
 use crate::{config::CacheConfig, runtime::clock::millis};
 
@@ -27,8 +27,8 @@ pub(crate) enum Credentials {
     Cookie,
     /// The request has an `Authorization` header, or has passed an access check that may have identified its client.
     Authenticated,
-    /// The request is authenticated, and the proxy has removed or changed its `Authorization`, `Client-Cert` or
-    /// `Cookie` header. A response that lists these headers in `Vary` is therefore no longer guaranteed to be cached
+    /// The request is authenticated, and the proxy has removed or changed a header with its credentials, such as
+    /// `Cookie`. A response that lists these headers in `Vary` is therefore no longer guaranteed to be cached
     /// separately for each client.
     Rewritten,
 }
@@ -89,6 +89,7 @@ impl RequestTraits {
 /// must not be stored, or could never be served.
 pub(crate) fn evaluate(
     config: &CacheConfig,
+    credential_headers: &CredentialHeaders,
     request: RequestTraits,
     response: &Head,
     arrival: Arrival,
@@ -110,7 +111,7 @@ pub(crate) fn evaluate(
         None => implicit_lifetime(config, &directives, response, date)?,
     };
     let credentials_max = match explicit {
-        _ if is_public && varies_on_credentials(response) => Credentials::Authenticated,
+        _ if is_public && credential_headers.are_in_vary_of(response) => Credentials::Authenticated,
         _ if is_public => Credentials::Rewritten,
         // Two clients' pages may have the same modification time, but not the same entity tag.
         Some(seconds) if seconds > 0 || has(response, b"etag") => Credentials::Cookie,
@@ -223,7 +224,7 @@ mod tests {
             (Head::default(), format!("HTTP/1.1 {}\r\n\r\n", response.replace('|', "\r\n")));
         head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
         let arrival = Arrival { unix_seconds: parse_date(DATE.as_bytes()).unwrap(), delay: 0 };
-        evaluate(&CacheConfig::default(), request, &head, arrival)
+        evaluate(&CacheConfig::default(), &CredentialHeaders::default(), request, &head, arrival)
     }
 
     #[track_caller]

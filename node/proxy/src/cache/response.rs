@@ -11,10 +11,11 @@ use super::{
     CachePolicy,
     complete_body::CompleteBody,
     conditional::opaque,
+    directives,
     fill::Fill,
     freshness::{Credentials, Freshness},
     memory::Reservation,
-    vary::Vary,
+    vary::{Vary, varies_on},
 };
 
 /// Estimated memory overhead of one cached response, in bytes: everything besides its head and body, namely its
@@ -60,6 +61,16 @@ pub(crate) struct Metadata {
     pub(crate) freshness: Freshness,
     pub(crate) requested_at: u64,
     pub(super) received_at: u64,
+}
+
+impl Metadata {
+    /// Whether two cached responses for one URL compete for the same requests, so that only the newer one may be kept.
+    /// The older one would otherwise be served again once the newer one is removed.
+    pub(super) fn competes_with(&self, other: &Metadata) -> bool {
+        let has_same_clients = self.freshness.credentials_max == other.freshness.credentials_max;
+        self.selector == other.selector
+            && (self.vary == other.vary || has_same_clients && self.vary.overlaps(&other.vary))
+    }
 }
 
 impl CachedResponse {
@@ -135,11 +146,21 @@ impl CachedResponse {
 
     /// Returns the cached response's head, updated with the headers of the 304 response that revalidated it (RFC 9111
     /// §4.3.4).
+    ///
+    /// `Vary` is only extended. Some servers send a shorter one with a 304, but the stored body still depends on the
+    /// original headers, and could otherwise be served to other users.
     pub(crate) fn updated_head(&self, not_modified: &Head) -> Head {
-        let updates = || not_modified.iter().filter(|header| !is_one_of(header, &FIXED_HEADERS));
+        let updates = || {
+            not_modified
+                .iter()
+                .filter(|header| !is_one_of(header, &FIXED_HEADERS) && !is_one_of(header, &[b"vary"]))
+        };
         let mut head = self.head.clone();
         head.retain(|header| updates().all(|update| !update.name.eq_ignore_ascii_case(header.name)));
         updates().for_each(|header| head.add(&String::from_utf8_lossy(header.name), &[header.value]));
+        for name in directives::list(not_modified, b"vary").filter(|name| !varies_on(&self.head, name)) {
+            head.add("Vary", &[name]);
+        }
         head
     }
 

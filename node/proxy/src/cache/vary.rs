@@ -1,12 +1,21 @@
 //! Selects among the cached responses for one URL, by comparing the request headers listed in each response's `Vary`
 //! header (RFC 9111 §4.1).
 
+use std::collections::BTreeSet;
+
 use flotilla_http::head::Head;
 
 use super::directives;
+use crate::config::AccessConfig;
+
+const STANDARD_CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
 
 /// The request headers that carry a client's credentials, and so can make a cached response specific to one user.
-const CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
+#[derive(Debug, Default)]
+pub(crate) struct CredentialHeaders {
+    /// The request headers from which an app reads JWTs and API keys, in lower case.
+    custom: BTreeSet<String>,
+}
 
 /// The request headers named in a response's `Vary` header, each with its value in the request that produced the
 /// response.
@@ -41,6 +50,13 @@ impl Vary {
         self.0.iter().all(|Selecting { name, value }| normalized(request, name) == *value)
     }
 
+    /// Whether one request could match both cached responses: they agree on every header that both of them vary on.
+    pub(super) fn overlaps(&self, other: &Vary) -> bool {
+        self.0
+            .iter()
+            .all(|own| other.0.iter().all(|other| own.name != other.name || own.value == other.value))
+    }
+
     pub(super) fn size(&self) -> usize {
         let size = |header: &Selecting| header.name.len() + header.value.as_ref().map_or(0, Vec::capacity);
         self.0.iter().map(size).sum::<usize>() + self.0.capacity() * size_of::<Selecting>()
@@ -65,24 +81,39 @@ impl RewrittenHeaders {
     }
 
     pub(super) fn is_in_vary_of(&self, response: &Head) -> bool {
-        directives::list(response, b"vary")
-            .any(|name| self.0.iter().any(|own| name.eq_ignore_ascii_case(own)))
+        self.0.iter().any(|name| varies_on(response, name))
     }
 }
 
-/// Whether the proxy has removed or changed an `Authorization`, `Client-Cert` or `Cookie` header that the client `sent`.
-pub(crate) fn has_rewritten_credentials(sent: &Head, forwarded: &Head) -> bool {
-    CREDENTIAL_HEADERS.iter().any(|name| is_rewritten(name, sent, forwarded))
+impl CredentialHeaders {
+    pub(crate) fn new<'a>(configs: impl Iterator<Item = &'a AccessConfig>) -> Self {
+        let custom = |access: &'a AccessConfig| {
+            [access.jwt.as_ref().map(|jwt| &jwt.header), access.api_key.as_ref().map(|key| &key.header)]
+        };
+        Self { custom: configs.flat_map(custom).flatten().map(|name| name.to_ascii_lowercase()).collect() }
+    }
+
+    /// Whether the proxy has removed or changed a header with credentials that the client `sent`.
+    pub(crate) fn are_rewritten(&self, sent: &Head, forwarded: &Head) -> bool {
+        self.names().any(|name| is_rewritten(name, sent, forwarded))
+    }
+
+    pub(super) fn are_in_vary_of(&self, response: &Head) -> bool {
+        self.names().any(|name| varies_on(response, name))
+    }
+
+    fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.custom.iter().map(String::as_bytes).chain(STANDARD_CREDENTIAL_HEADERS)
+    }
 }
 
 fn is_rewritten(name: &[u8], sent: &Head, forwarded: &Head) -> bool {
     sent.get_all_named(name).next().is_some() && normalized(sent, name) != normalized(forwarded, name)
 }
 
-/// Whether the `Vary` header of a response lists `Authorization`, `Client-Cert` or `Cookie`.
-pub(super) fn varies_on_credentials(response: &Head) -> bool {
-    directives::list(response, b"vary")
-        .any(|name| CREDENTIAL_HEADERS.iter().any(|known| name.eq_ignore_ascii_case(known)))
+/// Whether the `Vary` header of a response lists the request header `name`.
+pub(super) fn varies_on(response: &Head, name: &[u8]) -> bool {
+    directives::list(response, b"vary").any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
 /// Joins all values of the request header `name` into one, for comparing requests by `Vary`. Case and whitespace are

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    cache::{AppCache, CachePolicy},
+    cache::{AppCache, CachePolicy, vary::CredentialHeaders},
     config::{
         AccessConfig, AppSettings, CompressionConfig, FilterConfig, Override, RateConfig, RetryConfig,
         RoutePolicy, Timeouts,
@@ -116,6 +116,7 @@ impl Policies {
             context,
             shared_limits,
             app_cache,
+            credential_headers: Arc::new(CredentialHeaders::new(config.access_configs())),
             state: PolicyState::default(),
         };
         let logins = context.map(|context| Logins::compile(config, context)).transpose()?.flatten();
@@ -194,6 +195,7 @@ struct Builder<'a> {
     context: Option<&'a AuthContext<'a>>,
     shared_limits: &'a Arc<SharedLimits>,
     app_cache: Option<Arc<AppCache>>,
+    credential_headers: Arc<CredentialHeaders>,
     state: PolicyState,
 }
 
@@ -244,7 +246,7 @@ impl Builder<'_> {
     }
 
     fn cache(&self, config: Option<&crate::config::CacheConfig>) -> Option<Arc<CachePolicy>> {
-        Some(self.app_cache.as_ref()?.policy(config?))
+        Some(self.app_cache.as_ref()?.policy(config?, Arc::clone(&self.credential_headers)))
     }
 
     fn rate_limiter(&mut self, route: &str, config: &RateConfig) -> Arc<RateLimiter> {

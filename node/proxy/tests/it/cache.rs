@@ -15,8 +15,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
     AppConfig, GroupConfig, Networks, PURGE_LEASE, Proxy, Purge, UrlPattern,
     config::{
-        BasicConfig, CacheConfig, CompressionConfig, EditConfig, Protocol, RewriteConfig, RouteConfig,
-        StickyCookieConfig, StickyKey,
+        ApiKeyConfig, BasicConfig, CacheConfig, CompressionConfig, EditConfig, Protocol, RewriteConfig,
+        RouteConfig, StickyCookieConfig, StickyKey,
     },
 };
 use tokio::{
@@ -736,6 +736,49 @@ async fn a_response_with_another_vary_header_replaces_the_stale_one() {
     let mut client = site.begin("GET /", &format!("{MANUAL}x-language: fr\r\n")).await;
     site.target.respond("503 Service Unavailable", "").await;
     assert_eq!(status(&read_response(&mut client).await.0), 503);
+}
+
+#[tokio::test]
+async fn a_response_replaces_an_older_one_that_matches_some_of_the_same_requests() {
+    let site = Cached::new(|_| ()).await;
+    let old = site.get("/", &format!("{FRESH}x-respond: vary: a\r\na: 1\r\nb: 1\r\n")).await;
+    let new = site.get("/", &format!("{FRESH}x-respond: vary: b\r\na: 2\r\nb: 1\r\n")).await;
+    assert_eq!(site.get("/", "a: 1\r\nb: 1\r\n").await, new);
+    assert_ne!(site.get("/", "a: 1\r\nb: 2\r\n").await, old);
+}
+
+#[tokio::test]
+async fn a_304_can_extend_vary_but_not_shorten_it() {
+    let (site, ann) = (Cached::new(|_| ()).await, format!("{MANUAL}cookie: id=ann\r\n"));
+    for (head, body) in [
+        ("200 OK\r\ncache-control: max-age=0\r\netag: \"ann\"\r\nvary: cookie", "ann"),
+        ("304 Not Modified\r\ncache-control: max-age=600\r\nvary: x-language", ""),
+    ] {
+        assert_eq!(tokio::join!(site.get("/", &ann), site.target.respond(head, body)).0, "ann");
+    }
+    assert!(site.is_hit("/", "cookie: id=ann\r\n").await);
+    for other in ["", "cookie: id=bob\r\n", "cookie: id=ann\r\nx-language: fr\r\n"] {
+        assert_ne!(site.get("/", other).await, "ann", "{other}");
+    }
+}
+
+#[tokio::test]
+async fn a_removed_custom_credential_header_counts_like_authorization() {
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(keys.path(), "the-long-key-of-ann\nthe-long-key-of-bob\n").unwrap();
+    let site = Cached::new(|app| {
+        app.access.api_key = Some(ApiKeyConfig { file: keys.path().to_owned(), header: "x-key".to_owned() });
+        let request_headers = EditConfig { remove: vec!["x-key".to_owned()], ..EditConfig::default() };
+        app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
+    })
+    .await;
+    for (vary, is_shared) in [("authorization", false), ("x-key", false), ("accept", true)] {
+        let respond = format!("x-respond: cache-control: s-maxage=600\r\nx-respond: vary: {vary}\r\n");
+        let get = async |user| {
+            site.get(&format!("/{vary}"), &format!("{respond}x-key: the-long-key-of-{user}\r\n")).await
+        };
+        assert_eq!(get("ann").await == get("bob").await, is_shared, "{vary}");
+    }
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use crate::{
         key::{self, Selector},
         partition::Resource,
         response::CachedResponse,
-        vary::{Vary, has_rewritten_credentials},
+        vary::Vary,
     },
     http::{
         body::BodyReader,
@@ -150,7 +150,8 @@ pub(super) fn look_up<C: Downstream>(
         cache.forward(if is_get { ForwardReason::Bypass } else { ForwardReason::Method });
         return Next::Forward;
     }
-    if cache.sent_request.as_ref().is_some_and(|sent| has_rewritten_credentials(sent, request)) {
+    if cache.sent_request.as_ref().is_some_and(|sent| policy.credential_headers.are_rewritten(sent, request))
+    {
         cache.credentials = Credentials::Rewritten;
     } else if is_authenticated {
         cache.credentials = Credentials::Authenticated;

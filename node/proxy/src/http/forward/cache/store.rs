@@ -231,7 +231,8 @@ impl OwnFetch {
         let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let delay = now.saturating_sub(self.fetch.requested_at());
         let arrival = Arrival { unix_seconds: since_epoch.as_secs(), delay };
-        freshness::evaluate(&self.fetch.policy().config, self.traits, response, arrival)
+        let policy = self.fetch.policy();
+        freshness::evaluate(&policy.config, &policy.credential_headers, self.traits, response, arrival)
             .filter(|_| !self.fetch.varies_on_rewritten_header(response))
     }
 
