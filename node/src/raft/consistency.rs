@@ -9,6 +9,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use flotilla_api::v1;
@@ -44,6 +45,9 @@ const DUPLICATE_HEARTBEATS: u32 = 20;
 /// Limits the CPU time spent on hashing the cluster state for comparison with other replicas. After computing a digest,
 /// the node pauses for this many times as long as the computation took.
 const DIGEST_PAUSE_FACTOR: u32 = 20;
+/// How much longer a node waits before it hashes the cluster state again while Raft log entries keep arriving. Digests
+/// are compared only at equal log indexes, which members then rarely have.
+const BUSY_DIGEST_DELAY: Duration = Duration::from_secs(60);
 
 /// The results of comparing this Raft replica with its peers to detect lost log entries or diverged state. They are not
 /// persisted; a node rebuilds them after a restart.
@@ -198,14 +202,14 @@ async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase
 
 async fn refresh_digest(replica: &Replica) {
     let (fleet, started) = (replica.fleet(), Instant::now());
+    let is_changing = replica.now().since(fleet.time) < replica.heartbeat;
+    let delay = if is_changing { BUSY_DIGEST_DELAY } else { Duration::ZERO };
     let is_due = {
         let state = replica.consistency.state();
         state.digest.as_ref().is_none_or(|digest| digest.index != fleet.index)
-            && state.next_digest.is_none_or(|next| next <= started)
+            && state.next_digest.is_none_or(|next| next + delay <= started)
     };
-    // Digests are compared only at equal log indexes, which members rarely have while entries keep arriving.
-    let is_changing = replica.now().since(fleet.time) < replica.heartbeat;
-    if !is_due || is_changing || replica.store_error.is_some() {
+    if !is_due || replica.store_error.is_some() {
         return;
     }
     let digest_of =
