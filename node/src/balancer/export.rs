@@ -187,8 +187,7 @@ stream {
                 "    server {{
         listen {port} backlog=4096;
         proxy_pass {name};
-{header}\
-        proxy_connect_timeout 2s;
+{header}        proxy_connect_timeout 2s;
         proxy_next_upstream on;
         proxy_timeout 15m;
     }}
