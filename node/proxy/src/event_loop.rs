@@ -131,47 +131,47 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
     loop {
         // `recv`, `tick` and `ended` are cancel-safe. `maintenance` is pinned outside the loop and resumes where it was.
         tokio::select! {
-                    command = inbox.recv() => match command {
-                        Some(WorkerCommand::Listen { listener, sockets }) => {
-                            listeners.listen(listener, sockets);
-                            // This takes some tens of microseconds, and a thousand such commands may come in a row.
-                            yield_now().await;
-                        }
-                        Some(WorkerCommand::Close { listener_id: listener, done }) => listeners.close(listener, done),
-                        Some(WorkerCommand::StartFilters { listener_id: listener, binding }) => listeners.start_filters(listener, &binding),
-                        Some(WorkerCommand::AbortUdpSessions { listener_id: listener }) => listeners.abort_sessions(listener),
-                        Some(WorkerCommand::AbortGeneration { generation }) => worker.clock.abort_generation(generation),
-                        Some(WorkerCommand::Drain { period }) => {
-                            worker.set_drain(period);
-                            worker.parking.wake_due(&worker);
-                        }
-                        Some(WorkerCommand::Preconnect { pool }) => {
-                            worker.preconnector.add(pool);
-                            worker.preconnector.replenish(&worker);
-                        }
-                        Some(WorkerCommand::Stop) => {
-                            worker.clock.wake_all();
-                            worker.parking.wake_due(&worker);
-                        }
-                        Some(WorkerCommand::AbortAll) => {
-                            worker.parking.wake_all(&worker);
-                            worker.clock.abort_all();
-                        }
-        #[cfg(feature = "test-hooks")]
-                        Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
-                        // The receiver is gone if the caller has timed out.
-                        Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
-                        Some(WorkerCommand::CountRequests { app, reply }) => {
-                            let _timed_out = reply.send(worker.apps.requests_in_flight(&app));
-                        }
-        #[cfg(feature = "test-hooks")]
-                        Some(WorkerCommand::Stall { time }) => stall(time),
-                        Some(WorkerCommand::Exit) | None => break,
-                    },
-                    now = tick.tick() => worker.tick(now),
-                    () = listeners.supervise() => {}
-                    () = &mut maintenance => {}
+            command = inbox.recv() => match command {
+                Some(WorkerCommand::Listen { listener, sockets }) => {
+                    listeners.listen(listener, sockets);
+                    // This takes some tens of microseconds, and a thousand such commands may come in a row.
+                    yield_now().await;
                 }
+                Some(WorkerCommand::Close { listener_id: listener, done }) => listeners.close(listener, done),
+                Some(WorkerCommand::StartFilters { listener_id: listener, binding }) => listeners.start_filters(listener, &binding),
+                Some(WorkerCommand::AbortUdpSessions { listener_id: listener }) => listeners.abort_sessions(listener),
+                Some(WorkerCommand::AbortGeneration { generation }) => worker.clock.abort_generation(generation),
+                Some(WorkerCommand::Drain { period }) => {
+                    worker.set_drain(period);
+                    worker.parking.wake_due(&worker);
+                }
+                Some(WorkerCommand::Preconnect { pool }) => {
+                    worker.preconnector.add(pool);
+                    worker.preconnector.replenish(&worker);
+                }
+                Some(WorkerCommand::Stop) => {
+                    worker.clock.wake_all();
+                    worker.parking.wake_due(&worker);
+                }
+                Some(WorkerCommand::AbortAll) => {
+                    worker.parking.wake_all(&worker);
+                    worker.clock.abort_all();
+                }
+                #[cfg(feature = "test-hooks")]
+                Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
+                // The receiver is gone if the caller has timed out.
+                Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
+                Some(WorkerCommand::CountRequests { app, reply }) => {
+                    let _timed_out = reply.send(worker.apps.requests_in_flight(&app));
+                }
+                #[cfg(feature = "test-hooks")]
+                Some(WorkerCommand::Stall { time }) => stall(time),
+                Some(WorkerCommand::Exit) | None => break,
+            },
+            now = tick.tick() => worker.tick(now),
+            () = listeners.supervise() => {}
+            () = &mut maintenance => {}
+        }
     }
     worker.registry.flush_now();
     worker.log.flush();

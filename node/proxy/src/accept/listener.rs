@@ -259,20 +259,20 @@ async fn accept(
     loop {
         // Both arms are cancel-safe: a connection is dispatched within the poll that accepted it.
         tokio::select! {
-                    biased;
-                    () = close.cancelled() => {
-        #[cfg(feature = "test-hooks")]
-                        assert!(!port.inject_panic.take(), "asked to fail");
-                        return drain_backlog(&worker, &port, sockets, listener);
-                    }
-                    error = accept_until_error(&worker, &port, sockets, &listener) => {
-                        if is_connection_error(&error) {
-                            continue;
-                        }
-                        tracing::warn!(port = port.listener.port, %error, "failed to accept a connection");
-                        tokio::time::sleep(ACCEPT_BACKOFF).await;
-                    }
+            biased;
+            () = close.cancelled() => {
+                #[cfg(feature = "test-hooks")]
+                assert!(!port.inject_panic.take(), "asked to fail");
+                return drain_backlog(&worker, &port, sockets, listener);
+            }
+            error = accept_until_error(&worker, &port, sockets, &listener) => {
+                if is_connection_error(&error) {
+                    continue;
                 }
+                tracing::warn!(port = port.listener.port, %error, "failed to accept a connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+            }
+        }
     }
 }
 

@@ -231,17 +231,17 @@ pub(crate) async fn accept(
     loop {
         // Both arms are cancel-safe: a connection attempt stays in the queue until it is returned.
         tokio::select! {
-                    biased;
-                    () = close.cancelled() => {
-        #[cfg(feature = "test-hooks")]
-                        assert!(!port.inject_panic.take(), "asked to fail");
-                        break;
-                    }
-                    incoming = quinn.accept() => match incoming {
-                        Some(incoming) => spawn_connection(&worker, &port, incoming, &endpoint.clients),
-                        None => break,
-                    },
-                }
+            biased;
+            () = close.cancelled() => {
+                #[cfg(feature = "test-hooks")]
+                assert!(!port.inject_panic.take(), "asked to fail");
+                break;
+            }
+            incoming = quinn.accept() => match incoming {
+                Some(incoming) => spawn_connection(&worker, &port, incoming, &endpoint.clients),
+                None => break,
+            },
+        }
     }
     drop(quinn);
     endpoint.close(&worker).await;
