@@ -52,7 +52,8 @@ pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
     };
     report("create all apps", &fleet, 1.0, create).await;
     sleep(SETTLE).await;
-    report("idle", &fleet, IDLE.as_secs_f64(), sleep(IDLE)).await;
+    // A bare `sleep` would fix its deadline now, before the measurement starts.
+    report("idle", &fleet, IDLE.as_secs_f64(), async { sleep(IDLE).await }).await;
     let memory: Vec<_> = fleet.nodes().iter().map(memory_mib).collect();
     let leader_memory = memory[fleet.leader().await];
     let changes = async {

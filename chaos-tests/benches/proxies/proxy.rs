@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::{time::ClockId, unistd::Pid};
 use tempfile::TempDir;
 
 use crate::{harness::Harness, site};
@@ -264,17 +265,10 @@ pub(crate) fn with_children(pid: u32) -> Vec<u32> {
     [pid].into_iter().chain(children.split_whitespace().filter_map(|pid| pid.parse().ok())).collect()
 }
 
-/// User and system CPU time so far, in seconds, of all threads of these processes.
+/// User and system CPU time of these processes so far, in seconds, including that of threads that have exited.
 pub(crate) fn cpu_seconds(pids: &[u32]) -> f64 {
-    let mut nanos = 0;
-    for pid in pids {
-        let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { continue };
-        for task in tasks.filter_map(Result::ok) {
-            let stat = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
-            nanos += stat.split(' ').next().and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
-        }
-    }
-    Duration::from_nanos(nanos).as_secs_f64()
+    let cpu_time = |pid: &u32| ClockId::pid_cpu_clock_id(Pid::from_raw(pid.cast_signed())).ok()?.now().ok();
+    pids.iter().filter_map(cpu_time).map(Duration::from).sum::<Duration>().as_secs_f64()
 }
 
 impl Drop for RunningProxy {
