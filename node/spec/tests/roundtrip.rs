@@ -727,7 +727,9 @@ fn spec() -> impl Strategy<Value = AppSpec> {
 /// Generates a valid spec for property tests: random values where any value is valid, and simple values elsewhere.
 fn valid_spec() -> impl Strategy<Value = AppSpec> {
     let listen = collection::btree_set(1_u16.., 1..4);
-    let targets = collection::vec(("[a-z][a-z0-9]{0,9}", 1_u16.., 1_u32..=65_535), 1..4);
+    let host = "[a-z][a-z0-9]{0,9}"
+        .prop_filter("a reserved prefix of targets", |host| !matches!(host.as_str(), "srv" | "unix"));
+    let targets = collection::vec((host, 1_u16.., 1_u32..=65_535), 1..4);
     let times = collection::vec(1_u64..1_000_000, 7);
     (spec(), listen, targets, times).prop_map(|(any, ports, targets, times)| {
         let ms = |index: usize| Duration::from_millis(times[index]);
