@@ -17,6 +17,7 @@ mod address_block;
 mod clock;
 mod command;
 mod node;
+pub mod preload;
 
 pub use address_block::AddressBlock;
 pub use clock::SkewedClock;

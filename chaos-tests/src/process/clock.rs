@@ -3,8 +3,9 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
 };
+
+use super::preload;
 
 /// A wall clock with an artificial offset, which a test gives to one or more nodes.
 #[derive(Clone, Debug)]
@@ -14,15 +15,9 @@ pub struct SkewedClock {
 }
 
 impl SkewedClock {
-    /// Creates a clock that is `seconds` ahead. `name` is the name of its files in `directory`. The clock is an
-    /// `LD_PRELOAD` library, compiled with the `cc` that Rust links with.
+    /// Creates a clock that is `seconds` ahead. `name` is the name of its files in `directory`.
     pub fn new(directory: &Path, name: &str, seconds: i64) -> Self {
-        let source = directory.join("clock.c");
-        let library = directory.join(format!("{name}.so"));
-        fs::write(&source, include_str!("clock.c")).unwrap();
-        let compiled =
-            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap();
-        assert!(compiled.success(), "cc failed to compile {}", source.display());
+        let library = preload::compile(directory, name, include_str!("clock.c"));
         let clock = Self { library, offset_file: directory.join(name) };
         clock.set(seconds);
         clock

@@ -34,6 +34,7 @@ mod full_disk;
 mod health;
 mod http_api;
 mod https;
+mod io_uring;
 mod keys;
 mod layers;
 mod leader_loss;
