@@ -27,7 +27,10 @@ use std::{
     thread,
 };
 
-use flotilla_chaos_tests::simulation::{self, RunSummary};
+use flotilla_chaos_tests::{
+    process::preload,
+    simulation::{self, RunSummary},
+};
 
 #[path = "simulation/bans.rs"]
 mod bans;
@@ -56,11 +59,7 @@ enum Scenario {
 
 /// Compiles the C code in `GETRANDOM_SOURCE` into a library for `LD_PRELOAD` that makes `getrandom` deterministic.
 fn build_getrandom_library(directory: &Path) -> PathBuf {
-    let (source, library) = (directory.join("random.c"), directory.join("random.so"));
-    std::fs::write(&source, GETRANDOM_SOURCE).unwrap();
-    let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
-    assert!(compiled.unwrap().success(), "failed to compile {}", source.display());
-    library
+    preload::compile(directory, "random", GETRANDOM_SOURCE)
 }
 
 /// Returns the command that runs the simulation with one seed in a child process.
