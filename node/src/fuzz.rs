@@ -12,6 +12,7 @@ use crate::{
     raft, security,
 };
 
+#[cfg(fuzzing)]
 pub use crate::coordinator::plan::simulation::rollout_plan;
 
 /// Fuzz target that decodes its input as each type of cluster RPC message that needs validation. Each must be accepted
@@ -43,11 +44,6 @@ mod replay;
 #[cfg(test)]
 mod tests {
     use super::replay::replay;
-
-    #[test]
-    fn rollout_invariants_hold_in_any_order_of_events() {
-        replay("rollout_plan", 20, super::rollout_plan);
-    }
 
     #[test]
     fn any_message_on_the_cluster_port_is_parsed_or_rejected() {

@@ -1,43 +1,21 @@
 //! A Flotilla cluster node. One process runs the proxy (data plane), a Raft member, the agent that applies the cluster
 //! state to the proxy, and the rollout coordinator.
 //!
-//! This is the only crate that depends on all three lower layers: the replicated state (`flotilla-raft-store`), the
-//! node API (`flotilla-api`) and the data plane (`flotilla-proxy`). Start with [`run`], then read `node.rs`,
-//! `coordinator/plan.rs` and `agent/plan.rs`.
+//! This crate serves the APIs and assembles the process from `flotilla-node-core` and `flotilla-node-controllers`.
+//! Start with [`run`], then read `node.rs`, and `coordinator/plan.rs` and `agent/plan.rs` of the controllers.
 
 #[cfg(test)]
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-// The layers, from the bottom up. `docs/architecture.md` describes them.
-mod host;
+use flotilla_node_controllers::{
+    agent, balancer, cache_purges, certificates, coordinator, health, limits, oidc_sessions, restrictions,
+};
+#[cfg(test)]
+use flotilla_node_core::testing;
+use flotilla_node_core::{cluster, error, host, raft, security, telemetry};
 
 pub mod config;
-
-mod telemetry;
-
-mod error;
-mod security;
-
-mod raft;
-
-mod cluster;
-
-mod agent;
-mod balancer;
-mod cache_purges;
-mod certificates;
-mod coordinator;
-mod discovery;
-#[cfg_attr(
-    not(feature = "simulation"),
-    allow(unreachable_pub, reason = "the simulation exports these types")
-)]
-mod limits;
-mod oidc_sessions;
-mod restrictions;
-
-mod health;
 
 mod api;
 
@@ -47,14 +25,8 @@ mod node;
 mod standalone;
 
 // For tests.
-#[doc(hidden)]
-#[cfg(feature = "test-hooks")]
-pub mod failpoints;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-#[cfg(any(test, fuzzing, feature = "simulation"))]
-#[doc(hidden)]
-pub mod simulated;
 
 pub use agent::extensions::extend;
 pub use api::diagnostics::{
@@ -62,11 +34,17 @@ pub use api::diagnostics::{
     preflight::{HostInfo, check_host},
 };
 pub use compat::root::*;
-pub use config::{
+pub use explain::explain;
+#[doc(hidden)]
+#[cfg(feature = "test-hooks")]
+pub use flotilla_node_controllers::failpoints;
+#[doc(hidden)]
+#[cfg(any(fuzzing, feature = "simulation"))]
+pub use flotilla_node_controllers::simulated;
+pub use flotilla_node_core::config::{
     check::{CheckReport, check},
     log_filter::log_filter,
 };
-pub use explain::explain;
 /// The data plane, with the types needed to implement layers, signers and load balancing strategies.
 pub use flotilla_proxy as proxy;
 pub use flotilla_proxy::Extensions;

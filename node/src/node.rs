@@ -13,6 +13,7 @@ use flotilla_raft_store::{
     Balancer, BalancerKind, ClusterId, Identity, LastKnownGood, LastKnownGoodFile, OpenedStore, ProposerTask,
     Store,
 };
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
@@ -438,15 +439,15 @@ impl Node {
         self.draining_tasks = JoinSet::new();
         let connector = self.shared.membership.connector.clone();
         let (sessions, replica) = (self.shared.oidc_sessions.clone(), self.replica.subscribe());
-        self.draining_tasks.spawn(sessions.run(connector.clone(), desired.subscribe(), replica));
-        self.draining_tasks.spawn(self.shared.limits.clone().run(connector, desired.subscribe()));
+        self.draining_tasks.spawn(sessions.run(connector.clone(), desired.subscribe(), replica).boxed());
+        self.draining_tasks.spawn(self.shared.limits.clone().run(connector, desired.subscribe()).boxed());
         self.spawn(
             "served state",
             upgrade::state_sync::publish(self.shared.config.data_dir.clone(), desired.subscribe()),
         );
         self.spawn("agent", agent.run(self.closing.clone()));
         if let Some(file) = self.last_known_good_file.take() {
-            self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()));
+            self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()).boxed());
         }
         let serving = ServingState { desired, running, started_at: Instant::now() };
         self.serving.send_replace(Some(serving.clone()));
@@ -613,7 +614,7 @@ impl Node {
 
     /// Spawns a task that runs as long as the node. The task may be dropped at any await point.
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
-        self.tasks.spawn(run_until_cancelled(self.stop.clone(), name, task));
+        self.tasks.spawn(run_until_cancelled(self.stop.clone(), name, task.boxed()));
     }
 
     /// Returns an error for init and join requests if this node already belongs to a cluster, or is still opening its
@@ -635,14 +636,15 @@ impl MemberTasks {
     /// Spawns a task that runs as long as this node's Raft replica. The task may be dropped at any await point, because
     /// its progress is in the Raft log.
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
-        self.tasks.spawn(run_until_cancelled(self.stop.clone(), name, task));
+        self.tasks.spawn(run_until_cancelled(self.stop.clone(), name, task.boxed()));
     }
 }
 
+/// Takes a boxed future, because tokio compiles its task machinery again for each type that is spawned.
 async fn run_until_cancelled(
     stop: CancellationToken,
     name: &'static str,
-    task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    task: BoxFuture<'static, anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
     // Cancel-safe: these tasks may be dropped at any await point.
     tokio::select! {

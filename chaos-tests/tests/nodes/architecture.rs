@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 13] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 15] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
@@ -19,9 +19,29 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 13] = [
     ("flotilla-oidc", &[]),
     ("flotilla-proxy", &["flotilla-filter", "flotilla-http", "flotilla-oidc", "flotilla-spec"]),
     ("flotilla-raft-store", &["flotilla-spec"]),
+    ("flotilla-node-core", &["flotilla-spec", "flotilla-api", "flotilla-proxy", "flotilla-raft-store"]),
+    (
+        "flotilla-node-controllers",
+        &[
+            "flotilla-spec",
+            "flotilla-api",
+            "flotilla-oidc",
+            "flotilla-proxy",
+            "flotilla-raft-store",
+            "flotilla-node-core",
+        ],
+    ),
     (
         "flotilla-node",
-        &["flotilla-spec", "flotilla-api", "flotilla-oidc", "flotilla-proxy", "flotilla-raft-store"],
+        &[
+            "flotilla-spec",
+            "flotilla-api",
+            "flotilla-oidc",
+            "flotilla-proxy",
+            "flotilla-raft-store",
+            "flotilla-node-core",
+            "flotilla-node-controllers",
+        ],
     ),
     ("flotilla-cli", &["flotilla-spec", "flotilla-api", "flotilla-node"]),
     (
@@ -101,7 +121,9 @@ fn crates_have_only_their_allowed_dependencies() {
 
 #[test]
 fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
-    for package in ["raft-store", "node", "node/proxy", "cli", "chaos-tests"].map(|name| root().join(name)) {
+    for package in ["raft-store", "node", "node/core", "node/controllers", "node/proxy", "cli", "chaos-tests"]
+        .map(|name| root().join(name))
+    {
         let tests =
             fs::read_dir(package.join("tests")).into_iter().flatten().map(|entry| entry.unwrap().path());
         let programs = tests.map(|path| if path.is_dir() { path.join("main.rs") } else { path });

@@ -1,4 +1,4 @@
-//! Checks that the top-level modules of the two large crates import only their own layer and those below it.
+//! Checks that the top-level modules of the node and the proxy import only their own layer and those below it.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -10,8 +10,16 @@ const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 
 #[test]
 fn the_node_is_layered() {
-    let layers = "host config telemetry error security raft cluster cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health api explain standalone node";
-    check("node/src", &layers.split(' ').collect::<Vec<_>>());
+    for (directory, layers) in [
+        ("node/core/src", "host config telemetry error security raft cluster"),
+        (
+            "node/controllers/src",
+            "cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",
+        ),
+        ("node/src", "config api explain standalone node"),
+    ] {
+        check(directory, &layers.split(' ').collect::<Vec<_>>());
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_raft_store::{ClusterId, Identity, OpenError, OpenedStore, Store};
+use futures_util::FutureExt as _;
 use openraft::ServerState;
 use tokio::{task::JoinError, time::timeout};
 use tracing::{error, info, warn};
@@ -198,11 +199,9 @@ impl Node {
         self.shared.membership.was_member.store(true, std::sync::atomic::Ordering::Relaxed);
         match rejoin.set_store_aside(&self.shared.config.data_dir)? {
             Some(identity) => self.open_store(identity, Duration::ZERO),
-            None => drop(self.tasks.spawn(rejoin::until_rejoined(
-                self.shared.membership.clone(),
-                rejoin,
-                self.stop.clone(),
-            ))),
+            None => drop(self.tasks.spawn(
+                rejoin::until_rejoined(self.shared.membership.clone(), rejoin, self.stop.clone()).boxed(),
+            )),
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use anyhow::Context as _;
 use flotilla_proxy::Proxy;
 use flotilla_raft_store::{Identity, LastKnownGood, LastKnownGoodFile, OpenError, Store, StoreStatus};
+use futures_util::FutureExt as _;
 use tracing::{error, info, warn};
 
 use super::{
@@ -194,35 +195,38 @@ impl Node {
         }
 
         // Before the store is checked: other members that start now query this one for their own progress.
-        self.tasks.spawn(is_open.hold_during(grpc::serve(listener, shared.clone(), stop.clone())));
+        self.tasks.spawn(is_open.hold_during(grpc::serve(listener, shared.clone(), stop.clone())).boxed());
         if let Some(rejoin) = rejoin {
             self.continue_rejoin(rejoin).await?;
         } else if let Some(identity) = identity {
             self.open_store(identity, Duration::ZERO);
         } else if !config.join.is_empty() {
-            self.tasks.spawn(join::until_joined(shared.membership.clone(), stop.clone()));
+            self.tasks.spawn(join::until_joined(shared.membership.clone(), stop.clone()).boxed());
         } else {
             info!(
                 "waiting for a cluster: run `flotilla cluster init` to create one, or `flotilla cluster join ADDRESS` to join an existing one"
             );
         }
 
-        self.tasks.spawn(restrictions::file::persist(
-            shared.restrictions.clone(),
-            config.data_dir.clone(),
-            stop.clone(),
-        ));
+        self.tasks.spawn(
+            restrictions::file::persist(shared.restrictions.clone(), config.data_dir.clone(), stop.clone())
+                .boxed(),
+        );
         self.start_telemetry();
         if systemd::is_enabled() {
             self.spawn("systemd", systemd::run(shared.clone()));
         }
-        self.tasks.spawn(admin_is_open.hold_during(async move {
-            if is_hot_restart {
-                // No port closes during an upgrade, so health checks wait in the backlog instead of getting a 503.
-                stop.run_until_cancelled(shared.wait_until_caught_up()).await.transpose()?;
-            }
-            admin::serve(admin_listener, shared, stop).await
-        }));
+        self.tasks.spawn(
+            admin_is_open
+                .hold_during(async move {
+                    if is_hot_restart {
+                        // No port closes during an upgrade, so health checks wait in the backlog instead of getting a 503.
+                        stop.run_until_cancelled(shared.wait_until_caught_up()).await.transpose()?;
+                    }
+                    admin::serve(admin_listener, shared, stop).await
+                })
+                .boxed(),
+        );
         self.spawn("upgrades", upgrade::control_socket::run(config.data_dir.clone(), self.upgrades.events()));
         let policies = upgrade::client_ca_sync::publish(config.data_dir.clone(), self.shared.proxy.clone());
         self.spawn("client policies", policies);
@@ -243,13 +247,9 @@ impl Node {
         }
         if otlp.is_enabled() {
             let node = self.shared.clone();
-            self.tasks.spawn(otlp::run(
-                otlp,
-                config,
-                proxy,
-                move || scrape(&node).samples(),
-                self.stop.clone(),
-            ));
+            self.tasks.spawn(
+                otlp::run(otlp, config, proxy, move || scrape(&node).samples(), self.stop.clone()).boxed(),
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! TLS certificates that all nodes serve, by name.
 //!
 //! Only clusters with mTLS store certificates. Chains are stored in clear text; private keys are sealed (encrypted)
-//! before they reach the store (`node/src/security/seal.rs`). Like the types in `security`, these are written to the log
+//! before they reach the store (`node/core/src/security/seal.rs`). Like the types in `security`, these are written to the log
 //! as JSON.
 
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! Users and nodes are identified by their public keys, as in an `authorized_keys` file; a certificate only proves
 //! possession of such a key. Removing a key here therefore revokes access immediately, even if its certificate is still
-//! valid. Data that only nodes may read is sealed (encrypted) before it reaches the store (`node/src/security/seal.rs`).
+//! valid. Data that only nodes may read is sealed (encrypted) before it reaches the store (`node/core/src/security/seal.rs`).
 //!
 //! Like specs, these types are written to the log as JSON. Decoding fails on a field or variant that the binary does
 //! not support.

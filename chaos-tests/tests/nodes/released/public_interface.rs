@@ -82,7 +82,7 @@ pub(super) fn find_files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
 }
 
 fn collect_settings(found: &mut BTreeSet<String>) {
-    let sources = find_files(&project_root().join("node/src"), "rs");
+    let sources = find_files(&project_root().join("node/core/src"), "rs");
     let is_config = |path: &&PathBuf| path.to_string_lossy().contains("/config");
     let section = regex(r"(?s)pub struct (ConfigFile|\w+Section) \{(.*?)\n\}");
     let setting = regex(r"(?m)^\s+pub (\w+):");

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
     use crate::{
         cluster::observed::Resolution,
-        coordinator::plan::testing::{TestLog, app, member, report, spec},
+        testing::{TestLog, app, member, report, spec},
     };
 
     const SILENCE_MAX: Duration = Duration::from_secs(1);

@@ -147,7 +147,7 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, Change, NodeId, Presence, Reply, Step, Transition};
 
     use super::*;
-    use crate::coordinator::plan::testing::{TestLog, app, member, spec};
+    use crate::testing::{TestLog, app, member, spec};
 
     #[test]
     fn a_plan_explains_why_it_removes_an_app_from_a_node_that_is_down() {

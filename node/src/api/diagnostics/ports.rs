@@ -63,7 +63,7 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, Change, Step, Transition};
 
     use super::*;
-    use crate::coordinator::plan::testing::{TestLog, app, spec};
+    use crate::testing::{TestLog, app, spec};
 
     fn port(port: u16, state: PortState) -> PortStatus {
         PortStatus { address: [0, 0, 0, 0].into(), port, carrier: TransportProtocol::Tcp, state }

@@ -80,7 +80,7 @@ mod tests {
     use flotilla_raft_store::Change;
 
     use super::*;
-    use crate::coordinator::plan::testing::{TestLog, member};
+    use crate::testing::{TestLog, member};
 
     #[test]
     fn input_that_matched_a_removed_node_matches_no_other_node() {

@@ -1,7 +1,7 @@
 use flotilla_raft_store::{BalancerKind, Haproxy, Member, Step, Transition, WallClockOffset, codec};
 
 use super::*;
-use crate::coordinator::plan::testing::{TestLog, app, member, spec};
+use crate::testing::{TestLog, app, member, spec};
 
 const LOCAL_NODE: NodeId = NodeId(1);
 
@@ -306,7 +306,7 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
 
 #[test]
 fn a_restore_recreates_teams_and_enforces_their_grants() {
-    use crate::security::teams::tests::{TestFleet as Teams, USES, spec};
+    use crate::security::teams::fixture::{TestFleet as Teams, USES, spec};
     for (kind, fields) in USES {
         for owner in ["shop", "bank", "nobody"] {
             let mut saved = Teams::new();
@@ -331,7 +331,7 @@ fn a_restore_recreates_teams_and_enforces_their_grants() {
 
 #[test]
 fn a_restored_app_does_not_get_the_secret_that_a_team_has_created_under_its_name() {
-    use crate::security::teams::tests::{TestFleet as Teams, spec};
+    use crate::security::teams::fixture::{TestFleet as Teams, spec};
     let mut saved = Teams::without_teams();
     saved.deploy(None, spec("web", serde_json::json!({ "access": { "basic": { "file": "secret:bank" } } })));
     let plan = TestCluster(Teams::new().0).plan(&saved.0.fleet);

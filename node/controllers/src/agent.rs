@@ -1,0 +1,858 @@
+//! The node agent: configures the local proxy with the apps that the cluster assigns to this node, and reports its
+//! progress.
+//!
+//! The agent is level-triggered. It recomputes an app's planned actions from the cluster state and the running proxy
+//! whenever the app changes in either, and does so for all apps periodically, so a missed event does no lasting harm.
+//! It acts only on state that the local Raft replica has applied, and needs neither a leader nor a quorum.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_proxy::{AppConfig, GenerationStatus, Proxy};
+use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, spec_digest};
+use flotilla_spec::{AppName, AppSpec};
+use imbl::OrdMap;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, info, warn};
+
+use self::translate::NodeSettings;
+use crate::{
+    agent::{
+        paused_apps::PausedAppUpdater,
+        plan::{Action, Assignments, CompiledDigests},
+        probe::Probes,
+        startup::SharedPorts,
+        state::{GenerationRecords, GenerationRejection, RuntimeInfo, app_range},
+        wasm_modules::ModuleCache,
+    },
+    certificates,
+    cluster::observed::{GenerationReport, Generations, Readiness},
+    config::Config,
+    host::{clock, resync},
+    security::{self, DecryptedSecrets, teams},
+    telemetry::metrics,
+};
+
+mod acme_challenges;
+mod crash_journal;
+mod drain;
+pub mod extensions;
+pub mod last_known_good;
+pub(crate) mod load;
+mod path_prefixes;
+pub mod paused_apps;
+pub mod plan;
+mod probe;
+mod report;
+mod startup;
+mod state;
+pub mod translate;
+pub mod wasm_modules;
+
+pub use crash_journal::CrashJournal;
+pub(crate) use probe::ProbeSettings;
+pub use report::report;
+
+/// Delay before a rejected config generation is retried; a port that was in use may be free by then.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks that the apps running on this node's proxy have not drifted from their desired
+/// configuration. Apps are checked in batches, and idle ones less often if there are many.
+const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of apps per batch when the proxy's running configuration is checked for drift from the desired one; batches
+/// are `DRIFT_CHECK_PACE` apart. Checking ten thousand apps at once would delay event handling by tenths of a second,
+/// and traffic by milliseconds on a shared CPU.
+const DRIFT_CHECK_BATCH_SIZE: usize = 32;
+const DRIFT_CHECK_PACE: Duration = Duration::from_millis(100);
+/// Number of apps whose configuration a node applies between two status reports to the leader, so that the leader sees
+/// progress when many apps change at once.
+const RECONCILE_BATCH_SIZE: usize = 64;
+/// How long a worker thread may stall while a new config generation is being activated before the process aborts. After
+/// the restart, crash-loop protection (`crash_journal`) falls back to the previous generation. A stall at any other
+/// time causes no abort, because a restart would not help.
+const STALL_MAX: Duration = Duration::from_secs(5);
+/// Timeout for compiling one version of an app's configuration, which normally takes milliseconds. Without a timeout,
+/// one slow compilation would keep all other apps from being compiled.
+const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for compiling an app with WebAssembly filters, which takes a second per megabyte of module plus filter
+/// start-up.
+const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a node that has just joined a cluster keeps running the apps that it already had, although the cluster has
+/// not assigned them to it. The cluster assigns apps one at a time, and may still assign these.
+const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Minimum interval between two scans for config generations that have become stable, by serving for
+/// `rollout.min_healthy` without a crash. Scans are rate-limited because each one reads the records of all generations
+/// and syncs to disk.
+const BAKE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// A worker thread that has made no progress for this long is suspected of having stalled.
+const STALL_SUSPECTED: Duration = Duration::from_secs(2);
+
+pub(crate) type GenerationKey = (AppName, GenerationId);
+
+/// The state of this node's apps as reported to the leader, with the Raft log index up to which the node has applied
+/// the cluster state to its proxy.
+///
+/// The index must never be ahead of the reported state. If a config generation was assigned before that index but is
+/// missing from the report, the leader concludes that the node has removed it, even if the node has merely not started
+/// it yet.
+#[derive(Clone, Default)]
+pub struct RunningState {
+    /// Raft log index up to which this node has fully applied the cluster's desired state to its proxy; 0 until it has
+    /// processed the first set of apps that it must run.
+    pub applied: u64,
+    /// The status of each config generation that is running on or assigned to this node, as reported to the leader.
+    generations: Generations,
+    /// Apps that this node should serve but is not serving on all of their ports, each with the reason.
+    pub unserved: OrdMap<AppName, String>,
+}
+
+impl RunningState {
+    pub fn generations(&self) -> &Generations {
+        &self.generations
+    }
+
+    /// Config generations that are serving on this node and report no problem.
+    pub fn healthy_generations(&self) -> impl Iterator<Item = &GenerationKey> {
+        let is_healthy =
+            |report: &GenerationReport| report.readiness == Readiness::Serving && report.detail.is_empty();
+        self.generations.iter().filter(move |(_, report)| is_healthy(report)).map(|(key, _)| key)
+    }
+}
+
+pub struct Agent {
+    me: NodeId,
+    /// The cluster state whose apps this node should serve, together with the node's own identity.
+    desired_state: watch::Receiver<LastKnownGood>,
+    /// The cluster state that this node is applying to its proxy, or applied last.
+    applied_fleet: Arc<Fleet>,
+    /// Apps whose running state the node's agent must reconcile with the cluster state in its next pass, whether or not
+    /// they have changed.
+    dirty: BTreeSet<AppName>,
+    /// Apps whose desired state has changed and that this node has not yet reconciled with its running proxy.
+    pending: BTreeSet<AppName>,
+    /// Ports that several apps share. At start-up, each stays closed until this node has applied the configuration of
+    /// all apps on it.
+    deferred_ports: SharedPorts,
+    /// Apps that run on this node although some of their hosts have no TLS certificate yet.
+    missing_certificates: BTreeSet<AppName>,
+    /// Path prefixes of shared hosts, such as `shop.example/api`, that belong to one app. The proxy never routes them
+    /// to the app that serves the rest of the host, even if their own app does not run on this node.
+    reserved_prefixes: path_prefixes::Prefixes,
+    /// The apps that the current drift check has not examined yet. The check compares what the proxy is running with
+    /// what the cluster has assigned to this node.
+    drift_check_queue: BTreeSet<AppName>,
+    /// When all apps, and not only those in use, are next checked for drift from their desired configuration.
+    full_drift_check_at: Instant,
+    /// Apps that have a draining config generation. They are polled, because no event is raised when a session ends.
+    draining: BTreeSet<AppName>,
+    proxy: Proxy,
+    node_settings: NodeSettings,
+    secrets: Arc<DecryptedSecrets>,
+    records: GenerationRecords,
+    crash_journal: CrashJournal,
+    /// When this node next checks whether a newly activated app configuration has served traffic for
+    /// `rollout.min_healthy` without crashing the node; `None` if no configuration is still in that period.
+    next_bake_end: Option<Instant>,
+    started: Instant,
+    probes: Probes,
+    /// Apps that this node's proxy was already serving when the node joined or rejoined the cluster, and that the
+    /// cluster has not assigned to its new node id yet. They keep running unchanged for a grace period.
+    inherited: BTreeSet<AppName>,
+    inherited_at: Instant,
+    /// The ACME challenge responses that this node serves, and the ports that it serves them on.
+    acme_challenges: acme_challenges::ChallengeResponder,
+    paused_apps: PausedAppUpdater,
+    /// WebAssembly modules of the filters that run on this node.
+    modules: ModuleCache,
+    /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
+    drain_mode: drain::DrainMode,
+    running: watch::Sender<RunningState>,
+}
+
+impl Agent {
+    pub fn new(
+        desired_state: watch::Receiver<LastKnownGood>,
+        proxy: Proxy,
+        config: &Config,
+        secrets: Arc<DecryptedSecrets>,
+        crash_journal: CrashJournal,
+    ) -> (Self, watch::Receiver<RunningState>) {
+        let (running, reports) = watch::channel(RunningState::default());
+        let me = desired_state.borrow().identity.node;
+        let probes = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };
+        (
+            Self {
+                me,
+                desired_state,
+                applied_fleet: Arc::default(),
+                dirty: BTreeSet::new(),
+                pending: BTreeSet::new(),
+                deferred_ports: SharedPorts::default(),
+                missing_certificates: BTreeSet::new(),
+                reserved_prefixes: BTreeSet::new(),
+                drift_check_queue: BTreeSet::new(),
+                full_drift_check_at: Instant::now(),
+                draining: BTreeSet::new(),
+                probes: Probes::new(proxy.clone(), probes),
+                inherited: BTreeSet::new(),
+                inherited_at: Instant::now(),
+                paused_apps: PausedAppUpdater::new(proxy.clone(), config, secrets.clone()),
+                proxy,
+                node_settings: NodeSettings::new(config, &secrets),
+                secrets,
+                records: GenerationRecords::default(),
+                crash_journal,
+                next_bake_end: None,
+                started: Instant::now(),
+                acme_challenges: acme_challenges::ChallengeResponder::default(),
+                modules: ModuleCache::default(),
+                drain_mode: drain::DrainMode::default(),
+                running,
+            },
+            reports,
+        )
+    }
+
+    /// Reconciles the proxy with the cluster state until the node starts to close its ports for shutdown. Reconciling
+    /// must stop at that point, because it could open a new port, which would block the shutdown.
+    pub async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
+        // Cancel-safe: the proxy completes commands that it has received, and their results are no longer needed.
+        tokio::select! {
+            ended = self.reconcile_loop() => return ended,
+            () = closing.cancelled() => {}
+        }
+        // The last report stays. Secrets are still updated, so that a revocation ends connections that are draining.
+        loop {
+            let fleet = self.desired_state.borrow_and_update().fleet.clone();
+            self.secrets.update(&fleet);
+            if self.desired_state.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    async fn reconcile_loop(&mut self) -> anyhow::Result<()> {
+        let mut proxy = self.proxy.changes();
+        let mut probes = self.probes.changed();
+        let mut retry = tokio::time::interval(RETRY_INTERVAL);
+        let mut drift_check = tokio::time::interval(DRIFT_CHECK_INTERVAL);
+        let mut pace = tokio::time::interval(DRIFT_CHECK_PACE);
+        for ticks in [&mut drift_check, &mut pace] {
+            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        }
+        let mut drift_batch = BTreeSet::new();
+        self.recover_digests().await;
+        loop {
+            // A large set of changes is processed in batches, and newer changes wait until it is done.
+            if self.pending.is_empty() {
+                probes.borrow_and_update();
+                let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
+                self.secrets.update(&fleet);
+                let is_first = self.running.borrow().applied == 0;
+                if is_first {
+                    self.defer_shared_ports(&fleet, identity.node);
+                }
+                if is_first || fleet.teams != self.applied_fleet.teams {
+                    self.proxy.set_groups(teams::groups(&fleet));
+                }
+                if is_first || path_prefixes::may_differ(&fleet, identity.node, &self.applied_fleet) {
+                    self.reserved_prefixes = path_prefixes::reserved(
+                        &fleet,
+                        identity.node,
+                        &self.node_settings,
+                        &self.reserved_prefixes,
+                    );
+                    self.proxy.reserve_path_prefixes(&self.reserved_prefixes);
+                }
+                self.acme_challenges
+                    .update(&fleet, identity.node, &self.proxy, &self.node_settings, &self.secrets)
+                    .await;
+                self.pending = self.changed_apps(&fleet, proxy.take());
+                let previous = std::mem::replace(&mut self.applied_fleet, fleet);
+                if self.me != identity.node || self.applied_fleet.cluster.id != previous.cluster.id {
+                    self.become_member(identity.node);
+                }
+            }
+            let fleet = self.applied_fleet.clone();
+            let mut apps: BTreeSet<AppName> =
+                std::iter::from_fn(|| self.pending.pop_first()).take(RECONCILE_BATCH_SIZE).collect();
+            let was_draining = self.draining.clone();
+            for app in was_draining.iter().filter(|app| self.proxy.is_suspended(app.as_str())) {
+                if self.paused_apps.update_leaving(&fleet, self.me, app).await {
+                    apps.insert(app.clone());
+                }
+            }
+            self.reconcile(&fleet, &apps).await;
+            self.deferred_ports.release(&self.pending);
+            self.proxy.defer_listening(self.deferred_ports.waiting());
+            apps.append(&mut self.check_drift_batch(&fleet, std::mem::take(&mut drift_batch), &apps).await);
+            let wanted = drain::desired_mode(fleet.members.get(&self.me).map(AsRef::as_ref));
+            drain::apply(&self.proxy, wanted, &mut self.drain_mode);
+            self.publish(&fleet, &apps);
+            // An app may have begun to drain just now, after its successor has started to serve on other nodes.
+            let is_paused = |app: &&AppName| self.proxy.is_suspended(app.as_str());
+            let began: Vec<_> = self.draining.difference(&was_draining).filter(is_paused).cloned().collect();
+            self.pending.extend(began);
+            // Cancel-safe: watch channels and intervals keep their state.
+            tokio::select! {
+                changed = self.desired_state.changed() => changed?,
+                () = proxy.changed() => {}
+                changed = probes.changed() => changed?,
+                _ = retry.tick() => {
+                    self.clear_transient_rejections();
+                    self.dirty.extend(self.draining.iter().cloned());
+                    self.abort_if_stalled();
+                }
+                () = sleep_until_or_forever(self.next_bake_end) => self.finish_bakes(),
+                _ = drift_check.tick() => self.check_drift().await,
+                _ = pace.tick(), if !self.drift_check_queue.is_empty() => {
+                    drift_batch = std::iter::from_fn(|| self.drift_check_queue.pop_first()).take(DRIFT_CHECK_BATCH_SIZE).collect();
+                }
+                () = tokio::task::yield_now(), if self.has_pending_work() => {}
+            }
+        }
+    }
+
+    fn defer_shared_ports(&mut self, fleet: &Fleet, me: NodeId) {
+        let assigned = fleet.assignments.get(&me).into_iter().flatten();
+        self.deferred_ports =
+            SharedPorts::new(assigned.map(|((app, _), assignment)| (app, &*assignment.ports)));
+        self.proxy.defer_listening(self.deferred_ports.waiting());
+    }
+
+    /// Makes the node's agent, which applies the cluster state to the proxy, use the new node id `me`. Apps that are
+    /// already running stay unchanged until the cluster has assigned them to the new id.
+    fn become_member(&mut self, me: NodeId) {
+        self.me = me;
+        self.inherited = self.proxy.apps().iter().filter_map(|app| AppName::parse(app).ok()).collect();
+        self.inherited_at = Instant::now();
+        // A rejoining node already has all of its assignments. Any other app comes from a discarded log.
+        if self.applied_fleet.recovery.has_rejoined(me) {
+            let is_lost = |app: &AppName| self.applied_fleet.assignments_of(me, app).next().is_none();
+            for app in self.inherited.clone().into_iter().filter(is_lost) {
+                self.proxy.evict(app.as_str());
+                self.inherited.remove(&app);
+            }
+        }
+        self.pending.extend(self.all_apps());
+    }
+
+    /// Recomputes, for each config generation that the proxy is already running, the digests of its app spec and of its
+    /// compiled configuration. This is needed after a restart of the node's agent, the task that applies configurations
+    /// to the proxy, which keeps the digests only in memory.
+    async fn recover_digests(&mut self) {
+        let fleet = self.desired_state.borrow().fleet.clone();
+        for key in self.proxy.status().iter().filter_map(plan::key) {
+            let (generation, assigned) =
+                (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1));
+            let (Some(generation), Some(assigned)) = (generation, assigned) else { continue };
+            let Ok(code) = self.modules.load(&fleet, &generation.spec).await else { continue };
+            let config =
+                translate::translate(&generation.spec, key.1, &assigned.ports, &code, &self.node_settings);
+            if let Ok(Ok(compiled)) = self.compile(config, generation.spec.clone()).await {
+                let digests =
+                    CompiledDigests { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
+                self.records.get_or_default(key).runtime.compiled = Some(digests);
+            }
+        }
+    }
+
+    /// Clears the temporary errors for which config generations were rejected on this node, so that those generations
+    /// are retried.
+    fn clear_transient_rejections(&mut self) {
+        for ((app, _), record) in self.records.iter_mut() {
+            if record.rejection.take_if(|rejection| !rejection.is_permanent).is_some() {
+                self.dirty.insert(app.clone());
+            }
+        }
+    }
+
+    /// Returns the apps that have changed, or may have changed, since this node last reconciled its proxy with the
+    /// cluster state.
+    fn changed_apps(&mut self, fleet: &Fleet, changed_in_proxy: BTreeSet<Arc<str>>) -> BTreeSet<AppName> {
+        let mut apps = std::mem::take(&mut self.dirty);
+        apps.extend(fleet.apps_changed_on(self.me, &self.applied_fleet));
+        apps.extend(changed_in_proxy.iter().filter_map(|app| AppName::parse(app).ok()));
+        apps.extend(self.probes.take_changed());
+        let previous = &self.applied_fleet;
+        let is_same =
+            fleet.certificates.ptr_eq(&previous.certificates) && fleet.orders.ptr_eq(&previous.orders);
+        if !is_same {
+            let waiting = self.records.iter_mut().filter(|(_, record)| record.waiting.is_some());
+            apps.extend(waiting.map(|((app, _), _)| app.clone()));
+            apps.extend(self.missing_certificates.iter().cloned());
+        }
+        // Generations that crashed the node are retried after a backoff.
+        apps.extend(self.crash_journal.crashed_generations().map(|((app, _), _)| app.clone()));
+        apps
+    }
+
+    fn has_pending_work(&self) -> bool {
+        !(self.pending.is_empty() && self.dirty.is_empty())
+    }
+
+    /// Returns the apps that have sessions or requests on this node, or had some in the node's last status report.
+    /// Changes in these counts trigger no notification.
+    fn apps_in_use(&self) -> BTreeSet<AppName> {
+        let running = self.running.borrow();
+        let reported = running.generations.iter().filter(|(_, report)| report.in_use > 0);
+        let connected = self.proxy.loads().into_iter().filter(|load| load.connections > 0);
+        let connected = connected.filter_map(|load| AppName::parse(&load.app).ok());
+        reported.map(|((app, _), _)| app.clone()).chain(connected).collect()
+    }
+
+    /// Returns all apps that are assigned to or running on this node.
+    fn all_apps(&self) -> BTreeSet<AppName> {
+        let assigned =
+            self.applied_fleet.assignments.get(&self.me).into_iter().flat_map(|assigned| assigned.keys());
+        let reported = self.running.borrow().generations.clone();
+        let on_proxy = self.proxy.apps();
+        let on_proxy = on_proxy.iter().filter_map(|app| AppName::parse(app).ok());
+        assigned.chain(reported.keys()).map(|(app, _)| app.clone()).chain(on_proxy).collect()
+    }
+
+    /// Reconciles one batch of apps during the periodic check for drift from the desired state, and returns the apps
+    /// that it checked. Unchanged apps should need no action.
+    async fn check_drift_batch(
+        &mut self,
+        fleet: &Fleet,
+        mut apps: BTreeSet<AppName>,
+        reconciled: &BTreeSet<AppName>,
+    ) -> BTreeSet<AppName> {
+        apps.retain(|app| !reconciled.contains(app) && !self.pending.contains(app));
+        let actions = self.reconcile(fleet, &apps).await;
+        if actions > 0 {
+            warn!(actions, "drift check found changes that no event had triggered");
+        }
+        apps
+    }
+
+    /// Reconciles the proxy with the desired state of the given apps. Plans and executes actions until none is left,
+    /// since one action can lead to another, and returns the number of actions.
+    async fn reconcile(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> usize {
+        let mut acted = 0;
+        self.apply_target_weights(fleet, apps);
+        self.reject_crashed_generations(fleet);
+        // Permanently rejected generations are hidden from the plan, so the previous generation keeps serving.
+        let may_try =
+            |key: &GenerationKey| self.records.rejection(key).is_none_or(|rejection| !rejection.is_permanent);
+        let mut desired: Assignments =
+            self.desired(fleet, apps).into_iter().filter(|(key, _)| may_try(key)).collect();
+        self.wait_for_certificates(fleet, apps, &mut desired);
+        self.adopt_inherited(fleet, &desired, apps).await;
+        let index = |key: &GenerationKey| desired.get(key).map_or(0, |assignment| assignment.index);
+        self.records.update(apps, |key, record| {
+            record.rejection.take_if(|rejection| !rejection.is_permanent && rejection.index != index(key));
+        });
+        loop {
+            let status = self.status(apps);
+            let actions: Vec<_> = plan::plan(
+                &desired,
+                &plan::running(&status),
+                |key| self.records.rejection(key).is_some(),
+                |key| plan::drain_timeout(fleet, key),
+            )
+            .into_iter()
+            .filter(|action| self.records.rejection(action.key()).is_none())
+            .filter(|action| !self.inherited.contains(&action.key().0))
+            .collect();
+            if actions.is_empty() {
+                return acted;
+            }
+            acted += actions.len();
+            let to_prepare = actions.iter().filter_map(|action| match action {
+                Action::Prepare { key } => Some(key),
+                Action::Serve { .. }
+                | Action::Share { .. }
+                | Action::Drain { .. }
+                | Action::Remove { .. } => None,
+            });
+            if let Err(error) = self.crash_journal.record_activating(to_prepare) {
+                warn!(%error, "failed to record generation activation in the crash journal");
+            }
+            for action in actions {
+                let key = action.key().clone();
+                // A generation that failed to prepare cannot serve either; report only the first error.
+                if self.records.rejection(&key).is_some() {
+                    continue;
+                }
+                debug!(?action, "executing action");
+                let is_shift = matches!(action, Action::Serve { .. } | Action::Share { .. });
+                let acted = self.execute(fleet, action).await;
+                if is_shift || acted.is_err() {
+                    metrics::record_config_apply(acted.is_ok());
+                }
+                if let Err(rejection) = acted {
+                    let reason = &rejection.reason;
+                    warn!(app = %key.0, generation = %key.1, error = %reason, "generation rejected");
+                    let index = index(&key);
+                    self.records.get_or_default(key).rejection =
+                        Some(GenerationRejection { index, ..rejection });
+                }
+            }
+        }
+    }
+
+    /// Passes the weights and drains that operators have set on upstream targets to the proxy. Runs before a config
+    /// generation can send traffic to those targets.
+    fn apply_target_weights(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
+        for app in apps {
+            let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
+            let weights =
+                set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_override()?)));
+            self.proxy.set_weights(app.as_str(), &weights.collect());
+        }
+    }
+
+    /// Removes the config generations that are still waiting for a TLS certificate from `desired`, the set that this
+    /// node should run. The app's previous generation keeps serving.
+    fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assignments) {
+        self.records.update(apps, |_, record| record.waiting = None);
+        let missing = |key: &GenerationKey| certificates::blocking_host(fleet, self.me, key);
+        let waits: Vec<_> = desired.keys().filter_map(|key| Some((key.clone(), missing(key)?))).collect();
+        if waits.is_empty() {
+            return;
+        }
+        let running = plan::running(&self.status(apps));
+        for (key, (host, origin)) in waits.into_iter().filter(|(key, _)| !running.contains_key(key)) {
+            desired.remove(&key);
+            let reason = certificates::missing_reason(fleet, &host, origin);
+            self.records.get_or_default(key).waiting =
+                Some(format!("no certificate for {host} yet: {reason}"));
+        }
+    }
+
+    /// Adopts the apps that this node was already serving before it joined the cluster under its current node id, once
+    /// the cluster assigns them to it. Each running config generation is checked against the cluster's desired
+    /// configuration. It keeps serving if the check passes, and is recreated otherwise.
+    async fn adopt_inherited(&mut self, fleet: &Fleet, desired: &Assignments, apps: &BTreeSet<AppName>) {
+        if self.inherited_at.elapsed() > INHERITED_GRACE_PERIOD {
+            self.inherited.clear();
+        }
+        let is_assigned = |app: &AppName| desired.keys().any(|(of, _)| of == app);
+        let found: Vec<AppName> =
+            self.inherited.iter().filter(|app| apps.contains(*app) && is_assigned(app)).cloned().collect();
+        for app in found {
+            self.inherited.remove(&app);
+            for key in plan::running(&self.status(&[app].into())).into_keys() {
+                if desired.contains_key(&key)
+                    && let Err(rejection) = self.prepare(fleet, key.clone()).await
+                {
+                    warn!(app = %key.0, generation = %key.1, error = rejection.reason, "failed to adopt the running generation");
+                    let cut_after = Some(plan::drain_timeout(fleet, &key));
+                    if rejection.is_permanent {
+                        self.records.get_or_default(key.clone()).rejection = Some(rejection);
+                    }
+                    // Once this generation is removed, it is recreated from the fleet's spec.
+                    self.proxy.evict(key.0.as_str());
+                    let _gone = self.proxy.remove(key.0.as_str(), key.1.0, cut_after);
+                }
+            }
+        }
+    }
+
+    /// Returns the config generations of the given apps that the cluster has assigned to this node, with their desired
+    /// states.
+    fn desired(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> Assignments {
+        let assignments = |app| {
+            let assignments = fleet.assignments_of(self.me, app);
+            assignments
+                .map(move |(generation, assignment)| ((AppName::clone(app), generation), assignment.clone()))
+        };
+        apps.iter().flat_map(assignments).collect()
+    }
+
+    fn status(&self, apps: &BTreeSet<AppName>) -> Vec<GenerationStatus> {
+        self.proxy.status_of(apps.iter().map(AppName::as_str))
+    }
+
+    async fn execute(&mut self, fleet: &Fleet, action: Action) -> Result<(), GenerationRejection> {
+        match action {
+            Action::Prepare { key } => self.prepare(fleet, key).await,
+            Action::Serve { key: (app, generation) } => {
+                info!(%app, %generation, "serving generation");
+                self.start_bake(fleet, &(app.clone(), generation));
+                self.proxy.serve(app.as_str(), generation.0).map_err(|err| err.to_string().into())
+            }
+            Action::Share { key: (app, generation), percent, rest } => {
+                info!(%app, %generation, percent, %rest, "splitting traffic between generations");
+                self.start_bake(fleet, &(app.clone(), generation));
+                self.proxy
+                    .share(app.as_str(), generation.0, percent, rest.0)
+                    .map_err(|err| err.to_string().into())
+            }
+            Action::Drain { key: (app, generation) } => {
+                info!(%app, %generation, "draining generation");
+                self.close_ports_if_deleted(fleet, &app);
+                self.proxy.drain(app.as_str(), generation.0).map_err(|err| err.to_string().into())
+            }
+            Action::Remove { key: (app, generation), cut_after } => {
+                info!(%app, %generation, "removing generation");
+                self.close_ports_if_deleted(fleet, &app);
+                self.proxy.remove(app.as_str(), generation.0, cut_after).map_err(|err| err.to_string().into())
+            }
+        }
+    }
+
+    /// Closes the ports of a deleted app immediately. When an app only moves to another node, its old port stays open
+    /// for clients that are still connecting, but a deleted app must not accept new requests.
+    fn close_ports_if_deleted(&self, fleet: &Fleet, app: &AppName) {
+        if fleet.apps.get(app).is_some_and(|app| app.deleted) {
+            self.proxy.evict(app.as_str());
+        }
+    }
+
+    async fn prepare(&mut self, fleet: &Fleet, key: GenerationKey) -> Result<(), GenerationRejection> {
+        let (Some(generation), Some(assignment)) =
+            (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1))
+        else {
+            return Err("the generation was not found in the fleet".to_owned().into());
+        };
+        let code = self.modules.load(fleet, &generation.spec).await?;
+        let config =
+            translate::translate(&generation.spec, key.1, &assignment.ports, &code, &self.node_settings);
+        let config = translate::with_version(config, fleet, &key.0);
+        let compiled = match self.compile(config, generation.spec.clone()).await {
+            Ok(compiled) => compiled?,
+            // Compiling the generation again would fail in the same way.
+            Err(reason) => return Err(GenerationRejection { is_permanent: true, ..reason.into() }),
+        };
+        let digests = CompiledDigests { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
+        self.proxy.prepare_compiled(compiled).await?;
+        self.records.get_or_default(key).runtime.compiled = Some(digests);
+        Ok(())
+    }
+
+    /// Compiles an app's configuration on a blocking thread, so that a hang or a panic only causes that config
+    /// generation to be rejected. The outer error is a timeout or a panic; the inner error is an invalid configuration.
+    async fn compile(
+        &self,
+        config: AppConfig,
+        spec: Arc<AppSpec>,
+    ) -> Result<Result<flotilla_proxy::Compiled, String>, String> {
+        let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
+        let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
+        let compiling = tokio::task::spawn_blocking(move || {
+            #[cfg(feature = "test-hooks")]
+            crate::failpoints::trigger(crate::failpoints::Failpoint::Compile, &spec.labels, &|| {});
+            trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
+            proxy.compile(config).map_err(|err| err.to_string())
+        });
+        match tokio::time::timeout(time_limit, compiling).await {
+            Ok(Ok(compiled)) => Ok(compiled),
+            Ok(Err(panic)) => Err(format!("compilation panicked: {}", panic_message(panic))),
+            Err(_) => Err(format!("compilation timed out after {}", humantime::format_duration(time_limit))),
+        }
+    }
+
+    /// Marks the config generations that have crashed this node as rejected, so that they are not loaded again. A
+    /// rejected generation is retried only after its rollout has completed on the other nodes and a backoff has
+    /// elapsed.
+    fn reject_crashed_generations(&mut self, fleet: &Fleet) {
+        let uptime = self.started.elapsed();
+        let mut retryable = Vec::new();
+        for (key, crashes) in self.crash_journal.crashed_generations() {
+            let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
+            match crash_journal::rejection_reason(crashes, rollout, uptime) {
+                Some(reason) => {
+                    self.records.get_or_default(key.clone()).rejection =
+                        Some(GenerationRejection { is_permanent: true, ..reason.into() })
+                }
+                None => retryable.push(key.clone()),
+            }
+        }
+        for key in retryable {
+            if self.records.get_or_default(key.clone()).rejection.take().is_some() {
+                info!(app = %key.0, generation = %key.1, "retrying generation after a crash");
+            }
+        }
+    }
+
+    /// Starts the timer after which a newly activated config generation is considered stable: it must serve for
+    /// `rollout.min_healthy` without the node crashing.
+    fn start_bake(&mut self, fleet: &Fleet, key: &GenerationKey) {
+        let Some(generation) = fleet.generations.get(key) else { return };
+        #[cfg(feature = "test-hooks")]
+        crate::failpoints::trigger(crate::failpoints::Failpoint::Serve, &generation.spec.labels, &|| {
+            self.proxy.stall_worker(0, Duration::from_secs(3600));
+        });
+        if self.crash_journal.is_activating(key) {
+            let bake_end = Instant::now() + generation.spec.rollout.min_healthy;
+            self.records.get_or_default(key.clone()).runtime.bake_end = Some(bake_end);
+            self.next_bake_end = Some(self.next_bake_end.map_or(bake_end, |next| next.min(bake_end)));
+        }
+    }
+
+    fn finish_bakes(&mut self) {
+        let now = Instant::now();
+        // No bake finishes while a worker thread is stalled.
+        if self.proxy.stalled_for() >= STALL_SUSPECTED {
+            self.next_bake_end = Some(now + RETRY_INTERVAL);
+            return;
+        }
+        let baked = self
+            .records
+            .iter_mut()
+            .filter_map(|(key, record)| record.runtime.bake_end.take_if(|at| *at <= now).map(|_| key));
+        if let Err(error) = self.crash_journal.record_survived(baked) {
+            warn!(%error, "failed to record survived generations in the crash journal");
+        }
+        self.next_bake_end = self.records.next_bake_end().map(|next| next.max(now + BAKE_CHECK_INTERVAL_MIN));
+    }
+
+    fn abort_if_stalled(&self) {
+        let stalled = self.proxy.stalled_for();
+        if stalled >= STALL_MAX && self.crash_journal.any_activating() {
+            error!(
+                ?stalled,
+                "worker thread stalled while a new generation was activating; aborting to restart"
+            );
+            // A graceful shutdown would hang, because it waits for the stalled thread.
+            std::process::abort();
+        }
+    }
+
+    /// Checks for configuration drift, which should never occur: compares the proxy's running state with the desired
+    /// state, and queues apps to be rechecked in batches.
+    async fn check_drift(&mut self) {
+        if !self.drift_check_queue.is_empty() {
+            return;
+        }
+        if Instant::now() < self.full_drift_check_at {
+            self.drift_check_queue = &self.apps_in_use() | &self.inherited;
+            return;
+        }
+        self.drift_check_queue = self.all_apps();
+        self.full_drift_check_at =
+            Instant::now() + resync::period(Duration::ZERO, self.drift_check_queue.len());
+        for drift in self.proxy.audit().await {
+            warn!(app = %drift.app, generation = drift.generation, %drift, "drift repaired");
+            metrics::record_drift_repair(&drift.app);
+            if let Ok(app) = AppName::parse(&drift.app) {
+                self.records.get_or_default((app, GenerationId(drift.generation))).runtime.repairs += 1;
+            }
+        }
+    }
+
+    /// Updates the state of the given apps in the status report that this node sends to the Raft leader.
+    fn publish(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
+        let status = self.status(apps);
+        let running: BTreeMap<GenerationKey, &GenerationStatus> =
+            status.iter().filter_map(|status| Some((plan::key(status)?, status))).collect();
+        let assigned = self.desired(fleet, apps);
+        let desired = |key: &GenerationKey| assigned.get(key).map(|assignment| assignment.desired);
+        self.records.update(apps, |key, record| {
+            if !running.contains_key(key) {
+                record.runtime = RuntimeInfo::default();
+            }
+            record.rejection.take_if(|_| desired(key).is_none());
+        });
+        // At start-up the fleet may be older than the last activated generation; generation ids are log indexes.
+        self.crash_journal.retain_assigned(apps, |key| desired(key).is_some() || key.1.0 > fleet.index);
+        let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
+        let spec = |key: &GenerationKey| fleet.generations.get(key).map(|generation| &*generation.spec);
+        self.probes.reconcile(apps, plan::probes(&assigned, &phases, spec));
+        let warning = |key: &'_ GenerationKey| {
+            certificates::missing_certificates_warning(fleet, spec(key)?)
+                .map(|warning| (key.clone(), warning))
+        };
+        let warnings: BTreeMap<GenerationKey, String> = running.keys().filter_map(warning).collect();
+        self.missing_certificates.retain(|app| !apps.contains(app));
+        self.missing_certificates.extend(warnings.keys().map(|(app, _)| app.clone()));
+        let (previous, now) = (self.running.borrow().clone(), clock::now());
+        let build_report = |key: &GenerationKey| {
+            let (record, rejection) = (self.records.get(key), self.records.rejection(key));
+            let known = record.map(|record| record.runtime).unwrap_or_default();
+            let app = fleet.apps.get(&key.0).map(|app| &**app);
+            let replaced =
+                app.and_then(|app| app.serving).filter(|serving| *serving < key.1).and_then(|serving| {
+                    let key = (key.0.clone(), serving);
+                    Some(plan::ReplacedGeneration {
+                        spec: spec(&key)?,
+                        targets: &running.get(&key).copied()?.targets,
+                    })
+                });
+            let mut report = plan::report(
+                fleet.generations.get(key)?,
+                desired(key),
+                running.get(key).copied(),
+                plan::ReportInputs {
+                    rejected: rejection.map(|rejection| rejection.reason.as_str()),
+                    compiled: known.compiled,
+                    probes: self.probes.reports_for(key),
+                    repairs: known.repairs,
+                    app,
+                    replaced,
+                },
+            );
+            if let Some(reason) = record.and_then(|record| record.waiting.as_ref()) {
+                report.detail.clone_from(reason);
+            }
+            report.warnings.extend(warnings.get(key).cloned());
+            report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
+            let reported = previous.generations.range(app_range(&key.0));
+            let reported: Vec<_> = reported.flat_map(|(_, report)| &report.targets).collect();
+            plan::set_failure_times(&mut report.targets, &reported, now.0);
+            Some(report)
+        };
+        let mut generations = previous.generations.clone();
+        let current: BTreeSet<&GenerationKey> = assigned.keys().chain(running.keys()).collect();
+        let known =
+            apps.iter().flat_map(|app| previous.generations.range(app_range(app))).map(|(key, _)| key);
+        for key in known.filter(|key| !current.contains(key)) {
+            generations.remove(key);
+        }
+        for &key in &current {
+            match build_report(key).map(Arc::new) {
+                Some(report) if generations.get(key) == Some(&report) => {}
+                Some(report) => drop(generations.insert(key.clone(), report)),
+                None => drop(generations.remove(key)),
+            }
+        }
+        let mut unserved = previous.unserved.clone();
+        for app in apps {
+            match generations.range(app_range(app)).any(|(_, report)| report.readiness == Readiness::Draining)
+            {
+                true => self.draining.insert(app.clone()),
+                false => self.draining.remove(app),
+            };
+            let was_unserved = unserved.contains_key(app);
+            let running = running.range(app_range(app)).map(|(_, status)| *status);
+            match plan::unserved(&assigned, app, running, was_unserved) {
+                Some(generation) => {
+                    let report = generations.get(&(app.clone(), generation));
+                    unserved
+                        .insert(app.clone(), report.map(|report| report.detail.clone()).unwrap_or_default());
+                }
+                None if was_unserved => drop(unserved.remove(app)),
+                None => {}
+            }
+        }
+        // The applied index advances only when no apps are pending.
+        let applied = if self.pending.is_empty() { fleet.index } else { previous.applied };
+        if previous.applied != applied || previous.generations != generations || previous.unserved != unserved
+        {
+            self.running.send_replace(RunningState { applied, generations, unserved });
+        }
+    }
+}
+
+/// Sleeps until `at`, or forever if it is `None`.
+async fn sleep_until_or_forever(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn panic_message(panic: tokio::task::JoinError) -> String {
+    let Ok(payload) = panic.try_into_panic() else { return "the task was cancelled".to_owned() };
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no panic message").to_owned()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,163 @@
+//! Applies new versions of paused apps in two cases that a rollout does not cover. One is a process that is draining
+//! after a stop signal or a binary upgrade; the other is a node from which the app is being removed.
+//!
+//! In both cases, open sessions finish with their current configuration. However, a paused app also has queued requests
+//! that have not started yet. The app may have been paused to switch to other upstream servers, as in a failover. When
+//! it resumes, the queued requests must therefore go to the new version's targets, not to the old ones.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use flotilla_proxy::{AppConfig, Phase, Proxy};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_spec::{AppName, AppSpec};
+use tokio::time::{Instant, sleep};
+use tracing::{error, info};
+
+use super::{
+    GenerationKey,
+    translate::{NodeSettings, translate, with_version},
+    wasm_modules::ModuleCache,
+};
+use crate::{config::Config, security::DecryptedSecrets};
+
+/// How long a process that is draining (after a stop signal or a binary upgrade) waits for the upstream targets of a
+/// paused app's new version to be resolved and health-checked. After this time, the requests queued during the pause
+/// may be forwarded anyway.
+const WARM_UP_MAX: Duration = Duration::from_secs(2);
+/// How often a draining proxy process checks whether the upstream targets of a paused app are available, after it has
+/// loaded a newer configuration for that app.
+const WARM_UP_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Keeps paused apps up to date in a proxy process that is draining its connections. It switches each paused app to the
+/// config generation that the cluster has rolled out since the drain began, so that the app's queued requests go to the
+/// new targets when it resumes.
+pub struct PausedAppUpdater {
+    proxy: Proxy,
+    settings: NodeSettings,
+    secrets: Arc<DecryptedSecrets>,
+    /// The new configuration versions of paused apps that this process has already tried to activate. Each version is
+    /// tried only once.
+    attempted: Vec<GenerationKey>,
+}
+
+impl PausedAppUpdater {
+    pub fn new(proxy: Proxy, config: &Config, secrets: Arc<DecryptedSecrets>) -> Self {
+        Self { proxy, settings: NodeSettings::new(config, &secrets), secrets, attempted: Vec::new() }
+    }
+
+    /// Switches each paused app to the config generation that the cluster state marks as serving. `me` is the id of
+    /// this node.
+    pub async fn update(&mut self, fleet: &Fleet, me: NodeId, paused: &[AppName]) {
+        for app in paused {
+            let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { continue };
+            let key = (app.clone(), generation);
+            let loaded = self.proxy.status_of([app.as_str()]);
+            if loaded.iter().all(|loaded| loaded.generation != generation.0 || loaded.percent < 100)
+                && !self.attempted.contains(&key)
+            {
+                self.attempted.push(key);
+                match self.switch(fleet, me, app, generation).await {
+                    Ok(()) => info!(%app, %generation, "held requests will use the new generation"),
+                    Err(error) => {
+                        error!(%app, %generation, error = format!("{error:#}"), "failed to update a paused app")
+                    }
+                }
+            }
+        }
+    }
+
+    /// Switches a paused app that is being moved off this node, but still has open ports here, to the config generation
+    /// that the other nodes serve. Returns true if the switch was attempted, even if it failed. The caller must then
+    /// drain that generation.
+    pub(super) async fn update_leaving(&mut self, fleet: &Fleet, me: NodeId, app: &AppName) -> bool {
+        let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { return false };
+        let (key, loaded) = ((app.clone(), generation), self.proxy.status_of([app.as_str()]));
+        let is_outdated = |loaded: &flotilla_proxy::GenerationStatus| {
+            loaded.generation < generation.0 && loaded.phase != Phase::Prepared
+        };
+        let open: Vec<u16> = loaded.iter().flat_map(|loaded| &loaded.ports).map(|port| port.port).collect();
+        if open.is_empty()
+            || !loaded.iter().all(is_outdated)
+            || fleet.assignment(me, app, generation).is_some()
+            || self.attempted.contains(&key)
+        {
+            return false;
+        }
+        self.attempted.push(key);
+        let switch = async {
+            let ports = same_ports(&fleet.generation(app, generation)?.spec, &open)
+                .context("its ports have changed")?;
+            let started = Instant::now();
+            self.proxy.prepare(self.config(fleet, app, generation, &ports).await?).await?;
+            self.proxy.serve(app.as_str(), generation.0)?;
+            self.warm_up(app, generation, started).await;
+            anyhow::Ok(())
+        };
+        match switch.await {
+            Ok(()) => info!(%app, %generation, "held requests will use the new generation"),
+            Err(error) => {
+                error!(%app, %generation, error = format!("{error:#}"), "failed to update a paused app")
+            }
+        }
+        true
+    }
+
+    async fn switch(
+        &self,
+        fleet: &Fleet,
+        me: NodeId,
+        app: &AppName,
+        generation: GenerationId,
+    ) -> anyhow::Result<()> {
+        let assignment = fleet.assignment(me, app, generation);
+        let ports = &assignment.context("the generation is not assigned to this node")?.ports;
+        let (config, proxy) = (self.config(fleet, app, generation, ports).await?, self.proxy.clone());
+        let started = Instant::now();
+        tokio::task::spawn_blocking(move || proxy.serve_remaining(&proxy.compile(config)?)).await??;
+        self.warm_up(app, generation, started).await;
+        Ok(())
+    }
+
+    async fn config(
+        &self,
+        fleet: &Fleet,
+        app: &AppName,
+        generation: GenerationId,
+        ports: &[u16],
+    ) -> anyhow::Result<AppConfig> {
+        let spec = &fleet.generation(app, generation)?.spec;
+        self.secrets.update(fleet);
+        let code = ModuleCache::default().load(fleet, spec).await.map_err(anyhow::Error::msg)?;
+        Ok(with_version(translate(spec, generation, ports, &code, &self.settings), fleet, app))
+    }
+
+    async fn warm_up(&self, app: &AppName, generation: GenerationId, started: Instant) {
+        while !self.is_warm(app, generation, started) && started.elapsed() < WARM_UP_MAX {
+            sleep(WARM_UP_INTERVAL).await;
+        }
+    }
+
+    /// Whether all targets of a config generation are resolved, and each pool has passed a health check since `since`.
+    fn is_warm(&self, app: &AppName, generation: GenerationId, since: Instant) -> bool {
+        let loaded = self.proxy.status_of([app.as_str()]);
+        let mut targets = loaded
+            .iter()
+            .filter(|loaded| loaded.generation == generation.0)
+            .flat_map(|loaded| &loaded.targets);
+        targets.all(|target| !target.endpoints.is_empty())
+            && self.proxy.recheck_pools(app.as_str(), generation.0, since).is_empty()
+    }
+}
+
+/// Picks a port for each listener of `spec` from the already open ports in `open`; `None` if a listener needs a port
+/// that is not open.
+fn same_ports(spec: &AppSpec, open: &[u16]) -> Option<Vec<u16>> {
+    let mut allocated =
+        open.iter().copied().filter(|port| spec.listen.iter().all(|listen| listen.port != *port));
+    let port = |listen: &flotilla_spec::Listen| match listen.port {
+        0 => allocated.next(),
+        port => open.contains(&port).then_some(port),
+    };
+    spec.listen.iter().map(port).collect()
+}

@@ -1,0 +1,258 @@
+//! Readiness and liveness probes of apps. They run through a config generation's own listener, routes and upstreams,
+//! before and while it serves. This module schedules probes and evaluates their results; `run` executes a single probe.
+//!
+//! A readiness probe must pass before the generation counts as ready. If it fails later, the rollout's observation
+//! period (bake time) fails. A liveness probe runs only while the generation serves. A liveness failure during the
+//! generation's rollout rolls it back; a later failure is only reported.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use flotilla_proxy::{ProbeListener, Proxy, config::Protocol};
+use flotilla_spec::{self as spec, AppName};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::GenerationKey;
+use crate::{
+    cluster::observed::{ProbeKind, ProbeReport, ProbeState},
+    telemetry::metrics,
+};
+
+mod run;
+
+/// Maximum number of health probes that run concurrently on a node; the others wait for a permit.
+const CONCURRENT_PROBES_MAX: usize = 64;
+
+/// The node's local settings for running readiness and liveness probes, and the node's name.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ProbeSettings {
+    /// Directory of the programs that readiness and liveness probes of type `command` may run; `None` disables such
+    /// probes.
+    pub(crate) commands: Option<PathBuf>,
+    pub node: String,
+}
+
+/// The consecutive passes and failures of one readiness or liveness probe, and the resulting state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ProbeHistory {
+    rise: u32,
+    fall: u32,
+    passes: u32,
+    failures: u32,
+    state: ProbeState,
+    detail: String,
+}
+
+impl ProbeHistory {
+    fn new(probe: &spec::Probe) -> Self {
+        let (rise, fall) = (probe.rise, probe.fall);
+        Self { rise, fall, passes: 0, failures: 0, state: ProbeState::Pending, detail: String::new() }
+    }
+
+    fn record(&mut self, result: Result<(), String>) {
+        match result {
+            Ok(()) => {
+                (self.passes, self.failures) = (self.passes.saturating_add(1), 0);
+                if self.passes >= self.rise {
+                    self.state = ProbeState::Passing;
+                }
+                // A recovering probe keeps its last error until it reaches the `rise` threshold.
+                if self.state == ProbeState::Passing {
+                    self.detail.clear();
+                }
+            }
+            Err(reason) => {
+                (self.passes, self.failures) = (0, self.failures.saturating_add(1));
+                if self.failures >= self.fall {
+                    self.state = ProbeState::Failing;
+                }
+                self.detail = reason;
+            }
+        }
+    }
+}
+
+/// All readiness and liveness probes that run on this node.
+pub(super) struct Probes {
+    proxy: Proxy,
+    settings: Arc<ProbeSettings>,
+    running: BTreeMap<(GenerationKey, usize), DropGuard>,
+    tasks: JoinSet<()>,
+    permits: Arc<Semaphore>,
+    results: Arc<Mutex<Results>>,
+    changed: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct Results {
+    reports: BTreeMap<(GenerationKey, usize), ProbeReport>,
+    changed: BTreeSet<AppName>,
+}
+
+impl Probes {
+    pub(super) fn new(proxy: Proxy, settings: ProbeSettings) -> Self {
+        Self {
+            proxy,
+            settings: Arc::new(settings),
+            running: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            permits: Arc::new(Semaphore::new(CONCURRENT_PROBES_MAX)),
+            results: Arc::default(),
+            changed: watch::Sender::new(()),
+        }
+    }
+
+    /// Returns a watch receiver that is notified when the result of any readiness or liveness probe changes.
+    pub(super) fn changed(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Returns the apps whose readiness or liveness probe results have changed since the last call.
+    pub(super) fn take_changed(&self) -> BTreeSet<AppName> {
+        std::mem::take(&mut self.results().changed)
+    }
+
+    /// Starts and stops health probes so that exactly those in `wanted` run for the given apps. Probes that keep
+    /// running keep their state.
+    pub(super) fn reconcile(
+        &mut self,
+        apps: &BTreeSet<AppName>,
+        wanted: BTreeMap<(GenerationKey, usize), &spec::Probe>,
+    ) {
+        while self.tasks.try_join_next().is_some() {}
+        let is_obsolete = |id: &(GenerationKey, usize)| apps.contains(&id.0.0) && !wanted.contains_key(id);
+        self.running.retain(|id, _| !is_obsolete(id));
+        self.results().reports.retain(|id, _| !is_obsolete(id));
+        for (id, probe) in wanted {
+            if !self.running.contains_key(&id) {
+                self.start(id, probe.clone());
+            }
+        }
+    }
+
+    /// Returns the results of a config generation's health probes, in the order in which the spec lists them.
+    pub(super) fn reports_for(&self, key: &GenerationKey) -> Vec<ProbeReport> {
+        let range = (key.clone(), 0)..=(key.clone(), usize::MAX);
+        self.results().reports.range(range).map(|(_, report)| report.clone()).collect()
+    }
+
+    fn results(&self) -> std::sync::MutexGuard<'_, Results> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn start(&mut self, id: (GenerationKey, usize), probe: spec::Probe) {
+        let first = report(&probe, &ProbeHistory::new(&probe));
+        self.results().reports.insert(id.clone(), first);
+        let stop = CancellationToken::new();
+        let (results, changed, permits) = (self.results.clone(), self.changed.clone(), self.permits.clone());
+        let (proxy, settings, stopped) = (self.proxy.clone(), self.settings.clone(), stop.clone());
+        self.running.insert(id.clone(), stop.drop_guard());
+        self.tasks.spawn(async move {
+            let publish = |report: ProbeReport| {
+                let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
+                // A missing entry means that the probe has been stopped.
+                let Some(current) = results.reports.get_mut(&id) else { return };
+                if *current != report {
+                    *current = report;
+                    results.changed.insert(id.0.0.clone());
+                    drop(results);
+                    changed.send_replace(());
+                }
+            };
+            let probing = probe_loop(&proxy, &settings, &id.0, &probe, &permits, publish);
+            stopped.run_until_cancelled(probing).await;
+        });
+    }
+}
+
+async fn probe_loop(
+    proxy: &Proxy,
+    settings: &ProbeSettings,
+    key: &GenerationKey,
+    probe: &spec::Probe,
+    permits: &Semaphore,
+    publish: impl Fn(ProbeReport),
+) {
+    let mut history = ProbeHistory::new(probe);
+    let mut listener = None;
+    loop {
+        let result = {
+            let _permit = permits.acquire().await;
+            match ensure_listener(proxy, key, probe, &mut listener) {
+                Ok(listener) => run::run_probe(probe, listener.address(), key, settings).await,
+                Err(reason) => Err(reason),
+            }
+        };
+        metrics::record_probe(key.0.as_str(), &probe.name, result.is_ok());
+        history.record(result);
+        publish(report(probe, &history));
+        tokio::time::sleep(jittered(probe.interval)).await;
+    }
+}
+
+fn ensure_listener<'a>(
+    proxy: &Proxy,
+    key: &GenerationKey,
+    probe: &spec::Probe,
+    listener: &'a mut Option<ProbeListener>,
+) -> Result<&'a ProbeListener, String> {
+    if listener.is_none() {
+        let protocol = (probe.ask == spec::ProbeType::Http).then_some(Protocol::Http);
+        let opened = proxy.open_probe_listener(key.0.as_str(), key.1.0, probe.port, protocol);
+        *listener = Some(opened.map_err(|err| err.to_string())?);
+    }
+    listener.as_ref().ok_or_else(|| "the probe listener is not open".to_owned())
+}
+
+fn report(probe: &spec::Probe, history: &ProbeHistory) -> ProbeReport {
+    ProbeReport {
+        name: probe.name.clone(),
+        kind: match probe.kind {
+            spec::ProbeKind::Readiness => ProbeKind::Readiness,
+            spec::ProbeKind::Liveness => ProbeKind::Liveness,
+        },
+        state: history.state,
+        detail: history.detail.clone(),
+    }
+}
+
+/// Varies an interval by ±10 %, so that a thousand nodes do not probe at the same moment.
+fn jittered(interval: Duration) -> Duration {
+    interval.mul_f64(0.9 + 0.2 * rand::random::<f64>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_follows_the_rise_and_fall_thresholds() {
+        let probe = spec::Probe { rise: 2, fall: 3, ..spec::Probe::default() };
+        let mut history = ProbeHistory::new(&probe);
+        let mut states = String::new();
+        for result in "+-++--+---+++".chars() {
+            history.record(if result == '+' { Ok(()) } else { Err("no".to_owned()) });
+            states.push(match history.state {
+                ProbeState::Pending => '?',
+                ProbeState::Passing => '+',
+                ProbeState::Failing => '-',
+            });
+            assert_eq!(
+                history.detail.is_empty(),
+                result == '+'
+                    && history.state != ProbeState::Failing
+                    && (history.state == ProbeState::Passing || states.len() == 1),
+                "{states}: {history:?}"
+            );
+        }
+        assert_eq!(states, "???++++++--++");
+    }
+}

@@ -1,0 +1,260 @@
+//! Sends this node's status reports to the leader, with the state of the apps that it runs.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use flotilla_proxy::{GenerationStats, Proxy};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
+use flotilla_spec::AppName;
+use prost::Message as _;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::{GenerationKey, RunningState, state::retain_for_apps};
+use crate::{
+    agent::{
+        extensions,
+        load::{LoadMeter, per_minute},
+    },
+    balancer::Balancers,
+    cluster::{
+        convert,
+        observed::{Baseline, Generations},
+        reports::{GenerationReports, Report, Reports},
+    },
+    raft::{
+        peer::channel::{PeerChannel, transfer_time},
+        replica::Replica,
+    },
+};
+
+/// How often a node measures the size of its store on disk, which takes a walk through the directory.
+const STORE_SIZE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
+pub async fn report(
+    replica: Arc<Replica>,
+    reports: Arc<Reports>,
+    balancers: Arc<Balancers>,
+    mut running: watch::Receiver<RunningState>,
+    proxy: Proxy,
+    stopping: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut metrics = replica.raft.metrics();
+    let mut heartbeat = tokio::time::interval(replica.heartbeat);
+    heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let incarnation = replica.incarnation;
+    let mut meter = LoadMeter::start();
+    let mut sequence = 0;
+    let mut reported_stopping = false;
+    let mut agents = balancers.agent_check_clients.changes();
+    // The last report that the leader acknowledged; a new leader has none yet.
+    let mut last_ack: Option<AckedReport> = None;
+    let mut comparisons = RolloutComparisons::default();
+    let mut load = Arc::new(meter.measure(&proxy));
+    let (mut store_bytes, mut store_size_due) = (0, Instant::now());
+    loop {
+        let RunningState { applied, generations, .. } = running.borrow_and_update().clone();
+        let leader = metrics.borrow_and_update().current_leader;
+        // The leader must not rely on a node that rejects its log entries.
+        if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {
+            sequence += 1;
+            let previous = last_ack.take().filter(|last_ack| last_ack.acked_by == leader);
+            let report = Report {
+                sequence,
+                incarnation,
+                applied,
+                connections: proxy.connections(),
+                store_bytes,
+                load: load.clone(),
+                stopping: stopping.is_cancelled(),
+                disk: replica.disk(),
+                confirmed_drains: balancers
+                    .agent_check_clients
+                    .confirmed_drains(&balancers.app_health.borrow(), Instant::now()),
+                extensions: extensions::names(),
+                stats: comparisons.generation_stats(replica.me(), &replica.fleet(), &proxy),
+                baselines: comparisons.update_baselines(replica.me(), &meter, &proxy),
+                generations: previous.map_or_else(
+                    || GenerationReports::Full(generations.clone()),
+                    |previous| previous.delta(&generations),
+                ),
+            };
+            let ack = tokio::select! {
+                biased;
+                ack = send(&replica, &reports, &balancers, leader, report) => ack?,
+                // Abandon the report: the new leader needs a full one immediately.
+                changed = leader_changed(&mut metrics, Some(leader)) => changed.map(|()| None)?,
+            };
+            last_ack = ack.map(|ReportAck { accepts_deltas }| AckedReport {
+                acked_by: leader,
+                sequence,
+                generations,
+                accepts_deltas,
+            });
+        }
+        // Cancel-safe: watch channels and intervals keep their state.
+        tokio::select! {
+            changed = running.changed() => changed?,
+            changed = leader_changed(&mut metrics, leader) => changed?,
+            () = stopping.cancelled(), if !reported_stopping => {}
+            changed = agents.changed() => changed?,
+            // Expensive measurements are taken only once per heartbeat.
+            _ = heartbeat.tick() => {
+                load = Arc::new(meter.measure(&proxy));
+                if Instant::now() >= store_size_due {
+                    store_bytes = replica.store.size_bytes().unwrap_or(0);
+                    store_size_due = Instant::now() + STORE_SIZE_INTERVAL;
+                }
+            }
+        }
+        reported_stopping = stopping.is_cancelled();
+    }
+}
+
+/// The last status report of this node that a leader acknowledged.
+struct AckedReport {
+    acked_by: NodeId,
+    sequence: u64,
+    generations: Generations,
+    accepts_deltas: bool,
+}
+
+impl AckedReport {
+    fn delta(&self, now: &Generations) -> GenerationReports {
+        match GenerationReports::diff(self.sequence, &self.generations, now) {
+            GenerationReports::Delta { .. } | GenerationReports::Full(_) if !self.accepts_deltas => {
+                GenerationReports::Full(now.clone())
+            }
+            reports => reports,
+        }
+    }
+}
+
+/// Tracks the rollouts in which this node compares the traffic statistics of the old and the new generation.
+#[derive(Default)]
+struct RolloutComparisons {
+    fleet: Arc<Fleet>,
+    pairs: BTreeMap<AppName, [GenerationKey; 2]>,
+    /// When this process first saw each config generation that is serving, or is supposed to serve, on this node.
+    first_seen: BTreeMap<GenerationKey, Instant>,
+    /// For each config generation being rolled out: its current percentage of the app's traffic on this node, and the
+    /// app's load just before that percentage took effect. That load serves as a baseline for comparison.
+    baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
+}
+
+impl RolloutComparisons {
+    fn generation_stats(
+        &mut self,
+        me: NodeId,
+        fleet: &Arc<Fleet>,
+        proxy: &Proxy,
+    ) -> BTreeMap<GenerationKey, GenerationStats> {
+        for app in fleet.apps_changed_on(me, &self.fleet) {
+            self.track_generations(fleet, &app);
+            match compared_generations(fleet, &app) {
+                Some(keys) => drop(self.pairs.insert(app, keys)),
+                None => drop(self.pairs.remove(&app)),
+            }
+        }
+        self.fleet = fleet.clone();
+        let tally =
+            |key: &GenerationKey| Some((key.clone(), proxy.forwarded_stats(key.0.as_str(), key.1.0)?));
+        self.pairs.values().flatten().filter_map(tally).collect()
+    }
+
+    fn track_generations(&mut self, fleet: &Fleet, app: &AppName) {
+        let record = fleet.apps.get(app);
+        let current: Vec<GenerationId> =
+            record.into_iter().flat_map(|record| record.serving.into_iter().chain([record.wanted])).collect();
+        retain_for_apps(&mut self.first_seen, &[app.clone()].into(), |key, _| current.contains(&key.1));
+        for generation in current {
+            self.first_seen.entry((app.clone(), generation)).or_insert_with(Instant::now);
+        }
+    }
+
+    /// Updates and returns the load baselines that rollouts compare against. An app's baseline is its load on this node
+    /// before the new config generation received its current percentage of the traffic.
+    fn update_baselines(
+        &mut self,
+        me: NodeId,
+        meter: &LoadMeter,
+        proxy: &Proxy,
+    ) -> BTreeMap<GenerationKey, Baseline> {
+        let mut updated = BTreeMap::new();
+        for [from, to] in self.pairs.values() {
+            let share = self.fleet.traffic(me, &to.0).map_or(0, |traffic| traffic.share_of(to.1));
+            let cached = self.baselines.get(to).copied().filter(|(of, _)| *of == share && share > 0);
+            let (_, baseline) = cached.unwrap_or_else(|| {
+                let served = self.first_seen.get(from).map_or(Duration::ZERO, Instant::elapsed);
+                let rejected =
+                    proxy.generation_stats(from.0.as_str(), from.1.0).map_or(0, |tally| tally.rejected);
+                (share, Baseline { rejected: per_minute(rejected, served), ..meter.baseline(&to.0) })
+            });
+            updated.insert(to.clone(), (share, baseline));
+        }
+        self.baselines = updated;
+        self.baselines.iter().map(|(key, (_, baseline))| (key.clone(), *baseline)).collect()
+    }
+}
+
+fn compared_generations(fleet: &Fleet, app: &AppName) -> Option<[GenerationKey; 2]> {
+    let (to, rollout) = fleet.newest_rollout(app)?;
+    let from = rollout.from.filter(|_| rollout.state == RolloutState::Progressing)?;
+    let bakes = fleet.generation(app, to).is_ok_and(|to| !to.spec.rollout.min_healthy.is_zero());
+    bakes.then(|| [(app.clone(), from), (app.clone(), to)])
+}
+
+async fn leader_changed<N: openraft::Node>(
+    metrics: &mut watch::Receiver<openraft::RaftMetrics<NodeId, N>>,
+    previous: Option<NodeId>,
+) -> anyhow::Result<()> {
+    metrics.wait_for(|metrics| metrics.current_leader != previous).await?;
+    Ok(())
+}
+
+/// The leader's acknowledgement that it has stored the whole content of a node's status report.
+struct ReportAck {
+    accepts_deltas: bool,
+}
+
+/// Sends this node's status report to the leader and returns the acknowledgement, or `None` if there was none. An error
+/// means that this process must exit.
+async fn send(
+    replica: &Replica,
+    reports: &Reports,
+    balancers: &Balancers,
+    leader: NodeId,
+    report: Report,
+) -> anyhow::Result<Option<ReportAck>> {
+    let stopping = report.stopping;
+    if leader == replica.me() {
+        let accepted = reports.insert(leader, report, Instant::now());
+        balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
+        return Ok(accepted.then_some(ReportAck { accepts_deltas: true }));
+    }
+    let request = convert::report_to_pb(&report, replica.peers.envelope(leader));
+    let bytes = request.encoded_len();
+    let Ok(mut client) = replica.peers.client_on(leader, PeerChannel::for_bytes(bytes)) else {
+        return Ok(None);
+    };
+    // The timeout grows with the size, because a timed-out report is followed by a full one, which is no smaller.
+    let time_limit = replica.heartbeat * 2 + transfer_time(bytes as u64);
+    Ok(match tokio::time::timeout(time_limit, client.report(request)).await {
+        Ok(Ok(reply)) => {
+            let reply = reply.into_inner();
+            anyhow::ensure!(!reply.is_double, replica.duplicate_identity_error());
+            if !reply.lacks_quorum {
+                replica.record_report_ack();
+            }
+            balancers.drained.send_replace(reply.let_go);
+            replica.progress.merge(reply.reached);
+            reply.accepted.then_some(ReportAck { accepts_deltas: reply.takes_changes })
+        }
+        Ok(Err(status)) => {
+            debug!(%leader, error = %status, "failed to send the report to the leader");
+            None
+        }
+        Err(_) => None,
+    })
+}

@@ -1,0 +1,115 @@
+//! Updates external load balancers from this node, either as the leader or at the leader's request.
+//!
+//! Some load balancers can be updated from only one host: nginx, and those that are controlled through a Unix socket.
+//! The leader delegates their updates to the node on that host. That node rejects a request whose Raft term is older
+//! than the latest it has seen, because a former leader may still have a request in flight.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId};
+use tokio::sync::Mutex;
+
+use super::{convert, desired::Service, haproxy, nginx, status::SyncOutcome};
+use crate::{config::NginxConfig, raft::replica::Replica};
+
+/// Why an update of an external load balancer's backends did not start or did not finish.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SyncError {
+    /// The external load balancer was not updated, because the node that requested the update could not be confirmed as
+    /// the Raft leader.
+    Fenced(String),
+    /// Updating the external load balancer to match the cluster failed, and may have left it partly updated.
+    Failed(String),
+}
+
+pub struct LocalSyncer {
+    nginx: Option<NginxConfig>,
+    balancers: Mutex<BTreeMap<String, Arc<Mutex<SyncState>>>>,
+}
+
+/// State that is kept between the configuration updates of one external load balancer, which run one at a time.
+#[derive(Default)]
+struct SyncState {
+    /// The highest Raft term in which a leader has requested that this node update the external load balancer's
+    /// configuration.
+    term: u64,
+    /// The generated upstream configuration that the local nginx, used as an external load balancer, last loaded.
+    loaded: Option<nginx::LoadedConfig>,
+    /// The HAProxy backends that reject weight changes.
+    static_backends: haproxy::StaticBackends,
+}
+
+impl LocalSyncer {
+    pub fn new(nginx: Option<NginxConfig>) -> Self {
+        Self { nginx, balancers: Mutex::default() }
+    }
+
+    pub async fn reconcile(
+        &self,
+        term: u64,
+        name: &str,
+        kind: &BalancerKind,
+        services: &[Service],
+    ) -> Result<SyncOutcome, SyncError> {
+        let balancer = self.balancers.lock().await.entry(name.to_owned()).or_default().clone();
+        let mut state = balancer.lock().await;
+        if term < state.term {
+            return Err(SyncError::Fenced(format!(
+                "term {term} has ended: already synced in term {}",
+                state.term
+            )));
+        }
+        state.term = term;
+        match kind {
+            BalancerKind::Haproxy(settings) => {
+                haproxy::reconcile(settings, &mut state.static_backends, services)
+                    .await
+                    .map_err(SyncError::Failed)
+            }
+            BalancerKind::Nginx { .. } => {
+                let missing = "this node has no [nginx] in its node.toml";
+                let config = self.nginx.as_ref().ok_or_else(|| SyncError::Failed(missing.to_owned()))?;
+                nginx::reconcile(config, &mut state.loaded, services).await.map_err(SyncError::Failed)
+            }
+            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {
+                Err(SyncError::Failed("this kind of balancer does not support pushed updates".to_owned()))
+            }
+        }
+    }
+}
+
+/// Rejects a leader's request to update an external load balancer's backend servers if this node knows of a later Raft
+/// term.
+pub fn check_term(fleet: &Fleet, term: u64) -> Result<(), SyncError> {
+    let known = fleet.cluster.controller.term;
+    match term < known {
+        true => Err(SyncError::Fenced(format!("term {term} has ended: the current term is {known}"))),
+        false => Ok(()),
+    }
+}
+
+/// Requests another node, via RPC, to update an external load balancer's backends to the desired state.
+pub(crate) async fn reconcile_remote(
+    replica: &Replica,
+    node: NodeId,
+    term: u64,
+    name: &str,
+    settings: &Balancer,
+    services: &[Service],
+) -> Result<SyncOutcome, SyncError> {
+    let fleet = replica.fleet();
+    let node_name = fleet.node_name(node);
+    let failed = |reason: &str| SyncError::Failed(format!("node {node_name}: {reason}"));
+    let mut client = replica.peers.client(node).map_err(|err| failed(&err.to_string()))?;
+    let request =
+        convert::balance_to_pb(&fleet, replica.peers.envelope(node), term, name, settings, services);
+    let result = tokio::time::timeout(super::REMOTE_SYNC_TIMEOUT, client.balance(request)).await;
+    match result {
+        Ok(Ok(reply)) => convert::outcome(reply.into_inner()).map_err(|err| failed(&err.to_string())),
+        Ok(Err(status)) if status.code() == tonic::Code::Aborted => {
+            Err(SyncError::Fenced(status.message().to_owned()))
+        }
+        Ok(Err(status)) => Err(failed(status.message())),
+        Err(_) => Err(failed("request timed out")),
+    }
+}

@@ -1,0 +1,97 @@
+//! Decides how fast a rollout proceeds: how many nodes it updates at once, and whether it skips canary steps,
+//! observation periods (bake times) and manual promotion. Performs no I/O.
+
+use flotilla_raft_store::{
+    AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction, SchemaVersion,
+};
+use flotilla_spec::{AppName, MaxParallel, Rollout};
+
+/// Percentage of a rollout's nodes that are updated in each batch after the first, for `max_parallel = "auto"`.
+const AUTO_PERCENT: u8 = 25;
+
+/// Returns how many nodes a rollout updates at once (its effective `max_parallel`).
+///
+/// `auto` resolves to one node at a time while any cluster member is older than version 0.3. Those versions default to
+/// `max_parallel = 1`, and the rollout speed must not depend on which member is the leader.
+pub fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
+    match policy.parallelism() {
+        MaxParallel::Auto if fleet.supported_schema_version() < SchemaVersion::V0_3 => MaxParallel::Nodes(1),
+        value @ (MaxParallel::Auto | MaxParallel::Nodes(_) | MaxParallel::Percent(_)) => value,
+    }
+}
+
+/// Returns how many nodes may shift traffic to a new config generation at the same time; at least one. `nodes` is the
+/// number of nodes in the rollout, and `done` is the number that have finished.
+pub fn wave_size(parallelism: MaxParallel, nodes: usize, done: usize) -> usize {
+    let size = match parallelism {
+        MaxParallel::Auto if done == 0 => 1,
+        MaxParallel::Auto => nodes * usize::from(AUTO_PERCENT) / 100,
+        MaxParallel::Percent(percent) => nodes * usize::from(percent) / 100,
+        MaxParallel::Nodes(count) => usize::try_from(count).unwrap_or(usize::MAX),
+    };
+    size.max(1)
+}
+
+/// Whether the rollout to `generation` returns to an earlier version: an operator requested a rollback, or applied the
+/// spec of the stable version again.
+pub fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    let mut history = fleet.apps.get(app).into_iter().flat_map(|app| app.history.iter().rev());
+    let entry = history.find(|entry| entry.generation == generation);
+    let is_requested = entry.is_some_and(|entry| match entry.cause {
+        Cause::Applied => false,
+        Cause::RolledBackTo { .. } => true,
+    });
+    let digest = |generation| fleet.generation(app, generation).ok().map(|record| record.digest);
+    let from = fleet.rollouts.get(&(app.clone(), generation)).and_then(|rollout| rollout.from);
+    is_requested || from.is_some_and(|from| digest(from) == digest(generation))
+}
+
+/// Whether the rollout to `generation` waits only for readiness, and skips canary traffic percentages, observation
+/// periods and manual approval. This is the case for a rollback, and after an operator has requested that those steps
+/// be skipped (a full promotion).
+pub fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    let rollout = fleet.rollouts.get(&(app.clone(), generation));
+    rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
+}
+
+/// Returns the Raft command that makes the rollout of an app's new version skip its canary steps and observation
+/// periods. Returns `None` if the rollout already skips them or has finished, or if the app has no previous version to
+/// compare the new one with.
+pub fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
+    let AppChanged { app, version, generation, outcome: _ } = changed;
+    let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;
+    let is_gated =
+        rollout.from.is_some() && !rollout.state.is_finished() && !is_expedited(fleet, app, *generation);
+    let action = RolloutAction::Promote { full: true };
+    is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer: action })
+}
+
+/// Returns the Raft command that makes a rollout skip its canary steps and observation periods (see [`expedite`]), for
+/// an app that is paused. A paused app forwards no requests, so these steps would measure nothing and could outlast the
+/// pause. Returns `None` if the app's spec requires a manual promotion.
+pub fn expedite_paused(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
+    let generation = fleet.generation(&changed.app, changed.generation).ok()?;
+    expedite(fleet, changed).filter(|_| generation.spec.rollout.auto_promote)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wave_is_rounded_down_and_never_empty() {
+        for (parallelism, nodes, done, size) in [
+            (MaxParallel::Auto, 3, 0, 1),
+            (MaxParallel::Auto, 3, 1, 1),
+            (MaxParallel::Auto, 45, 0, 1),
+            (MaxParallel::Auto, 45, 1, 11),
+            (MaxParallel::Nodes(1), 45, 1, 1),
+            (MaxParallel::Nodes(5), 45, 0, 5),
+            (MaxParallel::Percent(1), 45, 0, 1),
+            (MaxParallel::Percent(50), 45, 0, 22),
+            (MaxParallel::Percent(100), 45, 0, 45),
+        ] {
+            assert_eq!(wave_size(parallelism, nodes, done), size, "{parallelism:?}, {done} of {nodes} done");
+        }
+    }
+}

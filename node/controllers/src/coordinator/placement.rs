@@ -1,0 +1,213 @@
+//! Chooses the nodes that run an app. Performs no I/O: it takes the cluster state and returns nodes.
+//!
+//! Stability takes priority over balance. A node keeps an app as long as the node stays eligible, even during a
+//! restart, because moving an app drops connections. A new replica goes to the failure domain with the fewest replicas
+//! of the app, and there to the node with the lowest load for its weight. Placement is idempotent.
+//!
+//! A node that has been down for longer than a grace period no longer counts as a replica, and another node replaces
+//! it. If it returns, the app has one replica too many. The app is then removed from the node that [`place_among`]
+//! would have chosen last: the most loaded node in the zone with the most replicas, which is usually the replacement.
+
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use flotilla_raft_store::{Assignment, Availability, Desired, Fleet, GenerationId, Member, NodeId};
+use flotilla_spec::{AppName, AppSpec, Placement, Replicas, Spread};
+use imbl::OrdMap;
+
+mod rebalance;
+
+pub(crate) use rebalance::rebalance;
+
+/// The nodes that are live, and those that have been down long enough for their app replicas to be replaced (lost). A
+/// node in neither set is temporarily down.
+#[derive(Clone, Copy)]
+pub struct LivenessSets<'a> {
+    /// Nodes that are currently sending status reports to the leader. Any other node keeps its apps, but new apps are
+    /// placed on it only as a last resort.
+    pub live: &'a BTreeSet<NodeId>,
+    /// Nodes that have been down long enough for their replicas to be replaced.
+    pub lost: &'a BTreeSet<NodeId>,
+}
+
+/// Number of app listening ports assigned to each node, including planned ones. It measures a node's load when apps are
+/// placed on nodes.
+#[derive(Clone, Debug, Default)]
+pub struct PortLoads {
+    assignments: OrdMap<NodeId, Assignments>,
+    /// Number of ports that are already assigned to each node. It is counted on first use, because that visits every
+    /// assignment in the cluster, and most placements have no choice between nodes.
+    assigned: OnceCell<BTreeMap<NodeId, u64>>,
+    /// The planned change in the number of ports on each node.
+    planned: BTreeMap<NodeId, i64>,
+}
+
+type Assignments = OrdMap<(AppName, GenerationId), Arc<Assignment>>;
+
+impl PortLoads {
+    pub fn of(fleet: &Fleet) -> Self {
+        Self { assignments: fleet.assignments.clone(), ..Self::default() }
+    }
+
+    pub fn add(&mut self, node: NodeId, spec: &AppSpec) {
+        *self.planned.entry(node).or_default() += port_count(spec).cast_signed();
+    }
+
+    fn subtract(&mut self, node: NodeId, spec: &AppSpec) {
+        *self.planned.entry(node).or_default() -= port_count(spec).cast_signed();
+    }
+
+    fn ports(&self, node: NodeId) -> u64 {
+        let count = |assignments: &Assignments| {
+            let active = assignments.values().filter(|assignment| assignment.desired <= Desired::Serve);
+            active.map(|assignment| assignment.ports.len().max(1) as u64).sum()
+        };
+        let count_all =
+            || self.assignments.iter().map(|(node, assignments)| (*node, count(assignments))).collect();
+        let assigned = self.assigned.get_or_init(count_all).get(&node).copied().unwrap_or(0);
+        assigned.saturating_add_signed(self.planned.get(&node).copied().unwrap_or(0))
+    }
+
+    /// Returns a node's load for app placement: its number of assigned ports plus `extra_ports`, relative to its
+    /// weight.
+    fn relative(&self, node: NodeId, extra_ports: u64, weight: u32) -> u64 {
+        let load = self.ports(node) + extra_ports;
+        load.saturating_mul(10_000) / u64::from(weight.max(1))
+    }
+}
+
+/// Returns an app's number of ports, as a measure of its load for placement on nodes. An app without ports counts as
+/// one, because it still adds load.
+fn port_count(spec: &AppSpec) -> u64 {
+    spec.listen.len().max(1) as u64
+}
+
+/// Returns the nodes that an app should run on. `current` holds the nodes that run it now.
+#[cfg(any(test, fuzzing, feature = "simulation"))]
+pub fn place(
+    fleet: &Fleet,
+    spec: &AppSpec,
+    current: &BTreeSet<NodeId>,
+    live: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    let nodes = LivenessSets { live, lost: &BTreeSet::new() };
+    place_among(fleet, spec, current, nodes, &PortLoads::of(fleet))
+}
+
+/// Returns the nodes that an app should run on. Node liveness and load are passed in, so that a caller that places many
+/// apps computes them only once; that caller must add each placement to `loads`.
+pub fn place_among(
+    fleet: &Fleet,
+    spec: &AppSpec,
+    current: &BTreeSet<NodeId>,
+    nodes: LivenessSets<'_>,
+    loads: &PortLoads,
+) -> Vec<NodeId> {
+    let eligible: BTreeMap<NodeId, &Member> = fleet
+        .members
+        .iter()
+        .map(|(node, member)| (*node, member.as_ref()))
+        .filter(|(node, member)| {
+            is_eligible(&spec.placement, member, current.contains(node)) && !nodes.lost.contains(node)
+        })
+        .collect();
+    match fleet.replicas(spec) {
+        Replicas::All => eligible.into_keys().collect(),
+        Replicas::Count(count) => {
+            let count = usize::try_from(count).unwrap_or(usize::MAX).min(eligible.len());
+            let ranker = NodeRanker { spec, eligible: &eligible, live: nodes.live, loads };
+            let mut chosen: BTreeSet<NodeId> =
+                current.iter().filter(|node| eligible.contains_key(node)).copied().collect();
+            ranker.resize(&mut chosen, count);
+            chosen.into_iter().collect()
+        }
+    }
+}
+
+/// Returns the nodes on which at least one config generation of the app is placed.
+pub fn nodes_of(fleet: &Fleet, app: &AppName) -> BTreeSet<NodeId> {
+    let nodes = fleet.assignments.keys().copied();
+    nodes.filter(|node| fleet.assignments_of(*node, app).next().is_some()).collect()
+}
+
+/// Whether a node may run an app with these placement rules. A cordoned node, which accepts no new apps, is eligible
+/// only if it already runs the app (`has_app`).
+pub fn is_eligible(placement: &Placement, member: &Member, has_app: bool) -> bool {
+    let available = match member.availability {
+        Availability::Active => true,
+        Availability::Cordoned => has_app,
+        Availability::Draining | Availability::Left => false,
+    };
+    available
+        && (placement.regions.is_empty() || placement.regions.contains(&member.region))
+        && placement.require.iter().all(|(label, value)| member.labels.get(label) == Some(value))
+}
+
+/// Ranks the nodes that are eligible to run an app, to decide where the app is placed.
+struct NodeRanker<'a> {
+    spec: &'a AppSpec,
+    eligible: &'a BTreeMap<NodeId, &'a Member>,
+    live: &'a BTreeSet<NodeId>,
+    loads: &'a PortLoads,
+}
+
+/// Cost of placing an app on a node; lower is better. Its fields are compared in order: whether the node is down, the
+/// app's replicas in the node's failure domain, the node's load relative to its weight, and the node id.
+type Cost = (bool, usize, u64, NodeId);
+
+impl NodeRanker<'_> {
+    /// Adds the lowest-cost nodes to an app's placement `chosen`, or removes the highest-cost ones, until it has
+    /// `count` nodes.
+    fn resize(&self, chosen: &mut BTreeSet<NodeId>, count: usize) {
+        while chosen.len() > count {
+            let Some(worst) = self.worst(chosen) else { return };
+            chosen.remove(&worst);
+        }
+        while chosen.len() < count {
+            let Some(best) = self.best(chosen) else { return };
+            chosen.insert(best);
+        }
+    }
+
+    fn best(&self, chosen: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let free = self.eligible.keys().copied().filter(|node| !chosen.contains(node));
+        free.min_by_key(|node| self.cost(chosen, *node))
+    }
+
+    fn worst(&self, chosen: &BTreeSet<NodeId>) -> Option<NodeId> {
+        chosen.iter().copied().max_by_key(|node| self.cost(chosen, *node))
+    }
+
+    /// Returns the cost of placing an app on `node`, for ranking candidate nodes.
+    ///
+    /// One component of the cost is the number of listening ports that the node would have with the app. The nodes in
+    /// `chosen` already run the app. For any other node, the app's ports are added to its current count.
+    fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
+        let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
+        let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
+        let load = self.loads.relative(node, extra_ports, weight);
+        (!self.live.contains(&node), self.replicas_in_domain(chosen, node), load, node)
+    }
+
+    /// Number of nodes already chosen for the app that are in the same failure domain as `node`.
+    fn replicas_in_domain(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> usize {
+        let domain = self.domain(node);
+        chosen.iter().filter(|other| self.domain(**other) == domain).count()
+    }
+
+    /// Failure domain of a node. It includes the region, because different regions may use the same zone name.
+    fn domain(&self, node: NodeId) -> Option<(&str, &str)> {
+        match self.spec.placement.spread {
+            Spread::Zone => {
+                self.eligible.get(&node).map(|member| (member.region.as_str(), member.zone.as_str()))
+            }
+            Spread::Node => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,312 @@
+//! The rollout planner, which decides what the coordinator does next. Pure: takes the fleet state, the observed state
+//! and the time, and returns commands and the reasons for waiting.
+//!
+//! The planner keeps no state of its own, so a new leader resumes where the previous one stopped, and a command with an
+//! unknown outcome needs no special handling: the next round sees whether it was applied. Planning is deterministic,
+//! and a command that is applied twice is rejected the second time. `progress` advances rollouts; `join` adds nodes to
+//! them; `cleanup` handles what follows them: drains, removals, and nodes that joined or left.
+
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    iter::Peekable,
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_raft_store::{
+    App, Assignment, Desired, Fleet, GenerationId, NodeId, RolloutState, Step, Timestamp, Transition,
+};
+use flotilla_spec::AppName;
+
+use super::placement::PortLoads;
+use crate::cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness};
+
+mod cleanup;
+mod drain;
+mod gate;
+mod join;
+mod progress;
+mod waiting;
+
+pub use drain::stranded_apps;
+pub(crate) use waiting::WaitReason;
+pub use waiting::WaitStatus;
+
+/// Maximum number of apps whose rollouts shift traffic to a new config generation at the same time; the others wait.
+/// This bounds the load on the nodes and on the Raft log when thousands of apps change at once.
+const APPS_SHIFTING_MAX: usize = 1_024;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Plan {
+    pub commands: Vec<Transition>,
+    /// What each app's rollout or placement is waiting for, sorted by app; shown to the user.
+    pub waiting: Vec<WaitStatus>,
+    /// Apps that the rollout coordinator must plan again in its next round, even if neither their state nor any node's
+    /// reported status changes.
+    pub active: BTreeSet<AppName>,
+    /// What each draining node is waiting for before its drain can finish.
+    pub drains: BTreeMap<NodeId, Vec<String>>,
+}
+
+/// Plans the next rollout and node placement actions for all apps in a single pass. It iterates over the apps and each
+/// node's list of config generations together, since both are sorted by app.
+pub fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> Plan {
+    let mut planner = Planner::new(fleet, observed, now, fleet.apps.keys());
+    let mut nodes: Vec<_> =
+        fleet.assignments.iter().map(|(node, assignments)| (*node, assignments.iter().peekable())).collect();
+    let mut assigned = Vec::new();
+    for (name, app) in &fleet.apps {
+        assigned.clear();
+        for (node, assignments) in &mut nodes {
+            collect_assignments(name, *node, assignments, &mut assigned);
+        }
+        planner.add_app(name, app, &assigned);
+    }
+    planner.finish()
+}
+
+/// Plans the next rollout actions for only the apps in `names`. The result equals that of planning all apps, provided
+/// that `names` includes every app that may need an action. Those are the apps that the previous plan marked for
+/// replanning, and the apps whose desired state or reported status has changed since that plan.
+pub fn plan_apps(fleet: &Fleet, observed: &ObservedState, now: Timestamp, names: &BTreeSet<AppName>) -> Plan {
+    let mut planner = Planner::new(fleet, observed, now, names);
+    let mut assigned = Vec::new();
+    for (name, app) in names.iter().filter_map(|name| fleet.apps.get_key_value(name)) {
+        assigned.clear();
+        for &node in fleet.assignments.keys() {
+            let of_app = fleet.assignments_of(node, name);
+            assigned.extend(of_app.map(|(generation, assignment)| DesiredState {
+                node,
+                generation,
+                assignment,
+            }));
+        }
+        planner.add_app(name, app, &assigned);
+    }
+    planner.finish()
+}
+
+/// Builds the rollout coordinator's plan, one app at a time.
+struct Planner<'a> {
+    fleet: &'a Fleet,
+    observed: &'a ObservedState,
+    now: Timestamp,
+    placement_inputs: OnceCell<PlacementInputs>,
+    budget: ShiftBudget,
+    plan: Plan,
+}
+
+impl<'a> Planner<'a> {
+    fn new(
+        fleet: &'a Fleet,
+        observed: &'a ObservedState,
+        now: Timestamp,
+        names: impl IntoIterator<Item = &'a AppName>,
+    ) -> Self {
+        let (placement_inputs, budget) = (OnceCell::new(), ShiftBudget::new(fleet, names));
+        Self { fleet, observed, now, placement_inputs, budget, plan: Plan::default() }
+    }
+
+    fn add_app(&mut self, name: &AppName, app: &App, assigned: &[DesiredState<'_>]) {
+        let Self { fleet, observed, now, ref placement_inputs, .. } = *self;
+        let view = AppView { fleet, observed, now, name, app, assigned, placement_inputs };
+        let size = |plan: &Plan| (plan.commands.len(), plan.waiting.len());
+        let before = size(&self.plan);
+        plan_app(&view, &mut self.budget, &mut self.plan);
+        if size(&self.plan) != before || view.is_active() {
+            self.plan.active.insert(name.clone());
+        }
+    }
+
+    fn finish(mut self) -> Plan {
+        drain::plan_drains(self.fleet, self.observed, self.now, &mut self.plan);
+        self.plan
+    }
+}
+
+/// How many more apps may start shifting traffic to a new config generation in the current round of rollout planning,
+/// under the limit on concurrent rollouts.
+struct ShiftBudget(usize);
+
+impl ShiftBudget {
+    fn new<'a>(fleet: &Fleet, names: impl IntoIterator<Item = &'a AppName>) -> Self {
+        let is_shifting = |app: &&AppName| {
+            let newest = fleet.newest_rollout(app);
+            newest.is_some_and(|(_, rollout)| {
+                rollout.state == RolloutState::Progressing
+                    && rollout.steps.values().any(|step| matches!(step, Step::Shifting { .. }))
+            })
+        };
+        Self(APPS_SHIFTING_MAX.saturating_sub(names.into_iter().filter(is_shifting).count()))
+    }
+
+    fn try_acquire(&mut self) -> bool {
+        let is_available = self.0 > 0;
+        self.0 = self.0.saturating_sub(1);
+        is_available
+    }
+}
+
+fn plan_app(view: &AppView<'_>, budget: &mut ShiftBudget, plan: &mut Plan) {
+    let newest = view.fleet.newest_rollout(view.name);
+    let state = newest.map(|(_, rollout)| rollout.state);
+    let joins =
+        newest.map(|(generation, rollout)| join::joins(view, generation, rollout)).unwrap_or_default();
+    joins.iter().for_each(|join| join.add_to(view, plan));
+    if let Some((generation, rollout)) = newest {
+        match rollout.state {
+            RolloutState::Progressing => progress::progress(view, generation, rollout, &joins, budget, plan),
+            RolloutState::RollingBack => progress::progress_rollback(view, generation, rollout, plan),
+            RolloutState::Paused
+            | RolloutState::RolledBack
+            | RolloutState::Completed
+            | RolloutState::Failed
+            | RolloutState::Superseded => {}
+        }
+    }
+    cleanup::retire(view, &joins, plan);
+    cleanup::reallocate_ports(view, plan);
+    if !view.app.deleted {
+        cleanup::reconcile_placement(view, state.is_none_or(RolloutState::is_finished), plan);
+    }
+}
+
+fn collect_assignments<'a>(
+    name: &AppName,
+    node: NodeId,
+    assignments: &mut Peekable<impl Iterator<Item = (&'a (AppName, GenerationId), &'a Arc<Assignment>)>>,
+    assigned: &mut Vec<DesiredState<'a>>,
+) {
+    while let Some(((_, generation), assignment)) = assignments.next_if(|((app, _), _)| app == name) {
+        assigned.push(DesiredState { node, generation: *generation, assignment });
+    }
+}
+
+/// The desired state of one config generation of an app on one node.
+struct DesiredState<'a> {
+    node: NodeId,
+    generation: GenerationId,
+    assignment: &'a Assignment,
+}
+
+/// The cluster state and the nodes' status reports, from which the leader plans how one app's rollout continues and
+/// which nodes run the app.
+struct AppView<'a> {
+    fleet: &'a Fleet,
+    observed: &'a ObservedState,
+    now: Timestamp,
+    name: &'a AppName,
+    app: &'a App,
+    assigned: &'a [DesiredState<'a>],
+    placement_inputs: &'a OnceCell<PlacementInputs>,
+}
+
+/// Node liveness and load, used to place apps on nodes and shared by all apps in one planning round. They are computed
+/// lazily, because they are rarely needed.
+struct PlacementInputs {
+    live: BTreeSet<NodeId>,
+    lost: BTreeSet<NodeId>,
+    loads: RefCell<PortLoads>,
+}
+
+enum NodeLiveness<'a> {
+    Live(&'a ObservedNode),
+    Down,
+    /// The node's liveness is unknown: the leader was elected recently, and the node may not have found the new leader
+    /// yet.
+    Unknown,
+}
+
+impl<'a> AppView<'a> {
+    fn liveness(&self, node: NodeId) -> NodeLiveness<'a> {
+        match self.observed.live(node) {
+            // A node that is shutting down starts no new generation, however long its sessions take to drain.
+            Some(report) if report.stopping => NodeLiveness::Down,
+            Some(report) => NodeLiveness::Live(report),
+            None if self.observed.grace_period_elapsed() => NodeLiveness::Down,
+            None => NodeLiveness::Unknown,
+        }
+    }
+
+    /// Returns the status that a node last reported to the leader for a config generation; `None` if the node is not
+    /// live or does not report that generation.
+    fn report(&self, node: NodeId, generation: GenerationId) -> Option<&'a GenerationReport> {
+        self.observed.live(node)?.generations.get(&(self.name.clone(), generation)).map(AsRef::as_ref)
+    }
+
+    /// Whether the rollout planner must process the app again in its next round, because the app's next step depends on
+    /// time, on how far a node has applied the Raft log, or on other apps.
+    fn is_active(&self) -> bool {
+        let is_rolling_out =
+            self.fleet.newest_rollout(self.name).is_some_and(|(_, rollout)| match rollout.state {
+                RolloutState::Progressing | RolloutState::RollingBack => true,
+                RolloutState::Paused
+                | RolloutState::RolledBack
+                | RolloutState::Completed
+                | RolloutState::Failed
+                | RolloutState::Superseded => false,
+            });
+        let is_pending = |entry: &DesiredState<'_>| match entry.assignment.desired {
+            Desired::Drain | Desired::Remove => true,
+            Desired::Prepare | Desired::Serve => {
+                let is_live = self.observed.live(entry.node).is_some();
+                let report = self.report(entry.node, entry.generation);
+                (is_live && !self.has_applied(entry.node, entry.assignment))
+                    || report.is_some_and(|report| !report.taken_ports.is_empty())
+            }
+        };
+        is_rolling_out || self.assigned.iter().any(is_pending)
+    }
+
+    /// Whether the node is live and has reported applying the Raft log entry that set its current desired state (such
+    /// as serve or drain) for a config generation.
+    fn has_applied(&self, node: NodeId, assignment: &Assignment) -> bool {
+        self.observed.live(node).is_some_and(|report| report.applied_index >= assignment.index)
+    }
+
+    /// Whether the node serves a healthy config generation of the app.
+    fn is_serving_healthy(&self, node: NodeId) -> bool {
+        let on_node = self.assigned.iter().filter(|entry| entry.node == node);
+        let mut reports = on_node.filter_map(|entry| self.report(node, entry.generation));
+        reports.any(|report| report.readiness == Readiness::Serving && report.is_healthy())
+    }
+
+    /// Whether the node's apps must be removed from it: its drain has finished, or it has left the cluster.
+    fn is_leaving(&self, node: NodeId) -> bool {
+        self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
+    }
+
+    /// Whether the app replicas on this node no longer count towards their apps' replica counts, although they are
+    /// still placed there. This is the case if the node has been down for too long, or is draining but still serving.
+    fn is_excluded(&self, node: NodeId) -> bool {
+        let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
+        (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)
+    }
+
+    fn placement_inputs(&self) -> &'a PlacementInputs {
+        self.placement_inputs.get_or_init(|| PlacementInputs {
+            live: self.observed.live_members(self.fleet),
+            lost: self.observed.lost_members(self.fleet),
+            loads: RefCell::new(PortLoads::of(self.fleet)),
+        })
+    }
+
+    /// Returns the time elapsed since `since`, but at most the time for which `node` has been continuously live.
+    fn elapsed_while_live(&self, since: Timestamp, node: &ObservedNode) -> Duration {
+        self.now.since(since).min(node.live_for)
+    }
+
+    fn with_desired(&self, desired: Desired) -> impl Iterator<Item = &DesiredState<'a>> {
+        self.assigned.iter().filter(move |entry| entry.assignment.desired == desired)
+    }
+
+    fn wait_status(&self, generation: GenerationId, node: NodeId, reason: WaitReason) -> WaitStatus {
+        WaitStatus { app: self.name.clone(), generation, node, reason }
+    }
+}
+
+#[cfg(any(test, fuzzing))]
+pub mod simulation;
+#[cfg(test)]
+mod transcript;

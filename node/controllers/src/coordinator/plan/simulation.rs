@@ -1,0 +1,578 @@
+//! Runs rollouts under random faults: nodes that crash, restart, lag or are partitioned, lost reports and commands,
+//! leader changes, failing ports and targets, and conflicting user commands. Then all faults are healed, and the fleet
+//! must converge.
+//!
+//! Each seed is one run. `SEED=7` runs only that seed and prints a trace; `SEEDS=2000` runs more seeds. The fuzzer
+//! supplies the random choices from its input instead.
+#![allow(clippy::unwrap_used, reason = "a simulation should panic on failure")]
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_raft_store::{
+    ApplyApp, Availability, Change, Fleet, NodeId, Reply, RolloutAction, RolloutState, Step, Transition,
+};
+use flotilla_spec::{AppName, Replicas, RolloutStrategy};
+
+use super::{Plan, plan, plan_apps};
+use crate::{
+    cluster::observed::{ObservedNode, ObservedState, Readiness},
+    coordinator::{dirty_set::DirtySet, pace, placement, traffic_window::BakeWindows},
+    simulated::{convergence::convergence_error, fake_proxy::FakeProxy},
+    testing::{TestLog, app, member, spec},
+};
+
+#[cfg(test)]
+const SEEDS: u64 = 300;
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
+const FAULT_STEPS: u32 = 120;
+/// Maximum number of fault-free simulation steps, one second each, for the cluster to converge: several times the sum
+/// of an app's rollout deadlines.
+const RECOVERY_STEPS: u32 = 600;
+const APPS: [&str; 3] = ["one", "two", "three"];
+
+/// The simulation's SplitMix64 random number generator, which is stable across platforms and versions, so a seed always
+/// reproduces the same run. Any predetermined choices, such as fuzzer input, are used before generated ones.
+struct Random {
+    scripted: VecDeque<u8>,
+    state: u64,
+}
+
+impl Random {
+    fn next(&mut self) -> u64 {
+        self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.state;
+        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        z ^ (z >> 31)
+    }
+
+    fn below(&mut self, limit: u64) -> u64 {
+        let scripted = match limit {
+            ..=256 => self.scripted.pop_front().map(u64::from),
+            _ => self
+                .scripted
+                .pop_front()
+                .map(|high| u64::from(high) << 8 | u64::from(self.scripted.pop_front().unwrap_or(0))),
+        };
+        scripted.unwrap_or_else(|| self.next()) % limit
+    }
+
+    fn chance(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
+    }
+
+    fn pick<T: Copy>(&mut self, of: &[T]) -> T {
+        of[usize::try_from(self.below(of.len() as u64)).unwrap()]
+    }
+}
+
+/// A simulated cluster node with a fake proxy, driven by the same reconciliation logic as a real node.
+struct Node {
+    up: bool,
+    /// Whether the simulated node is partitioned from the others: it keeps serving, but its status reports do not reach
+    /// the leader.
+    partitioned: bool,
+    /// The simulated node's copy of the cluster state, as of the last log entry that it has applied.
+    fleet: Fleet,
+    proxy: FakeProxy,
+}
+
+struct Simulation {
+    random: Random,
+    log: TestLog,
+    nodes: BTreeMap<NodeId, Node>,
+    /// The status reports that the simulated leader has received, per node: when uninterrupted reporting began, when
+    /// the last report arrived, and that report.
+    reports: BTreeMap<NodeId, (u64, u64, ObservedNode)>,
+    leader_since: u64,
+    windows: BakeWindows,
+    /// Tracks which apps have changed, so that the simulation replans the same apps as the real rollout coordinator
+    /// would.
+    dirty_set: DirtySet,
+    /// The traffic measurements that the rollout simulation takes while it monitors new config generations. As in the
+    /// real rollout coordinator, they are updated only for apps that changed.
+    incremental_windows: BakeWindows,
+    verbose: bool,
+    /// The kinds of state transitions that the rollout planner has produced in this simulation run.
+    transition_kinds: BTreeSet<&'static str>,
+}
+
+impl Simulation {
+    fn new(random: Random, nodes: usize, verbose: bool) -> Self {
+        let mut log = TestLog::new();
+        for number in 2..=nodes {
+            log.apply(Change::AddMember { member: member(&format!("n{number}")) }).unwrap();
+        }
+        log.take_control(NodeId(1));
+        let nodes = log.fleet.members.keys().map(|id| (*id, Node::new())).collect();
+        Self {
+            random,
+            log,
+            nodes,
+            reports: BTreeMap::new(),
+            leader_since: 0,
+            windows: BakeWindows::default(),
+            dirty_set: DirtySet::default(),
+            incremental_windows: BakeWindows::default(),
+            verbose,
+            transition_kinds: BTreeSet::new(),
+        }
+    }
+
+    fn trace(&self, message: impl FnOnce() -> String) {
+        if self.verbose {
+            let second = self.log.now.0 as f64 / 1000.0;
+            #[allow(clippy::print_stdout, reason = "prints the trace requested with SEED")]
+            {
+                println!("{second:>8.1} {}", message());
+            }
+        }
+    }
+
+    fn inject_fault(&mut self) {
+        let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+        let id = self.random.pick(&ids);
+        let name = app(self.random.pick(&APPS));
+        match self.random.below(40) {
+            0..6 => self.change_app(&name),
+            6 => self.apply_as_user(Change::DeleteApp { app: name, if_version: None }),
+            7 => {
+                let placed = self.placed(&name, &spec_of(&self.log.fleet, &name));
+                self.apply_as_user(Change::Rollback { app: name, to: None, if_version: None, placed });
+            }
+            8..10 => {
+                let availability =
+                    self.random.pick(&[Availability::Active, Availability::Cordoned, Availability::Draining]);
+                self.apply_as_user(Change::SetAvailability { node: id, availability });
+            }
+            10..13 => self.update_node(id, "crashes", |node| {
+                node.up = false;
+                node.proxy.restart();
+            }),
+            13..18 => self.update_node(id, "starts", |node| node.up = true),
+            18..20 => self.update_node(id, "is partitioned", |node| node.partitioned = true),
+            20..23 => self.update_node(id, "is reachable again", |node| node.partitioned = false),
+            23..25 => self.update_node(id, "has bad targets", |node| node.proxy.targets_healthy = false),
+            25..28 => self.update_node(id, "has good targets", |node| node.proxy.targets_healthy = true),
+            28 => self.update_node(id, "has port conflicts", |node| node.proxy.bind_fails = true),
+            29..31 => self.update_node(id, "has no port conflicts", |node| node.proxy.bind_fails = false),
+            31..33 => self.new_leader(id),
+            35..39 => {
+                let action = self.random.pick(&[
+                    RolloutAction::Pause,
+                    RolloutAction::Resume,
+                    RolloutAction::Resume,
+                    RolloutAction::Promote { full: false },
+                    RolloutAction::Promote { full: true },
+                    RolloutAction::Abort,
+                ]);
+                self.apply_as_user(Change::Steer { app: name, if_version: None, steer: action });
+            }
+            33 if self.nodes.len() > 3 => {
+                self.apply_as_user(Change::SetAvailability { node: id, availability: Availability::Left });
+                self.nodes.remove(&id);
+            }
+            34 if self.nodes.len() < 6 => {
+                let member = member(&format!("m{}", self.log.now.0));
+                let result = self.log.apply(Change::AddMember { member });
+                self.trace(|| format!("a node joins: {result:?}"));
+                let Ok(Reply::Member { node }) = result else { panic!("expected a `Member` reply") };
+                self.nodes.insert(node, Node::new());
+            }
+            _ => {}
+        }
+    }
+
+    fn update_node(&mut self, id: NodeId, message: &str, change: impl FnOnce(&mut Node)) {
+        self.trace(|| format!("node {id} {message}"));
+        change(self.nodes.get_mut(&id).unwrap());
+    }
+
+    fn new_leader(&mut self, id: NodeId) {
+        self.trace(|| format!("node {id} becomes the leader"));
+        self.log.take_control(id);
+        self.reports.clear();
+        self.leader_since = self.log.now.0;
+        self.windows = BakeWindows::default();
+        self.dirty_set = DirtySet::default();
+        self.incremental_windows = BakeWindows::default();
+    }
+
+    fn apply_as_user(&mut self, change: Change) {
+        let description = format!("{change:?}");
+        let result = self.log.apply(change);
+        self.trace(|| format!("user: {description} -> {result:?}"));
+    }
+
+    fn change_app(&mut self, name: &AppName) {
+        let port = 80 + self.random.below(4);
+        let listen = if self.random.chance(30) { "0".to_owned() } else { port.to_string() };
+        let replicas = self.random.pick(&["\"all\"", "1", "2", "3"]);
+        let parallel = self.random.pick(&["1", "2", "3", "\"auto\"", "\"50%\""]);
+        let auto_rollback = self.random.chance(80);
+        let strategy = self.random.pick(&[
+            r#""strategy":"rolling""#,
+            r#""strategy":"rolling""#,
+            r#""strategy":"rolling","steps":[10,100]"#,
+            r#""strategy":"canary","steps":[1,50,100]"#,
+            r#""strategy":"canary","steps":[5,100],"canary":2,"auto_promote":false"#,
+            r#""strategy":"blue_green","auto_promote":false"#,
+            r#""strategy":"blue_green","steps":[50,100]"#,
+            r#""strategy":"all_at_once""#,
+        ]);
+        let tables = format!(
+            r#","rollout":{{{strategy},"min_healthy":"3s","healthy_deadline":"20s","progress_deadline":"40s","drain":"5s",
+            "max_parallel":{parallel},"auto_rollback":{auto_rollback}}},"placement":{{"replicas":{replicas}}}"#
+        );
+        let spec = spec(name.as_str(), &listen, &tables);
+        let placed = self.placed(name, &spec);
+        self.apply_as_user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+    }
+
+    fn placed(&self, name: &AppName, spec: &flotilla_spec::AppSpec) -> Vec<NodeId> {
+        let fleet = &self.log.fleet;
+        let on = |node: &NodeId| fleet.assignments_of(*node, name).next().is_some();
+        let current = fleet.members.keys().copied().filter(on).collect();
+        placement::place(fleet, spec, &current, &fleet.members.keys().copied().collect())
+    }
+
+    fn observed(&mut self) -> ObservedState {
+        let now = self.log.now.0;
+        let reports = self.reports.iter().map(|(id, (since, at, observed))| {
+            let (age, live_for) = (Duration::from_millis(now - at), Duration::from_millis(now - since));
+            (*id, ObservedNode { age, live_for, ..observed.clone() })
+        });
+        let leader_for = Duration::from_millis(now - self.leader_since);
+        let reports = reports.collect();
+        let fleet = &self.log.fleet;
+        let windows = self.windows.update(fleet, fleet.apps.keys(), &reports, self.log.now);
+        ObservedState {
+            reports,
+            windows,
+            leader_for,
+            report_timeout: REPORT_TIMEOUT,
+            ..ObservedState::default()
+        }
+    }
+
+    /// Runs one step of the rollout simulation. `fault_percent` controls how often a node lags, a report is lost, or
+    /// the leader's commands are lost.
+    fn step(&mut self, time: Duration, fault_percent: u64) {
+        self.log.advance_time(time);
+        let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for id in ids {
+            let lags = self.random.chance(fault_percent);
+            let pins = self.random.below(3);
+            let requests = self.random.below(400);
+            let loses_report = self.random.chance(fault_percent);
+            let node = self.nodes.get_mut(&id).unwrap();
+            if !node.up {
+                continue;
+            }
+            if !node.partitioned && !lags {
+                node.fleet = self.log.fleet.clone();
+            }
+            node.proxy.reconcile(&node.fleet, id, pins);
+            node.proxy.serve_clients(requests);
+            if !node.partitioned && !loses_report {
+                self.receive_report(id);
+            }
+        }
+        let observed = self.observed();
+        let full_plan = plan(&self.log.fleet, &observed, self.log.now);
+        self.check_incremental_plan(&observed, &full_plan);
+        let term = self.log.fleet.cluster.controller.term;
+        for transition in full_plan.commands {
+            if self.random.chance(fault_percent / 4) {
+                self.trace(|| format!("lost: {transition:?}"));
+                return;
+            }
+            let before = self.log.fleet.clone();
+            check_paused(&before, &transition);
+            let result = self.log.apply(Change::Coordinate { term, transition: transition.clone() });
+            self.trace(|| format!("{transition:?} -> {result:?}"));
+            self.transition_kinds.insert(kind(&transition));
+            check_replicas(&before, &self.log.fleet, &observed, &transition);
+            check_wave(&before, &self.log.fleet, &transition);
+            check_completion(&before, &observed, &transition);
+        }
+        self.trace(|| {
+            let waiting =
+                full_plan.waiting.iter().map(|waiting| waiting.display(&self.log.fleet).to_string());
+            format!("waiting: {}", waiting.collect::<Vec<_>>().join("; "))
+        });
+    }
+
+    /// Checks that incremental rollout planning, which covers only the apps marked as changed, produces the same plan
+    /// as planning all apps.
+    fn check_incremental_plan(&mut self, observed: &ObservedState, full_plan: &Plan) {
+        let (fleet, now) = (Arc::new(self.log.fleet.clone()), self.log.now);
+        let names = self.dirty_set.dirty_apps(&fleet, observed);
+        let names = names.unwrap_or_else(|| fleet.apps.keys().cloned().collect());
+        if fleet.apps.keys().any(|name| !names.contains(name)) {
+            self.transition_kinds.insert("incremental plan");
+        }
+        assert_eq!(
+            self.incremental_windows.update(&fleet, &names, &observed.reports, now),
+            observed.windows,
+            "with dirty apps {names:?}"
+        );
+        assert_eq!(plan_apps(&fleet, observed, now, &names), *full_plan, "with dirty apps {names:?}");
+        self.dirty_set.set_active(full_plan.active.clone());
+    }
+
+    fn receive_report(&mut self, id: NodeId) {
+        let node = &self.nodes[&id];
+        let now = self.log.now.0;
+        let last = self.reports.get(&id);
+        let gapless =
+            last.filter(|(_, at, _)| now - at <= u64::try_from(REPORT_TIMEOUT.as_millis()).unwrap());
+        let since = gapless.map_or(now, |(since, _, _)| *since);
+        let observed = ObservedNode {
+            age: Duration::ZERO,
+            live_for: Duration::ZERO,
+            applied_index: node.fleet.index,
+            stopping: false,
+            generations: node.proxy.reports(&node.fleet),
+            stats: node.proxy.stats.clone(),
+            ..ObservedNode::default()
+        };
+        self.reports.insert(id, (since, now, observed));
+    }
+
+    /// Clears all injected faults and runs the rollout simulation until the cluster has converged.
+    fn heal_and_converge(&mut self) {
+        self.trace(|| "all faults are healed".to_owned());
+        for node in self.nodes.values_mut() {
+            (node.up, node.partitioned) = (true, false);
+            (node.proxy.targets_healthy, node.proxy.bind_fails) = (true, false);
+        }
+        let members: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for node in members {
+            self.apply_as_user(Change::SetAvailability { node, availability: Availability::Active });
+        }
+        for _ in 0..RECOVERY_STEPS {
+            self.step(Duration::from_secs(1), 0);
+            if self.convergence_error().is_none() {
+                return;
+            }
+        }
+        panic!("failed to converge: {}", self.convergence_error().unwrap());
+    }
+
+    fn convergence_error(&self) -> Option<String> {
+        convergence_error(&self.log.fleet, self.nodes.iter().map(|(id, node)| (*id, &node.proxy)))
+    }
+}
+
+impl Node {
+    fn new() -> Self {
+        Self { up: true, partitioned: false, fleet: Fleet::default(), proxy: FakeProxy::default() }
+    }
+}
+
+fn spec_of(fleet: &Fleet, name: &AppName) -> flotilla_spec::AppSpec {
+    fleet.apps.get(name).map_or_else(|| spec(name.as_str(), "80", ""), |app| (*app.spec).clone())
+}
+
+/// Checks that shifting traffic on a node during a rollout leaves at least one healthy replica that is not being
+/// updated, unless only one node is live.
+fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, transition: &Transition) {
+    let Transition::Advance { app, generation, .. } = transition else { return };
+    let key = (app.clone(), *generation);
+    let shifting = |fleet: &Fleet| -> BTreeSet<NodeId> {
+        let steps = fleet.rollouts[&key].steps.iter();
+        steps.filter(|(_, step)| matches!(step, Step::Shifting { .. })).map(|(node, _)| *node).collect()
+    };
+    // A node whose share increases already serves both generations, so only its first share is a risk.
+    let had_share = |node: &NodeId| before.rollouts[&key].steps.get(node).and_then(Step::share).is_some();
+    let moved = shifting(before);
+    let moving: BTreeSet<NodeId> =
+        shifting(after).into_iter().filter(|node| moved.contains(node) || !had_share(node)).collect();
+    let live = |node: &NodeId| observed.live(*node);
+    let is_healthy = |node: &NodeId| {
+        let reports = live(node).into_iter().flat_map(|report| &report.generations);
+        let mut of_app = reports.filter(|((name, generation_id), _)| {
+            name == app && after.assignment(*node, name, *generation_id).is_some()
+        });
+        of_app.any(|(_, report)| report.readiness == Readiness::Serving && report.is_healthy())
+    };
+    let ready: BTreeSet<NodeId> = after.members.keys().copied().filter(is_healthy).collect();
+    let takes_some = moving.difference(&moved).any(|node| ready.contains(node));
+    let together = match after.generations[&key].spec.rollout.strategy {
+        RolloutStrategy::Rolling | RolloutStrategy::Canary => false,
+        RolloutStrategy::BlueGreen | RolloutStrategy::AllAtOnce => true,
+    };
+    if together || after.rollouts[&key].from.is_none() || !takes_some {
+        return;
+    }
+    let alone = after.rollouts[&key].steps.keys().filter(|node| live(node).is_some()).count() == 1;
+    assert!(alone || !ready.is_subset(&moving), "{moving:?} are shifting, but only {ready:?} are healthy");
+}
+
+/// Checks that a rollout is shifting traffic to or from the new config generation on no more nodes at once than its
+/// batch size allows.
+fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
+    let Transition::Advance { app, generation, .. } = transition else { return };
+    let key = (app.clone(), *generation);
+    let (rollout, policy) = (&after.rollouts[&key], &after.generations[&key].spec.rollout);
+    let in_waves = match policy.strategy {
+        RolloutStrategy::Rolling | RolloutStrategy::Canary => rollout.from.is_some(),
+        RolloutStrategy::BlueGreen | RolloutStrategy::AllAtOnce => false,
+    };
+    let unproven = |step: &&Step| matches!(step, Step::Shifting { .. } | Step::Monitoring { .. });
+    let count = rollout.steps.values().filter(unproven).count();
+    // A wave shrinks when nodes leave, so only one that has just grown is checked.
+    let has_grown = count > before.rollouts[&key].steps.values().filter(unproven).count();
+    let done = rollout.steps.values().filter(|step| **step == Step::Done).count();
+    let wave = pace::wave_size(policy.parallelism(), rollout.steps.len(), done);
+    let limit = wave.max(policy.canaries() as usize);
+    let is_within_limit =
+        !in_waves || !has_grown || pace::is_expedited(after, app, *generation) || count <= limit;
+    assert!(is_within_limit, "{count} nodes in mid-shift exceed the wave size of {limit}: {rollout:?}");
+}
+
+/// Checks an invariant of rollouts for apps with `replicas = "all"`: completing the rollout must not leave a healthy,
+/// eligible node without the app.
+fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Transition) {
+    let Transition::Complete { app, generation } = transition else { return };
+    let key = (app.clone(), *generation);
+    let (rollout, spec) = (&before.rollouts[&key], &before.generations[&key].spec);
+    let Some(stable) = rollout.from.filter(|_| before.replicas(spec) == Replicas::All) else { return };
+    for (node, member) in &before.members {
+        let report =
+            observed.live(*node).and_then(|node_report| node_report.generations.get(&(app.clone(), stable)));
+        let serves = report
+            .is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
+            && before.newest_serving_generation(*node, app) == Some(stable);
+        let is_eligible =
+            placement::is_eligible(&spec.placement, member, true) && before.choose_ports(*node, spec).is_ok();
+        assert!(
+            !serves || !is_eligible || rollout.steps.contains_key(node),
+            "node {node} loses {app}: {rollout:?}"
+        );
+    }
+}
+
+/// Checks that the planner never advances or completes a paused rollout.
+fn check_paused(before: &Fleet, transition: &Transition) {
+    let (Transition::Advance { app, generation, .. } | Transition::Complete { app, generation }) = transition
+    else {
+        return;
+    };
+    let state = before.rollouts[&(app.clone(), *generation)].state;
+    assert_ne!(state, RolloutState::Paused, "{transition:?} of a paused rollout");
+}
+
+fn kind(transition: &Transition) -> &'static str {
+    match transition {
+        Transition::Advance { .. } => "advance",
+        Transition::Complete { .. } => "complete",
+        Transition::RollBack { .. } => "roll back",
+        Transition::RolledBack { .. } => "rolled back",
+        Transition::Pause { .. } => "pause",
+        Transition::Assign { .. } => "assign",
+        Transition::Forget { .. } => "forget",
+        Transition::Place { .. } => "place",
+        Transition::PlaceStable { .. } => "place stable",
+        Transition::JoinRollout { .. } => "join rollout",
+        Transition::Note { .. } => "note",
+        Transition::ChoosePorts { .. } => "choose ports",
+        Transition::AdvanceDrain { .. } => "drain",
+        Transition::TellPresence { .. } => "presence",
+        Transition::Scale { .. } => "scale",
+    }
+}
+
+/// Runs one randomized rollout simulation, and returns the kinds of state transitions that the planner produced.
+fn run(random: Random, verbose: bool) -> BTreeSet<&'static str> {
+    let mut simulation = Simulation::new(random, 4, verbose);
+    for _ in 0..FAULT_STEPS {
+        simulation.inject_fault();
+        let time = Duration::from_millis(100 + simulation.random.below(1500));
+        simulation.step(time, 20);
+    }
+    simulation.heal_and_converge();
+    simulation.transition_kinds
+}
+
+/// Fuzz target that runs one rollout simulation, taking its random choices from `data` until those bytes are used up.
+pub fn rollout_plan(data: &[u8]) {
+    let verbose = std::env::var_os("TOLD").is_some();
+    let _kinds = run(Random { scripted: data.iter().copied().collect(), state: 0 }, verbose);
+}
+
+#[test]
+fn rollout_invariants_hold_in_any_order_of_events() {
+    crate::replay::replay("rollout_plan", 20, rollout_plan);
+}
+
+#[cfg(test)]
+fn seeded(seed: u64) -> Random {
+    Random { scripted: VecDeque::new(), state: seed }
+}
+
+#[test]
+fn rollouts_converge_after_random_faults() {
+    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    if let Some(seed) = number("SEED") {
+        run(seeded(seed), true);
+        return;
+    }
+    let mut counts = BTreeMap::new();
+    for seed in 0..number("SEEDS").unwrap_or(SEEDS) {
+        let outcome = std::panic::catch_unwind(|| run(seeded(seed), false));
+        let Ok(kinds) = outcome else { panic!("run again with SEED={seed}") };
+        kinds.into_iter().for_each(|kind| *counts.entry(kind).or_insert(0) += 1);
+    }
+    // Guards the coverage of the simulation: if no run leads to a rollback, rollbacks are untested.
+    assert_eq!(counts.len(), 12, "the runs covered only {counts:?}");
+}
+
+/// Rolls out a second version with default settings on healthy nodes under load. Returns how long that took, and the
+/// largest number of nodes that were shifting traffic at the same time.
+#[cfg(test)]
+fn default_rollout(nodes: usize) -> (Duration, usize) {
+    let mut simulation = Simulation::new(seeded(1), nodes, false);
+    let web = app("web");
+    let mut outcome = (Duration::ZERO, 0);
+    for listen in ["80", "81"] {
+        // Simulated nodes fail a third of the requests of a generation whose id is divisible by four.
+        if (simulation.log.fleet.index + 1).is_multiple_of(4) {
+            simulation.log.take_control(NodeId(1));
+        }
+        let spec = spec("web", listen, "");
+        let placed = simulation.placed(&web, &spec);
+        simulation
+            .apply_as_user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+        let (started, mut widest) = (simulation.log.now, 0);
+        loop {
+            simulation.step(Duration::from_millis(500), 0);
+            let (_, rollout) = simulation.log.fleet.newest_rollout(&web).unwrap();
+            if rollout.state == RolloutState::Completed {
+                break;
+            }
+            assert_eq!(rollout.state, RolloutState::Progressing, "{}", rollout.reason);
+            let shifting =
+                rollout.steps.values().filter(|step| step.share().is_some() && **step != Step::Done);
+            widest = widest.max(shifting.count());
+        }
+        outcome = (simulation.log.now.since(started), widest);
+    }
+    outcome
+}
+
+#[test]
+fn a_default_rollout_finishes_within_90_seconds_whatever_the_size_of_the_fleet() {
+    for (nodes, waves, widest) in [(3, 3, 1), (7, 7, 1), (8, 5, 2), (45, 5, 11)] {
+        let (took, width) = default_rollout(nodes);
+        assert_eq!(width, widest, "{nodes} nodes");
+        // Each wave bakes for 10 s.
+        assert_eq!(took.as_secs() / 10, waves, "{nodes} nodes took {took:?}");
+        assert!(took <= Duration::from_secs(90), "{nodes} nodes took {took:?}");
+    }
+}

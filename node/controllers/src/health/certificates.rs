@@ -1,0 +1,94 @@
+//! Reports health problems of the certificates that the cluster stores or orders through ACME, one problem per affected
+//! certificate.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use flotilla_api::{
+    health::{ProblemKind, Severity},
+    v1::{self, HealthProblem},
+};
+use flotilla_raft_store::Timestamp;
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const EXPIRY_WARNING_DAYS: u64 = 14;
+const EXPIRY_CRITICAL_DAYS: u64 = 3;
+
+/// A health warning that a certificate has expired or is about to expire.
+pub struct Expiry {
+    /// The part of an expiry message that follows the certificate's name: `has expired`, `expires in 5 days`.
+    pub text: String,
+    pub is_critical: bool,
+}
+
+/// Checks whether a certificate has expired or is about to. `valid` is its validity period, in milliseconds since the
+/// Unix epoch.
+///
+/// No warning is given before the last quarter of the certificate's lifetime. This avoids false warnings for
+/// short-lived certificates, which are normally renewed when a third is left.
+pub fn expiry(valid: Range<u64>, now: Timestamp) -> Option<Expiry> {
+    let (lifetime, remaining) = (valid.end.saturating_sub(valid.start), valid.end.checked_sub(now.0));
+    let text = match remaining {
+        None => "has expired".to_owned(),
+        Some(remaining) if remaining >= (EXPIRY_WARNING_DAYS * DAY_MS).min(lifetime / 4) => return None,
+        Some(remaining) if remaining < 2 * DAY_MS => format!("expires in {} h", remaining * 24 / DAY_MS),
+        Some(remaining) => format!("expires in {} days", remaining / DAY_MS),
+    };
+    let is_critical =
+        remaining.is_none_or(|remaining| remaining < (EXPIRY_CRITICAL_DAYS * DAY_MS).min(lifetime / 8));
+    Some(Expiry { text, is_critical })
+}
+
+/// The name of an expired certificate for each app that serves one.
+#[derive(Default)]
+pub struct ExpiredCertificates<'a>(BTreeMap<&'a str, &'a str>);
+
+impl<'a> ExpiredCertificates<'a> {
+    /// Finds the expired certificates among the listed ones. `now` is the wall-clock time.
+    pub fn new(listed: &'a v1::ListCertificatesReply, now: Timestamp) -> Self {
+        let expired = listed.certificates.iter().filter(|certificate| is_expired(certificate, now));
+        Self(expired.flat_map(|one| one.apps.iter().map(|app| (app.as_str(), one.name.as_str()))).collect())
+    }
+
+    pub(super) fn of(&self, app: &str) -> Option<&'a str> {
+        self.0.get(app).copied()
+    }
+}
+
+fn is_expired(certificate: &v1::Certificate, now: Timestamp) -> bool {
+    (1..now.0).contains(&certificate.not_after_ms)
+}
+
+/// Returns the health problems of the listed certificates, such as expiry. `now` is the wall-clock time.
+pub fn certificate_problems(listed: &v1::ListCertificatesReply, now: Timestamp) -> Vec<HealthProblem> {
+    listed.certificates.iter().filter_map(|certificate| problem(certificate, now)).collect()
+}
+
+fn problem(certificate: &v1::Certificate, now: Timestamp) -> Option<HealthProblem> {
+    let v1::Certificate { name, not_before_ms, not_after_ms, problem: error, apps, .. } = certificate;
+    let is_issued = *not_after_ms != 0;
+    let is_expired = is_expired(certificate, now);
+    let expiry = expiry(*not_before_ms..*not_after_ms, now).filter(|_| is_issued);
+    let message = match (&expiry, error.as_str()) {
+        (None, "") => return None,
+        (None, _) if is_issued => format!("failed to renew certificate {name}: {error}"),
+        (None, _) => format!("failed to get a certificate for {name}: {error}"),
+        (Some(expiry), "") => format!("certificate {name} {}", expiry.text),
+        (Some(expiry), _) => format!("certificate {name} {}, and its renewal failed: {error}", expiry.text),
+    };
+    let kind = match (is_expired, error.is_empty()) {
+        (true, _) => ProblemKind::CertificateExpired,
+        (false, true) => ProblemKind::CertificateExpiring,
+        (false, false) => ProblemKind::CertificateError,
+    };
+    let severity = match expiry {
+        Some(_) if apps.is_empty() => Severity::Info,
+        Some(Expiry { is_critical: true, .. }) => Severity::Critical,
+        Some(_) | None => Severity::Warning,
+    };
+    Some(HealthProblem {
+        hint: format!("flotilla cert inspect {name}"),
+        apps: apps.clone(),
+        since_ms: if is_expired { *not_after_ms } else { 0 },
+        ..HealthProblem::new(kind, severity, name, message)
+    })
+}

@@ -1,0 +1,250 @@
+//! Determines the health of one app on one node, and the reason for it.
+
+use std::collections::BTreeMap;
+
+use flotilla_raft_store::{App, Fleet, GenerationId, Member, targets_of};
+use flotilla_spec::AppSpec;
+
+use super::node::NodeStatus;
+use crate::cluster::observed::{
+    GenerationReport, ObservedNode, ProbeState, Readiness, Resolution, TargetReport,
+};
+
+/// The name that node status reports use for the upstream pool formed by an app spec's top-level `targets`.
+pub(super) const DEFAULT_POOL: &str = "default";
+
+/// The health of an app on one of the nodes that should serve it.
+#[derive(Debug)]
+pub(super) struct Instance<'a> {
+    pub(super) node: &'a str,
+    pub(super) state: InstanceState,
+    pub(super) reason: String,
+    pub(super) cause: Cause,
+    pub(super) faults: Vec<TargetFault<'a>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InstanceState {
+    Healthy,
+    /// The node serves the app, but some of the app's upstream targets, pools or health probes fail.
+    Degraded,
+    Down,
+    /// The app's state on the node is unknown, because the leader has no recent status report from that node.
+    Unknown,
+    /// The node is about to serve the app.
+    Pending,
+}
+
+/// Why an app is in its current health state on a node. The cause determines whether a problem is attributed to the
+/// node, the upstream targets or the app.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    None,
+    /// The app is unhealthy on the node because the node is down or its disk is failing.
+    Node,
+    /// The app is unhealthy because the node was drained and then stopped, although no other node could take over the
+    /// app.
+    DrainedNode,
+    Targets,
+    App,
+}
+
+/// An upstream target that is not fully healthy on a node, or whose DNS or service discovery lookup fails.
+#[derive(Debug)]
+pub(super) struct TargetFault<'a> {
+    pub(super) report: &'a TargetReport,
+    pub(super) state: TargetState,
+    /// The name of a pool that contains this upstream target, receives traffic and has no healthy target, if there is
+    /// such a pool.
+    pub(super) empty_pool: Option<&'a str>,
+}
+
+/// The health of an upstream target as seen by one node. The variants are ordered from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TargetState {
+    Up,
+    /// Some of the target's endpoints fail their checks or their requests, or all of them are shutting down.
+    PartlyUp,
+    /// The upstream target's first address lookup or health check has not finished.
+    Pending,
+    Down,
+}
+
+impl TargetState {
+    pub fn of(report: &TargetReport) -> Self {
+        let TargetReport { endpoints, available, ejected, failing, resolution, .. } = *report;
+        let failed = ejected + failing;
+        let is_unchecked = available < endpoints && report.detail.is_empty();
+        match available {
+            0 if resolution == Resolution::Pending || is_unchecked => Self::Pending,
+            0 => Self::Down,
+            _ if failed >= endpoints => Self::Down,
+            _ if failed > 0 || (available < endpoints && !is_unchecked) => Self::PartlyUp,
+            _ if report.is_terminating() => Self::PartlyUp,
+            _ => Self::Up,
+        }
+    }
+}
+
+impl InstanceState {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+            Self::Pending => "pending",
+        }
+    }
+}
+
+impl TargetFault<'_> {
+    pub(super) fn detail(&self) -> &str {
+        match self.report.detail.as_str() {
+            "" if self.report.ejected > 0 => "ejected after consecutive failures",
+            "" => "it has no address",
+            detail => detail,
+        }
+    }
+}
+
+/// Evaluates an app's health on a node that is assigned to serve it. `newest` is the newest config generation that the
+/// node should serve.
+pub(super) fn assess<'a>(
+    fleet: &'a Fleet,
+    app: &'a App,
+    (member, status): (&'a Member, NodeStatus<'a>),
+    newest: GenerationId,
+) -> Instance<'a> {
+    let mut targets = TargetSummary::default();
+    let (state, cause, reason) = match status {
+        NodeStatus::Unknown(reason) => (InstanceState::Unknown, Cause::None, reason.to_owned()),
+        NodeStatus::Down | NodeStatus::Stopped if member.is_releasing_apps() => {
+            (InstanceState::Unknown, Cause::DrainedNode, "the node is drained and not running".to_owned())
+        }
+        NodeStatus::Down => (InstanceState::Unknown, Cause::Node, "the node is down".to_owned()),
+        NodeStatus::Stopped => (InstanceState::Unknown, Cause::Node, "the node is stopped".to_owned()),
+        NodeStatus::Reporting(report) => {
+            let name = &app.spec.name;
+            let all = (name.clone(), GenerationId(0))..=(name.clone(), GenerationId(u64::MAX));
+            let reported = || report.generations.range(all.clone()).map(|((_, id), one)| (*id, &**one));
+            // An older generation keeps serving during a rollout, and if the newest one cannot run.
+            let mut judged: Vec<_> =
+                reported().filter(|(_, one)| one.readiness == Readiness::Serving).collect();
+            let newest = reported().find(|(id, _)| *id == newest);
+            if judged.is_empty() {
+                judged.extend(newest);
+            }
+            for (id, generation) in &judged {
+                let spec = fleet.generation(name, *id).map_or(&app.spec, |record| &record.spec);
+                targets.add(app, spec, &generation.targets);
+            }
+            let judged: Vec<_> = judged.into_iter().map(|(_, one)| one).collect();
+            judge(report, &judged, newest.map(|(_, one)| one), &targets)
+        }
+    };
+    Instance { node: &member.name, state, reason, cause, faults: targets.faults }
+}
+
+/// Derives an app's health on a node from the node's recent status report. `judged` is the status of each config
+/// generation to evaluate: the generations that are serving on the node, or the newest generation if none is serving.
+fn judge(
+    node: &ObservedNode,
+    judged: &[&GenerationReport],
+    newest: Option<&GenerationReport>,
+    targets: &TargetSummary<'_>,
+) -> (InstanceState, Cause, String) {
+    let is_serving =
+        judged.iter().any(|one| one.readiness == Readiness::Serving && one.liveness_failure().is_none());
+    let has_target = targets.pools == 0 || targets.empty_pools.len() < targets.pools;
+    let impaired = if is_serving && has_target { InstanceState::Degraded } else { InstanceState::Down };
+    let fault = targets.faults.iter().filter(|fault| fault.state != TargetState::Up);
+    let fault = fault.max_by_key(|fault| fault.empty_pool.is_some());
+    let describe = |fault: &TargetFault<'_>| format!("target {}: {}", fault.report.target, fault.detail());
+    // Probes fail when a pool is empty, so the pool comes first.
+    if let Some(&pool) = targets.empty_pools.first() {
+        let empty = match pool {
+            DEFAULT_POOL => "no healthy target".to_owned(),
+            pool => format!("no healthy target in pool {pool}"),
+        };
+        return match fault.filter(|fault| fault.empty_pool.is_some()) {
+            Some(fault) => (impaired, Cause::Targets, format!("{empty}; {}", describe(fault))),
+            None => {
+                (impaired, Cause::App, format!("{empty}: its targets are drained or fail its health check"))
+            }
+        };
+    }
+    let failing_probe =
+        judged.iter().flat_map(|one| &one.probes).find(|probe| probe.state == ProbeState::Failing);
+    match (newest, failing_probe, fault) {
+        (Some(newest), _, _) if newest.readiness == Readiness::Rejected => {
+            (impaired, Cause::App, newest.detail.clone())
+        }
+        (_, Some(probe), _) => (impaired, Cause::App, probe.to_string()),
+        (None, _, _) if node.disk.is_unwritable => {
+            (impaired, Cause::Node, "the node cannot apply changes because of its disk".to_owned())
+        }
+        (_, _, Some(fault)) => (impaired, Cause::Targets, describe(fault)),
+        _ if !is_serving => (InstanceState::Pending, Cause::None, "it is not serving yet".to_owned()),
+        _ if targets.has_pending_pool => {
+            (InstanceState::Pending, Cause::None, "its targets have not been checked yet".to_owned())
+        }
+        _ => (InstanceState::Healthy, Cause::None, String::new()),
+    }
+}
+
+/// The health of the upstream targets and pools in the config generations of an app that one node serves.
+#[derive(Default)]
+struct TargetSummary<'a> {
+    faults: Vec<TargetFault<'a>>,
+    /// Number of the app's upstream pools that receive traffic and have targets.
+    pools: usize,
+    /// The pools that receive traffic and have no healthy target.
+    empty_pools: Vec<&'a str>,
+    has_pending_pool: bool,
+}
+
+impl<'a> TargetSummary<'a> {
+    fn add(&mut self, app: &App, spec: &'a AppSpec, reports: &'a [TargetReport]) {
+        let is_in = |report: &TargetReport, pool: &str| match report.pool.as_str() {
+            // Nodes before version 0.3 do not report the pool.
+            "" => targets_of(spec).any(|(name, target)| {
+                target.address == report.target && (name == pool || name.is_empty() && pool == DEFAULT_POOL)
+            }),
+            reported => reported == pool,
+        };
+        let undrained = || reports.iter().filter(|report| !app.is_drained(&report.target));
+        let first_new = self.empty_pools.len();
+        for pool in spec.pools_with_traffic() {
+            if !reports.iter().any(|report| is_in(report, pool)) {
+                continue;
+            }
+            self.pools += 1;
+            match undrained().filter(|report| is_in(report, pool)).map(TargetState::of).min() {
+                Some(TargetState::Up | TargetState::PartlyUp) => {}
+                Some(TargetState::Pending) => self.has_pending_pool = true,
+                Some(TargetState::Down) | None => self.empty_pools.push(pool),
+            }
+        }
+        // A target in several pools may pass only the check of its role, such as primary or replica.
+        let mut by_address = BTreeMap::<&str, Vec<&TargetReport>>::new();
+        undrained().for_each(|report| by_address.entry(&report.target).or_default().push(report));
+        // An operator may have drained one of the addresses that a name resolves to.
+        let has_drained_endpoint =
+            app.targets.keys().any(|key| app.is_drained(key) && reports.iter().all(|one| one.target != *key));
+        for uses in by_address.into_values() {
+            let Some(&report) = uses.iter().min_by_key(|report| TargetState::of(report)) else { continue };
+            let state = match TargetState::of(report) {
+                TargetState::Pending => continue,
+                TargetState::PartlyUp if has_drained_endpoint => continue,
+                TargetState::Up if report.resolution != Resolution::Failed => continue,
+                state @ (TargetState::Up | TargetState::PartlyUp | TargetState::Down) => state,
+            };
+            let empty_pool = self.empty_pools[first_new..]
+                .iter()
+                .copied()
+                .find(|pool| uses.iter().any(|one| is_in(one, pool)));
+            self.faults.push(TargetFault { report, state, empty_pool });
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The health of each node, and the problems of nodes and of the quorum.
+
+use std::collections::BTreeSet;
+
+use flotilla_api::{
+    health::{ProblemKind, Severity, list_names},
+    v1::{self, HealthProblem},
+};
+use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
+
+use super::{HealthInput, NO_LEADER, app::AppAssessment};
+use crate::cluster::observed::{ObservedNode, ObservedState};
+
+const DOWN_REASON: &str = "it does not report to the leader";
+const STOPPED_REASON: &str = "it was shut down without a drain";
+const UNREACHABLE_REASON: &str = "it does not respond to the leader, and so gets no changes; check its disk, and that its cluster port is open";
+const OVERLOADED_REASON: &str = "it is low on memory and rejects new connections";
+
+/// Whether a node is up, judged by the status reports that it sends to the leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum NodeStatus<'a> {
+    Reporting(&'a ObservedNode),
+    /// The leader has no recent status report from the node, but the node may be up. Holds the reason why its state is
+    /// unknown.
+    Unknown(&'static str),
+    Down,
+    /// The node has announced to the leader that it is shutting down.
+    Stopped,
+}
+
+pub(super) fn status<'a>(fleet: &Fleet, observed: Option<&'a ObservedState>, node: NodeId) -> NodeStatus<'a> {
+    let Some(observed) = observed else { return NodeStatus::Unknown(NO_LEADER) };
+    if let Some(report) = observed.recent_report(node) {
+        return NodeStatus::Reporting(report);
+    }
+    // An absence is replicated, so a new leader does not have to wait for it again.
+    match fleet.absences.get(&node) {
+        Some(absence) if absence.planned => NodeStatus::Stopped,
+        Some(_) => NodeStatus::Down,
+        None if !observed.grace_period_elapsed() => NodeStatus::Unknown("the leader has just been elected"),
+        None if observed.reports.get(&node).is_some_and(|report| report.stopping) => NodeStatus::Stopped,
+        None => NodeStatus::Down,
+    }
+}
+
+/// Returns the health of one cluster member. `observed` holds the nodes' status reports; `None` if there is no leader.
+pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId) -> v1::NodeHealth {
+    let member = fleet.members.get(&node);
+    let is_drained = member.is_some_and(|member| member.is_releasing_apps());
+    let (state, reason) = match status(fleet, observed, node) {
+        NodeStatus::Unknown(reason) => ("unknown", reason),
+        NodeStatus::Down | NodeStatus::Stopped if is_drained => ("drained", "it is not running"),
+        NodeStatus::Down => ("down", DOWN_REASON),
+        NodeStatus::Stopped => ("stopped", STOPPED_REASON),
+        NodeStatus::Reporting(report) if !report.disk.problem.is_empty() => {
+            ("degraded", &*report.disk.problem)
+        }
+        NodeStatus::Reporting(report) if report.is_unreachable => ("degraded", UNREACHABLE_REASON),
+        NodeStatus::Reporting(report) if report.load.overloaded => ("degraded", OVERLOADED_REASON),
+        NodeStatus::Reporting(_) => match member.map(|member| member.availability) {
+            Some(Availability::Active) => ("healthy", ""),
+            Some(Availability::Cordoned) => ("cordoned", ""),
+            Some(Availability::Draining) if !is_drained => ("draining", ""),
+            Some(Availability::Draining | Availability::Left) | None => ("drained", ""),
+        },
+    };
+    v1::NodeHealth { name: fleet.node_name(node), state: state.to_owned(), reason: reason.to_owned() }
+}
+
+/// Returns one health problem for each faulty node, and one for the Raft quorum if no single faulty node explains the
+/// quorum's state.
+pub(super) fn problems(
+    input: &HealthInput<'_>,
+    observed: &ObservedState,
+    apps: &[AppAssessment<'_>],
+) -> Vec<HealthProblem> {
+    let fleet = input.fleet;
+    let members = fleet.current_members();
+    let mut problems: Vec<_> =
+        members.filter_map(|(node, member)| problem(fleet, observed, (node, member), apps)).collect();
+    let lost = lost_voters(input, observed);
+    let (voters, left) = (input.voters.len(), input.voters.len() - lost.len());
+    if lost.is_empty() || left > voters / 2 + 1 {
+        return problems;
+    }
+    // The leader counts its quorum by status reports, which also arrive from voters that cannot accept a change.
+    let (severity, risk) = match left > voters / 2 {
+        true => (
+            Severity::Warning,
+            format!("only {left} of {voters} voters are left, so one more failure blocks all changes"),
+        ),
+        false => (
+            Severity::Critical,
+            format!("only {left} of {voters} voters can accept changes, so all changes are blocked"),
+        ),
+    };
+    match problems.iter_mut().find(|problem| lost == problem.nodes && severity == Severity::Warning) {
+        Some(cause) => cause.message += &format!("; {risk}"),
+        None => problems.push(HealthProblem {
+            hint: format!("start or replace {}", list_names("node", &lost)),
+            nodes: lost,
+            ..HealthProblem::new(ProblemKind::QuorumAtRisk, severity, "", risk)
+        }),
+    }
+    problems
+}
+
+/// Returns the names of the voters that are known to be unable to acknowledge a change, sorted.
+fn lost_voters(input: &HealthInput<'_>, observed: &ObservedState) -> Vec<String> {
+    let is_lost = |node: &&NodeId| match status(input.fleet, Some(observed), **node) {
+        NodeStatus::Reporting(report) => report.disk.is_unwritable || report.is_unreachable,
+        NodeStatus::Unknown(_) => false,
+        NodeStatus::Down | NodeStatus::Stopped => true,
+    };
+    let names: BTreeSet<_> =
+        input.voters.iter().filter(is_lost).map(|node| input.fleet.node_name(*node)).collect();
+    names.into_iter().collect()
+}
+
+fn problem(
+    fleet: &Fleet,
+    observed: &ObservedState,
+    (node, member): (NodeId, &Member),
+    apps: &[AppAssessment<'_>],
+) -> Option<HealthProblem> {
+    let name = &member.name;
+    let (kind, mut message) = match status(fleet, Some(observed), node) {
+        NodeStatus::Down | NodeStatus::Stopped if member.is_releasing_apps() => return None,
+        NodeStatus::Down => (ProblemKind::NodeDown, format!("node {name} is down: {DOWN_REASON}")),
+        NodeStatus::Stopped => {
+            (ProblemKind::NodeStopped, format!("node {name} is stopped: {STOPPED_REASON}"))
+        }
+        NodeStatus::Reporting(report) if !report.disk.problem.is_empty() => {
+            (ProblemKind::NodeDisk, format!("node {name}: {}", report.disk.problem))
+        }
+        NodeStatus::Reporting(report) if report.is_unreachable => {
+            (ProblemKind::NodeUnreachable, format!("node {name} is running, but {UNREACHABLE_REASON}"))
+        }
+        NodeStatus::Reporting(report) if report.load.overloaded => {
+            (ProblemKind::NodeOverloaded, format!("node {name} is overloaded: {OVERLOADED_REASON}"))
+        }
+        NodeStatus::Reporting(_) | NodeStatus::Unknown(_) => return None,
+    };
+    let affected = || apps.iter().filter(|app| app.instances.iter().any(|instance| instance.node == name));
+    let lost: Vec<String> =
+        affected().filter(|app| app.is_down_with_its_nodes()).map(|app| app.name.to_owned()).collect();
+    let mut severity = Severity::Warning;
+    if !lost.is_empty() {
+        severity = Severity::Critical;
+        message += &format!("; no other node serves {}", list_names("app", &lost));
+    }
+    Some(HealthProblem {
+        hint: format!("flotilla node describe {name}"),
+        apps: affected().map(|app| app.name.to_owned()).collect(),
+        nodes: vec![name.clone()],
+        since_ms: fleet.absences.get(&node).map_or(0, |absence| fleet.wall_time(absence.since).0),
+        ..HealthProblem::new(kind, severity, name, message)
+    })
+}

@@ -1,0 +1,35 @@
+//! The controllers of a Flotilla node. Each follows the replicated state, and drives one thing towards it: the proxy,
+//! rollouts, load balancers, certificates, limits or bans. `health` judges the result.
+//!
+//! This crate is an internal part of `flotilla-node`. Only the items that that crate exports are stable.
+
+#[cfg(test)]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
+#[cfg(any(test, fuzzing, feature = "simulation"))]
+use flotilla_node_core::testing;
+use flotilla_node_core::{cluster, config, error, host, raft, security, telemetry};
+
+pub mod agent;
+pub mod balancer;
+pub mod cache_purges;
+pub mod certificates;
+pub mod coordinator;
+pub mod discovery;
+pub mod limits;
+pub mod oidc_sessions;
+pub mod restrictions;
+
+pub mod health;
+
+mod compat;
+
+// For tests.
+#[cfg(feature = "test-hooks")]
+pub mod failpoints;
+#[cfg(test)]
+#[path = "../../../chaos-tests/fuzz/replay.rs"]
+mod replay;
+#[cfg(any(test, fuzzing, feature = "simulation"))]
+pub mod simulated;

@@ -1,0 +1,105 @@
+//! Lets `app pause` count and abort the requests and sessions of old proxy processes, which keep draining their
+//! connections after a binary upgrade has replaced them.
+//!
+//! Each old process listens on the first free one of a few local sockets, and the current process queries all of these
+//! sockets. A query and its reply are one JSON value each. The processes may be of different versions, so unknown
+//! fields are ignored.
+
+use std::{convert::Infallible, io, path::Path, time::Duration};
+
+use flotilla_proxy::{Activity, Proxy};
+use futures_util::future::join_all;
+use rustix::process::geteuid;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UnixStream,
+    time::{sleep, timeout},
+};
+use tracing::{debug, warn};
+
+use crate::host::local_socket::{address, check_peer_uid, listen};
+
+/// Maximum number of old proxy processes whose in-flight requests `app pause` waits for. Each binary upgrade leaves one
+/// such process running until it has drained. A process beyond this limit logs a warning, and `app pause` does not wait
+/// for it.
+const PROCESSES_MAX: usize = 16;
+const MESSAGE_BYTES_MAX: u64 = 4_096;
+/// Timeout for the old process of a binary upgrade to respond to one query about the sessions that it is still
+/// draining.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay after a failure to accept a connection.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Serialize, Deserialize)]
+pub struct Query {
+    pub app: String,
+    /// Whether the old process of a binary upgrade should abort the app's in-flight requests and sessions before it
+    /// reports how many remain.
+    pub abort: bool,
+}
+
+/// The counts of an app's in-flight requests, open sessions and held requests ([`Activity`]), as reported by an old
+/// process that is draining after a binary upgrade.
+#[derive(Serialize, Deserialize)]
+pub struct Reply {
+    pub requests: u64,
+    pub sessions: u64,
+    pub held: u64,
+}
+
+/// Queries each old process that is still draining after a binary upgrade for its in-flight requests and sessions, and
+/// returns the replies. It waits without a timeout, because skipping an unresponsive process could miss requests that
+/// are still in flight.
+pub async fn query_all(data_dir: &Path, query: &Query) -> Vec<Reply> {
+    let replies = join_all((0..PROCESSES_MAX).map(|slot| query_one(data_dir, slot, query))).await;
+    // An error means that no process has the socket, or that it has just exited.
+    replies.into_iter().flatten().collect()
+}
+
+/// Runs in the old process after a binary upgrade, and responds to the new process's queries about the sessions that
+/// are still draining, until the future is dropped.
+pub async fn serve(data_dir: &Path, proxy: &Proxy) -> Infallible {
+    let Some(listener) = (0..PROCESSES_MAX).find_map(|slot| listen(data_dir, &socket_name(slot)).ok()) else {
+        warn!("failed to listen for the serving process: `app pause` will not wait for draining sessions");
+        return std::future::pending().await;
+    };
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(RETRY_DELAY).await;
+            continue;
+        };
+        let result = timeout(QUERY_TIMEOUT, respond(stream, proxy)).await;
+        if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            debug!(%error, "failed to report the draining sessions");
+        }
+    }
+}
+
+async fn query_one(data_dir: &Path, slot: usize, query: &Query) -> io::Result<Reply> {
+    let mut stream = UnixStream::connect_addr(&address(data_dir, &socket_name(slot))?.into()).await?;
+    check_peer_uid(&stream, geteuid().as_raw())?;
+    stream.write_all(&serde_json::to_vec(query)?).await?;
+    stream.shutdown().await?;
+    receive(&mut stream).await
+}
+
+async fn respond(mut stream: UnixStream, proxy: &Proxy) -> io::Result<()> {
+    check_peer_uid(&stream, geteuid().as_raw())?;
+    let Query { app, abort } = receive(&mut stream).await?;
+    if abort {
+        proxy.abort_in_flight(&app);
+    }
+    let Activity { requests, sessions, held } = proxy.activity(&app).await;
+    stream.write_all(&serde_json::to_vec(&Reply { requests, sessions, held })?).await
+}
+
+async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
+    let mut message = Vec::new();
+    stream.take(MESSAGE_BYTES_MAX).read_to_end(&mut message).await?;
+    Ok(serde_json::from_slice(&message)?)
+}
+
+fn socket_name(slot: usize) -> String {
+    format!("draining-{slot}")
+}

@@ -1,0 +1,162 @@
+//! A fake proxy for simulations. It applies the configuration changes that a node plans, but handles no real traffic.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_proxy::{GenerationStats, Phase};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_spec::AppName;
+
+use crate::{
+    agent::{
+        GenerationKey,
+        plan::{self as agent, Action, GenerationPhase},
+    },
+    cluster::observed::{GenerationReport, Generations, Readiness},
+    testing::report,
+};
+
+pub(crate) struct FakeProxy {
+    running: BTreeMap<GenerationKey, GenerationPhase>,
+    pins: BTreeMap<GenerationKey, u64>,
+    rejected: BTreeSet<GenerationKey>,
+    /// The simulated proxy's traffic counters for each config generation, since the process started.
+    pub(crate) stats: BTreeMap<GenerationKey, GenerationStats>,
+    /// Whether the upstream targets of the simulated proxy pass their health checks.
+    pub(crate) targets_healthy: bool,
+    /// Whether the simulated proxy fails to bind ports, as if another process held them.
+    pub(crate) bind_fails: bool,
+}
+
+impl Default for FakeProxy {
+    fn default() -> Self {
+        Self {
+            running: BTreeMap::new(),
+            pins: BTreeMap::new(),
+            rejected: BTreeSet::new(),
+            stats: BTreeMap::new(),
+            targets_healthy: true,
+            bind_fails: false,
+        }
+    }
+}
+
+impl FakeProxy {
+    /// Simulates a restart of the fake proxy's process. Injected faults remain in effect.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn restart(&mut self) {
+        *self =
+            Self { targets_healthy: self.targets_healthy, bind_fails: self.bind_fails, ..Self::default() };
+    }
+
+    pub(crate) fn sessions(&self) -> u64 {
+        self.pins.values().sum()
+    }
+
+    pub(crate) fn serving_generation(&self, app: &AppName) -> Option<GenerationId> {
+        let serving =
+            self.running.iter().filter(|((name, _), state)| name == app && state.0 == Phase::Serving);
+        serving.map(|((_, generation), _)| *generation).max()
+    }
+
+    /// Reconciles the fake proxy with the config generations assigned to its node, as a real node does. Panics if an
+    /// app stops serving although it should still take traffic on that node.
+    pub(crate) fn reconcile(&mut self, fleet: &Fleet, id: NodeId, pins: u64) {
+        let assigned = fleet.assignments.get(&id).cloned().unwrap_or_default();
+        let serving = self.running.iter().filter(|(_, state)| state.0 == Phase::Serving);
+        let served: BTreeSet<AppName> = serving.map(|((app, _), _)| app.clone()).collect();
+        self.rejected.clear();
+        loop {
+            let rejected = |key: &GenerationKey| self.rejected.contains(key);
+            let mut actions = agent::plan(&assigned, &self.running, rejected, |_| Duration::ZERO);
+            actions.retain(|action| !self.rejected.contains(action.key()));
+            if actions.is_empty() {
+                break;
+            }
+            for action in actions {
+                if !self.rejected.contains(action.key()) {
+                    self.execute(action, pins);
+                }
+            }
+        }
+        self.running.retain(|key, state| state.0 != Phase::Removing || self.pins.get(key) != Some(&0));
+        self.pins.values_mut().for_each(|pins| *pins = pins.saturating_sub(1));
+        for name in served {
+            if fleet.newest_serving_generation(id, &name).is_some() {
+                assert!(self.serving_generation(&name).is_some(), "node {id} stopped serving {name}");
+            }
+        }
+    }
+
+    fn execute(&mut self, action: Action, pins: u64) {
+        match action {
+            Action::Prepare { key } if self.bind_fails => drop(self.rejected.insert(key)),
+            Action::Prepare { key } => drop(self.running.insert(key, (Phase::Prepared, 0))),
+            Action::Serve { key } if self.running.contains_key(&key) => {
+                self.stop_serving(&key.0);
+                self.running.insert(key, (Phase::Serving, 100));
+            }
+            Action::Share { key, percent, rest }
+                if self.running.contains_key(&key) && self.running.contains_key(&(key.0.clone(), rest)) =>
+            {
+                self.stop_serving(&key.0);
+                self.running.insert((key.0.clone(), rest), (Phase::Serving, 100 - percent));
+                self.running.insert(key, (Phase::Serving, percent));
+            }
+            Action::Serve { key } | Action::Share { key, .. } => drop(self.rejected.insert(key)),
+            Action::Drain { key } => {
+                self.pins.insert(key.clone(), pins * 4);
+                self.running.insert(key, (Phase::Draining, 0));
+            }
+            Action::Remove { key, .. } => {
+                self.pins.entry(key.clone()).or_insert(0);
+                self.running.insert(key, (Phase::Removing, 0));
+            }
+        }
+    }
+
+    /// Stops the simulated proxy from serving an app, by moving its serving config generations back to the `Prepared`
+    /// phase.
+    fn stop_serving(&mut self, app: &AppName) {
+        for (other, state) in &mut self.running {
+            if other.0 == *app && state.0 == Phase::Serving {
+                *state = (Phase::Prepared, 0);
+            }
+        }
+    }
+
+    /// Simulates `requests` client requests. To simulate bad releases, a config generation whose number is divisible by
+    /// four responds to a third of its requests with 5xx.
+    pub(crate) fn serve_clients(&mut self, requests: u64) {
+        for (key, (_, percent)) in &self.running {
+            let count = requests * u64::from(*percent) / 100;
+            let stats = self.stats.entry(key.clone()).or_default();
+            stats.requests += count;
+            stats.errors += if key.1.0.is_multiple_of(4) { count / 3 } else { 0 };
+        }
+    }
+
+    pub(crate) fn reports(&self, fleet: &Fleet) -> Generations {
+        let running = self.running.iter().map(|(key, (phase, percent))| {
+            let missing = || "0 of 1 targets are healthy".to_owned();
+            let (readiness, detail) = match phase {
+                Phase::Prepared if self.targets_healthy => (Readiness::Ready, String::new()),
+                Phase::Prepared => (Readiness::Preparing, missing()),
+                Phase::Serving if self.targets_healthy => (Readiness::Serving, String::new()),
+                Phase::Serving => (Readiness::Serving, missing()),
+                Phase::Draining | Phase::Removing => (Readiness::Draining, String::new()),
+            };
+            let in_use = self.pins.get(key).copied().unwrap_or(0);
+            let percent = *percent;
+            (key.clone(), GenerationReport { detail, in_use, percent, ..report(fleet, key, readiness) })
+        });
+        let rejected = self.rejected.iter().map(|key| {
+            let detail = "port is in use".to_owned();
+            (key.clone(), GenerationReport { detail, ..report(fleet, key, Readiness::Rejected) })
+        });
+        running.chain(rejected).map(|(key, report)| (key, Arc::new(report))).collect()
+    }
+}

@@ -1,0 +1,7 @@
+//! Converts member records and node reports from and to the messages that nodes exchange.
+
+mod member;
+mod report;
+
+pub use member::*;
+pub use report::*;

@@ -1,0 +1,343 @@
+//! Converts the reports that nodes send to the leader from and to protobuf.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use flotilla_api::v1;
+use flotilla_proxy::GenerationStats;
+use flotilla_raft_store::GenerationId;
+use flotilla_spec::AppName;
+
+use super::member::port;
+use crate::{
+    cluster::{
+        observed::{
+            AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
+            Readiness, Resolution, TargetReport,
+        },
+        reports::{GenerationReports, Report},
+    },
+    error::MalformedMessage,
+    raft::disk::DiskStatus,
+};
+
+pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
+    let apps = load.apps.iter().map(|(app, load)| v1::AppLoad {
+        app: app.to_string(),
+        connections: load.connections,
+        begun_per_second: load.requests_per_second,
+    });
+    v1::NodeLoad {
+        quiet_ms: u64::try_from(load.quiet_for.as_millis()).unwrap_or(u64::MAX),
+        cpu_percent: load.cpu_percent,
+        apps: apps.collect(),
+        overloaded: load.overloaded,
+    }
+}
+
+pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
+    let apps = load.apps.into_iter().map(|app_load| {
+        let app = AppName::parse(&app_load.app).map_err(|err| MalformedMessage(err.to_string()))?;
+        let v1::AppLoad { connections, begun_per_second: requests_per_second, .. } = app_load;
+        Ok((app, AppLoad { connections, requests_per_second }))
+    });
+    Ok(NodeLoad {
+        quiet_for: Duration::from_millis(load.quiet_ms),
+        cpu_percent: load.cpu_percent,
+        apps: apps.collect::<Result<_, MalformedMessage>>()?,
+        overloaded: load.overloaded,
+    })
+}
+
+pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::NodeReport {
+    let (reported, changes_since, removed) = match &report.generations {
+        GenerationReports::Unchanged => (None, 0, &[][..]),
+        GenerationReports::Delta { sequence, changed, removed } => (Some(changed), *sequence, &removed[..]),
+        GenerationReports::Full(generations) => (Some(generations), 0, &[][..]),
+    };
+    let generations =
+        reported.into_iter().flatten().map(|((app, generation), report)| v1::GenerationReport {
+            app: app.to_string(),
+            generation: generation.0,
+            readiness: readiness_to_pb(report.readiness).into(),
+            percent: report.percent.into(),
+            detail: report.detail.clone(),
+            warnings: report.warnings.clone(),
+            digest: report.digest.to_vec(),
+            pins: report.in_use,
+            targets: report.targets.iter().map(target_to_pb).collect(),
+            taken_ports: report.taken_ports.iter().copied().map(u32::from).collect(),
+            probes: report.probes.iter().map(probe_to_pb).collect(),
+            repairs: report.repairs,
+        });
+    let removed = removed
+        .iter()
+        .map(|(app, generation)| v1::GenerationKey { app: app.to_string(), generation: generation.0 });
+    v1::NodeReport {
+        envelope,
+        sequence: report.sequence,
+        incarnation: report.incarnation,
+        applied: report.applied,
+        connections: report.connections,
+        store_bytes: report.store_bytes,
+        generations: generations.collect(),
+        same_generations: reported.is_none(),
+        changes_since,
+        gone: removed.collect(),
+        load: Some(load_to_pb(&report.load)),
+        stopping: report.stopping,
+        disk_trouble: report.disk.problem.clone(),
+        takes_no_changes: report.disk.is_unwritable,
+        should_not_lead: report.disk.is_degraded,
+        told_drain: report.confirmed_drains.iter().map(ToString::to_string).collect(),
+        extensions: report.extensions.iter().cloned().collect(),
+        tallies: report
+            .stats
+            .iter()
+            .map(|(key, counters)| generation_stats_to_pb(report, key, counters))
+            .collect(),
+    }
+}
+
+pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
+    let generations = report.generations.into_iter().map(|report| {
+        let app = AppName::parse(&report.app).map_err(|err| MalformedMessage(err.to_string()))?;
+        let digest =
+            report.digest.try_into().map_err(|_| MalformedMessage("digest is not 32 bytes".to_owned()))?;
+        let targets = report.targets.into_iter().map(target).collect::<Result<_, _>>()?;
+        let probes = report.probes.into_iter().map(probe).collect::<Result<_, _>>()?;
+        let readiness = readiness(report.readiness)?;
+        let key = (app, GenerationId(report.generation));
+        Ok((
+            key,
+            Arc::new(GenerationReport {
+                readiness,
+                percent: u8::try_from(report.percent).unwrap_or(u8::MAX),
+                detail: report.detail,
+                warnings: report.warnings,
+                digest,
+                in_use: report.pins,
+                targets,
+                taken_ports: report.taken_ports.into_iter().map(port).collect::<Result<_, _>>()?,
+                probes,
+                repairs: report.repairs,
+            }),
+        ))
+    });
+    let generations = generations.collect::<Result<Generations, MalformedMessage>>()?;
+    let generations = match (report.same_generations, report.changes_since) {
+        (true, _) => GenerationReports::Unchanged,
+        (false, 0) => GenerationReports::Full(generations),
+        (false, sequence) => {
+            let removed = report.gone.into_iter().map(|key| {
+                let app = AppName::parse(&key.app).map_err(|err| MalformedMessage(err.to_string()))?;
+                Ok((app, GenerationId(key.generation)))
+            });
+            let removed = removed.collect::<Result<_, MalformedMessage>>()?;
+            GenerationReports::Delta { sequence, changed: generations, removed }
+        }
+    };
+    let confirmed_drains = report.told_drain.iter().map(|app| AppName::parse(app));
+    let confirmed_drains =
+        confirmed_drains.collect::<Result<_, _>>().map_err(|err| MalformedMessage(err.to_string()))?;
+    let (mut stats, mut baselines) = (BTreeMap::new(), BTreeMap::new());
+    for parsed in report.tallies.into_iter().map(generation_stats) {
+        let (key, counters, entry_baseline) = parsed?;
+        if entry_baseline != Baseline::default() {
+            baselines.insert(key.clone(), entry_baseline);
+        }
+        stats.insert(key, counters);
+    }
+    Ok(Report {
+        load: Arc::new(report.load.map(load).transpose()?.unwrap_or_default()),
+        stats,
+        baselines,
+        sequence: report.sequence,
+        incarnation: report.incarnation,
+        applied: report.applied,
+        connections: report.connections,
+        store_bytes: report.store_bytes,
+        stopping: report.stopping,
+        disk: DiskStatus {
+            problem: report.disk_trouble,
+            is_unwritable: report.takes_no_changes,
+            is_degraded: report.should_not_lead,
+        },
+        confirmed_drains,
+        extensions: Arc::new(report.extensions.into_iter().collect()),
+        generations,
+    })
+}
+
+pub fn generation_stats_to_pb(
+    report: &Report,
+    key: &(AppName, GenerationId),
+    counters: &GenerationStats,
+) -> v1::GenerationTally {
+    let Baseline { requests, min_rate, rejected } = report.baselines.get(key).copied().unwrap_or_default();
+    v1::GenerationTally {
+        app: key.0.to_string(),
+        generation: key.1.0,
+        requests: counters.requests,
+        errors: counters.errors,
+        unreached: counters.unreached,
+        resets: counters.resets,
+        rejected: counters.rejected,
+        latency: counters.latency.to_vec(),
+        requests_before: requests,
+        steady_before: min_rate,
+        rejected_before: rejected,
+        cache_lookups: counters.cache_lookups,
+        cache_hits: counters.cache_hits,
+    }
+}
+
+/// Parses a config generation's traffic counters, and the app's load before the rollout (the baseline), from a node's
+/// status report to the leader. Older releases send neither the count of rejected connections nor the baseline.
+pub fn generation_stats(
+    counters: v1::GenerationTally,
+) -> Result<((AppName, GenerationId), GenerationStats, Baseline), MalformedMessage> {
+    let app = AppName::parse(&counters.app).map_err(|err| MalformedMessage(err.to_string()))?;
+    let latency = counters
+        .latency
+        .try_into()
+        .map_err(|_| MalformedMessage("wrong number of latency buckets".to_owned()))?;
+    let v1::GenerationTally { requests, errors, unreached, resets, rejected, .. } = counters;
+    let stats = GenerationStats {
+        requests,
+        errors,
+        unreached,
+        resets,
+        rejected,
+        latency,
+        ..GenerationStats::default()
+    };
+    let baseline = Baseline {
+        requests: counters.requests_before,
+        min_rate: counters.steady_before,
+        rejected: counters.rejected_before,
+    };
+    Ok(((app, GenerationId(counters.generation)), stats, baseline))
+}
+
+pub fn readiness_to_pb(readiness: Readiness) -> v1::generation_report::Readiness {
+    use v1::generation_report::Readiness as Pb;
+    match readiness {
+        Readiness::Preparing => Pb::Preparing,
+        Readiness::Ready => Pb::Ready,
+        Readiness::Serving => Pb::Serving,
+        Readiness::Draining => Pb::Draining,
+        Readiness::Removed => Pb::Removed,
+        Readiness::Rejected => Pb::Rejected,
+    }
+}
+
+pub fn readiness(readiness: i32) -> Result<Readiness, MalformedMessage> {
+    use v1::generation_report::Readiness as Pb;
+    match Pb::try_from(readiness) {
+        Ok(Pb::Preparing) => Ok(Readiness::Preparing),
+        Ok(Pb::Ready) => Ok(Readiness::Ready),
+        Ok(Pb::Serving) => Ok(Readiness::Serving),
+        Ok(Pb::Draining) => Ok(Readiness::Draining),
+        Ok(Pb::Removed) => Ok(Readiness::Removed),
+        Ok(Pb::Rejected) => Ok(Readiness::Rejected),
+        Ok(Pb::Unspecified) | Err(_) => Err(MalformedMessage(format!("readiness {readiness} is unknown"))),
+    }
+}
+
+pub fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
+    use v1::target_report::Resolution as Pb;
+    let resolution = match target.resolution {
+        Resolution::Pending => Pb::Pending,
+        Resolution::Resolved => Pb::Resolved,
+        Resolution::Failed => Pb::Failed,
+    };
+    v1::TargetReport {
+        target: target.target.clone(),
+        pool: target.pool.clone(),
+        resolution: resolution.into(),
+        endpoints: target.endpoints,
+        available: target.available,
+        detail: target.detail.clone(),
+        ejected: target.ejected,
+        failing: target.failing,
+        terminating: target.terminating,
+        failing_since_ms: target.failing_since_ms,
+    }
+}
+
+pub fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage> {
+    use v1::target_report::Resolution as Pb;
+    let resolution = match Pb::try_from(target.resolution) {
+        Ok(Pb::Pending) => Resolution::Pending,
+        Ok(Pb::Resolved) => Resolution::Resolved,
+        Ok(Pb::Failed) => Resolution::Failed,
+        Ok(Pb::Unspecified) | Err(_) => {
+            return Err(MalformedMessage(format!("resolution {} is unknown", target.resolution)));
+        }
+    };
+    Ok(TargetReport {
+        target: target.target,
+        pool: target.pool,
+        resolution,
+        endpoints: target.endpoints,
+        available: target.available,
+        ejected: target.ejected,
+        failing: target.failing,
+        terminating: target.terminating,
+        failing_since_ms: target.failing_since_ms,
+        detail: target.detail,
+    })
+}
+
+pub fn probe_to_pb(probe: &ProbeReport) -> v1::ProbeStatus {
+    v1::ProbeStatus {
+        name: probe.name.clone(),
+        kind: match probe.kind {
+            ProbeKind::Readiness => "readiness",
+            ProbeKind::Liveness => "liveness",
+        }
+        .to_owned(),
+        state: match probe.state {
+            ProbeState::Pending => "pending",
+            ProbeState::Passing => "passing",
+            ProbeState::Failing => "failing",
+        }
+        .to_owned(),
+        detail: probe.detail.clone(),
+    }
+}
+
+pub fn probe(probe: v1::ProbeStatus) -> Result<ProbeReport, MalformedMessage> {
+    Ok(ProbeReport {
+        kind: match probe.kind.as_str() {
+            "readiness" => ProbeKind::Readiness,
+            "liveness" => ProbeKind::Liveness,
+            other => return Err(MalformedMessage(format!("probe kind `{other}` is unknown"))),
+        },
+        state: match probe.state.as_str() {
+            "pending" => ProbeState::Pending,
+            "passing" => ProbeState::Passing,
+            "failing" => ProbeState::Failing,
+            other => return Err(MalformedMessage(format!("probe state `{other}` is unknown"))),
+        },
+        name: probe.name,
+        detail: probe.detail,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_load_round_trips_through_protobuf() {
+        let app_load = AppLoad { connections: 3, requests_per_second: 4 };
+        let original = NodeLoad {
+            quiet_for: Duration::from_millis(5),
+            cpu_percent: 6,
+            apps: [(AppName::parse("web").unwrap(), app_load)].into(),
+            overloaded: true,
+        };
+        assert_eq!(load(load_to_pb(&original)).unwrap(), original);
+    }
+}

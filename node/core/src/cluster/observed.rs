@@ -1,0 +1,371 @@
+//! The status that nodes report to the leader, as input for planning rollouts. It is plain data with ages instead of
+//! timestamps, so that tests can reproduce a plan.
+//!
+//! The leader keeps this status only in memory. Only the decisions derived from it are written to the Raft log.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_proxy::GenerationStats;
+use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_spec::AppName;
+use imbl::OrdMap;
+
+use crate::raft::disk::DiskStatus;
+
+/// The status that a node has reported to the leader for each app config generation that it runs or was assigned to
+/// run. Clones share their contents.
+pub type Generations = OrdMap<(AppName, GenerationId), Arc<GenerationReport>>;
+
+/// The observed state of the cluster: the status reports that the leader has received from the nodes, and the last
+/// known state of the external load balancers.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ObservedState {
+    pub reports: BTreeMap<NodeId, ObservedNode>,
+    /// How long this node has been the leader.
+    pub leader_for: Duration,
+    /// How long a node may go without sending a status report to the leader before it counts as down: three heartbeats.
+    /// A new leader also counts no node as down for this long, because reports may still be in flight.
+    pub report_timeout: Duration,
+    /// How long a node may go without reporting to the leader before it counts as lost and its app replicas are moved
+    /// to other nodes; `None` means never.
+    pub lost_after: Option<Duration>,
+    /// For each app and node, the traffic statistics of the old and the new configuration version, counted since the
+    /// rollout began to monitor the new version on that node.
+    pub windows: BTreeMap<(AppName, NodeId), BakeWindow>,
+    /// The last observed state of the external load balancers.
+    pub balancers: Arc<Vec<ObservedBalancer>>,
+}
+
+/// The traffic statistics that a rollout compares to decide whether a new config generation is healthy: those of the
+/// new generation on one node, and those of the old generation on all nodes, over the same observation period.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct BakeWindow {
+    /// How long this leader has observed a node's traffic since the rollout last changed the new config generation's
+    /// share of that node's traffic.
+    pub age: Duration,
+    pub new: GenerationStats,
+    pub old: GenerationStats,
+    /// Number of requests that the app has received on the node being monitored during a rollout, summed over the old
+    /// and the new config generation.
+    pub node_requests: u64,
+    pub baseline: Baseline,
+    /// Whether the app's traffic has also stopped on the nodes that a rollout has not updated yet. If so, a lack of
+    /// requests on the updated node is not attributed to the new config generation.
+    pub others_silent: bool,
+}
+
+/// An app's load per minute on a node, measured before a rollout last moved more of that node's traffic to the new
+/// config generation. The load after that step is compared with this baseline.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Baseline {
+    pub requests: u64,
+    /// The app's lowest request rate shortly before a rollout last shifted traffic to the new config generation, in
+    /// requests per minute; 0 if traffic is bursty.
+    pub min_rate: u64,
+    /// The app's rate of client connections that were rejected before a request or session began, per minute, measured
+    /// before a rollout last shifted traffic to the new config generation. The rollout compares the new generation's
+    /// rate with this baseline.
+    pub rejected: u64,
+}
+
+impl Baseline {
+    /// Returns the number of events expected in `time` at a rate of `per_minute`.
+    pub fn expected_count(per_minute: u64, time: Duration) -> u64 {
+        let count = u128::from(per_minute) * time.as_millis() / 60_000;
+        u64::try_from(count).unwrap_or(u64::MAX)
+    }
+}
+
+/// Whether an app's traffic has practically stopped: the measured amount `actual` is below 5% of the amount `expected`.
+pub fn is_silence(actual: u64, expected: u64) -> bool {
+    actual * 20 < expected
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ObservedBalancer {
+    pub name: String,
+    /// The apps whose traffic the external load balancer is configured to forward; empty means all apps.
+    pub apps: BTreeSet<AppName>,
+    /// The (node, app) pairs for which the external load balancer sends, or may be sending, new sessions of the app to
+    /// the node; `None` if unknown.
+    pub routes: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
+}
+
+/// Whether the external load balancers have confirmed that they send no new sessions of an app to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BalancerDrainStatus {
+    /// No external load balancer is configured for the app, so draining a node relies on timers and on the node
+    /// becoming idle.
+    NoneConfigured,
+    /// It is unknown whether the node still gets traffic: the state of at least one external load balancer is unknown,
+    /// and none of the others routes to the node.
+    Unknown,
+    StillRouting,
+    Confirmed,
+}
+
+/// A node's last status report to the leader, with its age.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ObservedNode {
+    /// Time since the leader received the node's last status report.
+    pub age: Duration,
+    /// How long the node has been sending status reports to this leader without interruption. The leader uses it to
+    /// restart its timeouts for a node that was down, counting from when the node's reports resumed.
+    pub live_for: Duration,
+    /// Raft log index that the node had applied when it sent its status report to the leader.
+    pub applied_index: u64,
+    pub connections: u64,
+    pub load: Arc<NodeLoad>,
+    /// Whether the node is shutting down, so that external load balancers should send it no new traffic.
+    pub stopping: bool,
+    pub disk: DiskStatus,
+    /// Whether the leader receives the node's status reports, but gets no response to its Raft messages to that node.
+    /// This field is filled in only while the fleet's health is computed.
+    pub is_unreachable: bool,
+    pub generations: Generations,
+    /// Cumulative traffic counters of the old and new config generations that a rollout compares.
+    pub stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
+    /// Each app's traffic load on the node before its rollout began, as a baseline for comparison, keyed by the app and
+    /// the config generation being rolled out.
+    pub baselines: BTreeMap<(AppName, GenerationId), Baseline>,
+}
+
+/// The current load of a node, such as its CPU usage and the traffic of each app.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct NodeLoad {
+    /// Time since the start of the node's last request, or of its last session in which the client sent data. Load
+    /// balancer health checks that only connect and close do not count.
+    pub quiet_for: Duration,
+    /// CPU usage, as a percentage of the CPUs available to the process.
+    pub cpu_percent: u32,
+    /// The load that each app puts on the node; idle apps are omitted.
+    pub apps: BTreeMap<AppName, AppLoad>,
+    /// Whether the node is low on memory and therefore rejects new connections.
+    pub overloaded: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AppLoad {
+    /// Number of open connections to the app on the node.
+    pub connections: u64,
+    /// An app's load on one node, per second: new HTTP requests, plus new TCP sessions in which the client sent data.
+    pub requests_per_second: u64,
+}
+
+/// A node's status report to the leader on one config generation of an app.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GenerationReport {
+    pub readiness: Readiness,
+    /// Percentage of the app's clients on the node that the config generation serves; 0 unless it is `Serving`.
+    pub percent: u8,
+    /// Why the config generation is not ready on the node or was rejected; empty if it is healthy. A serving generation
+    /// with a non-empty text still receives traffic, but is unhealthy.
+    pub detail: String,
+    pub warnings: Vec<String>,
+    /// SHA-256 of the canonical form of the app spec from which the node compiled its proxy configuration.
+    pub digest: [u8; 32],
+    /// Number of sessions and requests that still use this version (generation) of the app's configuration.
+    pub in_use: u64,
+    pub targets: Vec<TargetReport>,
+    /// Ports that another process on the node has bound, which caused the config generation to be rejected.
+    pub taken_ports: Vec<u16>,
+    /// Results of the config generation's running health probes, in the order in which the spec lists them.
+    pub probes: Vec<ProbeReport>,
+    /// How many times since its start the node has found that its running proxy configuration differed from the desired
+    /// one, and repaired it.
+    pub repairs: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Readiness {
+    Preparing,
+    Ready,
+    /// The config generation takes the app's new sessions and requests on the node.
+    Serving,
+    Draining,
+    Removed,
+    Rejected,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TargetReport {
+    /// The upstream target as written in the app's spec.
+    pub target: String,
+    /// Name of the pool that contains the target; empty if the node is older than version 0.3.
+    pub pool: String,
+    pub resolution: Resolution,
+    pub endpoints: u32,
+    pub available: u32,
+    /// Number of endpoints ejected after consecutive failures, regardless of their health checks.
+    pub ejected: u32,
+    /// Number of endpoints that are not ejected, but fail every request or have an open circuit breaker.
+    pub failing: u32,
+    /// Number of endpoints that service discovery lists as shutting down, or has already replaced.
+    pub terminating: u32,
+    /// When the node first observed the target's current failure, in milliseconds since the Unix epoch; 0 if the target
+    /// does not fail or the node is older than version 0.3.
+    pub failing_since_ms: u64,
+    pub detail: String,
+}
+
+impl TargetReport {
+    /// Whether the target has endpoints, and all of them are shutting down.
+    pub fn is_terminating(&self) -> bool {
+        self.endpoints > 0 && self.terminating == self.endpoints
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeReport {
+    pub name: String,
+    pub kind: ProbeKind,
+    pub state: ProbeState,
+    /// Why the readiness or liveness probe is not passing; empty if it passes.
+    pub detail: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeKind {
+    Readiness,
+    Liveness,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeState {
+    /// The readiness or liveness probe has too few results so far to count as passing or failing.
+    Pending,
+    Passing,
+    Failing,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resolution {
+    Pending,
+    Resolved,
+    Failed,
+}
+
+impl ObservedState {
+    /// Returns the last report of a node; `None` if it is older than `report_timeout` or this leader has received none.
+    pub fn recent_report(&self, node: NodeId) -> Option<&ObservedNode> {
+        self.reports.get(&node).filter(|report| report.age <= self.report_timeout)
+    }
+
+    /// Returns the last status report of a node that is up and applying Raft log entries. Returns `None` if the node is
+    /// down or its disk is not writable; such a node catches up later, and rollouts do not wait for it.
+    pub fn live(&self, node: NodeId) -> Option<&ObservedNode> {
+        self.recent_report(node).filter(|report| !report.disk.is_unwritable)
+    }
+
+    pub fn live_members(&self, fleet: &Fleet) -> BTreeSet<NodeId> {
+        fleet.members.keys().copied().filter(|node| self.live(*node).is_some()).collect()
+    }
+
+    pub fn lost_members(&self, fleet: &Fleet) -> BTreeSet<NodeId> {
+        fleet.members.keys().copied().filter(|node| self.is_lost(*node)).collect()
+    }
+
+    /// Time since the leader last received a status report from the node, or since the leader was elected if it has
+    /// received none.
+    pub fn silent_for(&self, node: NodeId) -> Duration {
+        self.reports.get(&node).map_or(self.leader_for, |report| report.age)
+    }
+
+    pub fn is_lost(&self, node: NodeId) -> bool {
+        self.grace_period_elapsed() && self.lost_after.is_some_and(|after| self.silent_for(node) >= after)
+    }
+
+    /// Whether nodes that send no status reports to the leader count as down. False shortly after an election, when
+    /// nodes may not have found the new leader yet.
+    pub fn grace_period_elapsed(&self) -> bool {
+        self.leader_for >= self.report_timeout
+    }
+
+    pub fn drain_status(&self, node: NodeId, app: &AppName) -> BalancerDrainStatus {
+        drain_status(&self.balancers, node, app)
+    }
+}
+
+/// Determines whether any external load balancer still routes an app's traffic to a node, from the observed state of
+/// all of them.
+pub fn drain_status(balancers: &[ObservedBalancer], node: NodeId, app: &AppName) -> BalancerDrainStatus {
+    let handles_app = |balancer: &&ObservedBalancer| balancer.apps.is_empty() || balancer.apps.contains(app);
+    let statuses = balancers.iter().filter(handles_app).map(|balancer| match &balancer.routes {
+        None => BalancerDrainStatus::Unknown,
+        Some(sends) if sends.contains(&(node, app.clone())) => BalancerDrainStatus::StillRouting,
+        Some(_) => BalancerDrainStatus::Confirmed,
+    });
+    statuses.fold(BalancerDrainStatus::NoneConfigured, |all, one| match (all, one) {
+        (BalancerDrainStatus::StillRouting, _) | (_, BalancerDrainStatus::StillRouting) => {
+            BalancerDrainStatus::StillRouting
+        }
+        (BalancerDrainStatus::Unknown, _) | (_, BalancerDrainStatus::Unknown) => BalancerDrainStatus::Unknown,
+        (BalancerDrainStatus::NoneConfigured | BalancerDrainStatus::Confirmed, one) => one,
+    })
+}
+
+impl GenerationReport {
+    /// Whether the config generation has upstream targets, but none of them is available from the node that sent this
+    /// status report.
+    pub fn has_no_target(&self) -> bool {
+        !self.targets.is_empty() && self.targets.iter().all(|target| target.available == 0)
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        matches!(self.readiness, Readiness::Ready | Readiness::Serving) && self.detail.is_empty()
+    }
+
+    /// Describes the first failing liveness probe; `None` if there is none.
+    pub fn liveness_failure(&self) -> Option<String> {
+        let is_failing =
+            |probe: &&ProbeReport| probe.kind == ProbeKind::Liveness && probe.state == ProbeState::Failing;
+        self.probes.iter().find(is_failing).map(|probe| probe.to_string())
+    }
+}
+
+impl fmt::Display for ProbeReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, kind, state: _, detail } = self;
+        let kind = match kind {
+            ProbeKind::Readiness => "probe",
+            ProbeKind::Liveness => "liveness probe",
+        };
+        let detail = if detail.is_empty() { "no result yet" } else { detail };
+        write!(f, "{kind} `{name}`: {detail}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drain_is_unconfirmed_while_any_balancer_still_routes_or_is_unknown() {
+        let web = AppName::parse("web").unwrap();
+        let balancer = |apps: &[&str], sends: Option<&[u64]>| ObservedBalancer {
+            name: String::new(),
+            apps: apps.iter().map(|app| AppName::parse(app).unwrap()).collect(),
+            routes: sends
+                .map(|nodes| Arc::new(nodes.iter().map(|node| (NodeId(*node), web.clone())).collect())),
+        };
+        for (balancers, expected) in [
+            (vec![], BalancerDrainStatus::NoneConfigured),
+            (vec![balancer(&["mail"], Some(&[2]))], BalancerDrainStatus::NoneConfigured),
+            (vec![balancer(&[], Some(&[1]))], BalancerDrainStatus::Confirmed),
+            (vec![balancer(&[], Some(&[1])), balancer(&["web"], None)], BalancerDrainStatus::Unknown),
+            (vec![balancer(&[], None), balancer(&["web"], Some(&[1, 2]))], BalancerDrainStatus::StillRouting),
+            (
+                vec![balancer(&["web"], Some(&[2])), balancer(&[], Some(&[]))],
+                BalancerDrainStatus::StillRouting,
+            ),
+        ] {
+            let observed = ObservedState { balancers: Arc::new(balancers), ..ObservedState::default() };
+            assert_eq!(observed.drain_status(NodeId(2), &web), expected, "{:?}", observed.balancers);
+        }
+    }
+}

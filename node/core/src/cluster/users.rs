@@ -1,0 +1,206 @@
+//! The users and tokens of a secured cluster: issuing and verifying tokens, and exchanging them for client certificates.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use flotilla_api::{Token, v1};
+use flotilla_raft_store::{Change, Invitation, Invitee, KeyDigest, Role, TrustChange};
+use tonic::Status;
+
+use crate::{
+    error::{internal_error, status},
+    host::clock,
+    raft::replica::Replica,
+    security::{
+        Caller,
+        ca::{CertSubject, PublicKey, Signer},
+        caller::Principal,
+        data_key,
+        identity::digest,
+        tokens::{self, IssuerNote, require_mtls, verify_token},
+    },
+};
+
+/// Maximum lifetime of an authentication token for a user or a joining node. A request for a longer lifetime is
+/// rejected.
+const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3600);
+
+/// A newly issued token for a user or a joining node, and the Raft state change that registers it.
+pub struct IssuedToken {
+    pub token: String,
+    pub change: Change,
+}
+
+/// Issues a token with which `user` gets a certificate, or a join token for nodes if `user` is `None`.
+pub fn issue_token(
+    replica: &Replica,
+    user: Option<&str>,
+    (uses, ttl): (u32, Duration),
+    principal: Option<&Principal>,
+) -> Result<IssuedToken, Status> {
+    let fleet = replica.fleet();
+    let trust = require_mtls(fleet.trust.as_deref())?;
+    if ttl > TOKEN_TTL_MAX {
+        let reason = "a token is valid for at most 10 years";
+        return Err(status(tonic::Code::InvalidArgument, reason, "E0610", "use a shorter `--ttl`"));
+    }
+    let ca = trust.authorities.last().ok_or_else(|| Status::internal("the cluster has no CA"))?;
+    let token = Token::new(&ca.certificate.0, rand::random());
+    let secret = digest(&token.secret());
+    let invitee = match user {
+        Some(name) => Invitee::User { name: name.to_owned(), secret },
+        None => Invitee::Secret(secret),
+    };
+    let by = principal.map_or_else(String::new, ToString::to_string);
+    let name = format!("token-{:08x}", rand::random::<u32>());
+    let invitation =
+        tokens::new_invitation(invitee, (uses, ttl), &by, Some(&ca.certificate), replica.clocks());
+    Ok(IssuedToken {
+        token: token.to_string(),
+        change: Change::Trust(TrustChange::Invite { name, invitation }),
+    })
+}
+
+pub fn put_user(user: v1::User) -> Result<(String, Change), Status> {
+    let v1::User { name, role, apps, team, .. } = user;
+    let invalid = |reason: &str| {
+        status(tonic::Code::InvalidArgument, reason, "E0609", "see `flotilla cluster user add --help`")
+    };
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
+    if name.is_empty() || name.len() > 64 || !name.bytes().all(is_valid) {
+        return Err(invalid("a user name must have 1 to 64 letters, digits, `-`, `_`, `.` or `@`"));
+    }
+    let role = match role.as_str() {
+        "viewer" => Role::Viewer,
+        "deployer" => Role::Deployer,
+        "operator" => Role::Operator,
+        "admin" => Role::Admin,
+        _ => return Err(invalid("the role must be viewer, deployer, operator or admin")),
+    };
+    if !apps.is_empty() && role != Role::Deployer {
+        return Err(invalid("only a deployer can be limited to apps: the other roles apply to all apps"));
+    }
+    if apps.len() > 64 || apps.iter().any(|app| app.is_empty() || app.len() > 256) {
+        return Err(invalid(
+            "a user can be limited to at most 64 app names or labels, of 1 to 256 bytes each",
+        ));
+    }
+    if !team.is_empty() && role == Role::Admin {
+        return Err(invalid("an admin cannot be confined to a team: give the user the role deployer"));
+    }
+    let change = Change::Trust(TrustChange::PutUser { name: name.clone(), role, apps });
+    Ok((name, change.in_team(Some(team.as_str()).filter(|team| !team.is_empty()), 0)))
+}
+
+pub fn list_users(replica: &Replica) -> Result<Vec<v1::User>, Status> {
+    let fleet = replica.fleet();
+    let users = require_mtls(fleet.trust.as_deref())?.users.iter();
+    let to_pb = |(name, user): (&String, &flotilla_raft_store::User)| v1::User {
+        name: name.clone(),
+        role: user.role.to_string(),
+        apps: user.apps.clone(),
+        team: user.team.clone().unwrap_or_default(),
+        keys: u32::try_from(user.keys.len()).unwrap_or(u32::MAX),
+    };
+    Ok(users.map(to_pb).collect())
+}
+
+/// Returns the identity and the permissions of an API caller.
+pub fn describe_caller(replica: &Replica, caller: &Caller) -> v1::WhoAmIReply {
+    let (fleet, name) = (replica.fleet(), caller.to_string());
+    let is_user = matches!(caller, Caller::User { .. });
+    let user = fleet.trust.as_ref().filter(|_| is_user).and_then(|trust| trust.users.get(&name));
+    v1::WhoAmIReply {
+        role: user.map(|user| user.role).or(caller.role()).map(|role| role.to_string()).unwrap_or_default(),
+        team: user.and_then(|user| user.team.clone()).unwrap_or_default(),
+        apps: user.map(|user| user.apps.clone()).unwrap_or_default(),
+        cluster_name: fleet.cluster.name.clone(),
+        node: replica.member.name.clone(),
+        name,
+    }
+}
+
+pub fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
+    let fleet = replica.fleet();
+    let trust = require_mtls(fleet.trust.as_deref())?;
+    let invitation = tokens::valid_invitations(trust, replica.clocks());
+    let mut pins: Vec<_> = trust.authorities.iter().map(|ca| Token::pin_of(&ca.certificate.0)).collect();
+    pins.extend(replica.credentials.require_identity()?.verifying_pins());
+    let is_stale = |token: &Invitation| {
+        IssuerNote::of(token).pin.is_some_and(|pin| pins.iter().all(|valid_pin| valid_pin != pin))
+    };
+    let to_pb = |(id, invitation): (&str, &Invitation)| v1::Invitation {
+        id: id.to_owned(),
+        guest: match &invitation.guest {
+            Invitee::Hosts(hosts) => format!("nodes at {}", hosts.join(", ")),
+            Invitee::Key(_) => "a rejoining node".to_owned(),
+            Invitee::Secret(_) if is_stale(invitation) => {
+                "ended by a CA rotation: nodes with the token".to_owned()
+            }
+            // As a bearer token it needs no CA.
+            Invitee::User { name, .. } if is_stale(invitation) => {
+                format!("ended by a CA rotation, except for the HTTP API: user {name}")
+            }
+            Invitee::Secret(_) => "nodes with the token".to_owned(),
+            Invitee::User { name, .. } => format!("user {name}"),
+        },
+        uses: if is_stale(invitation) { 0 } else { invitation.uses },
+        until_ms: tokens::expiry(&fleet, invitation).0,
+        by: IssuerNote::of(invitation).issuer.to_owned(),
+    };
+    Ok(invitation.map(to_pb).collect())
+}
+
+/// A verified request for a user's client certificate, and the Raft state change that must be committed before the
+/// certificate is issued.
+pub struct Enrolment {
+    user: String,
+    key: PublicKey,
+    /// The Raft command that registers the user's public key; `None` if the key is already registered.
+    pub change: Option<Change>,
+}
+
+pub fn enrol(
+    replica: &Replica,
+    request: &v1::EnrolRequest,
+    principal: Option<&Principal>,
+) -> Result<Enrolment, Status> {
+    let fleet = replica.fleet();
+    let trust = require_mtls(fleet.trust.as_deref())?;
+    let key = PublicKey::parse(&request.public_key)
+        .ok_or_else(|| Status::invalid_argument("invalid public key"))?;
+    let public = digest(&request.public_key);
+    if let Some(Principal { caller: Caller::User { name, .. }, key: Some(presented), .. }) = principal
+        && *presented == public
+    {
+        return Ok(Enrolment { user: name.clone(), key, change: None });
+    }
+    let matches_secret = |invitee: &Invitee, hash: &KeyDigest| matches!(invitee, Invitee::User { secret, .. } if secret == hash);
+    let from = principal.map_or(Ipv4Addr::UNSPECIFIED.into(), |principal| principal.from);
+    let invitation = verify_token(trust, (&request.secret, from), replica.clocks(), matches_secret)?;
+    let Invitee::User { name: user, .. } = trust.invitations[&invitation].guest.clone() else {
+        return Err(Status::internal("the invitation is not for a user"));
+    };
+    let change = TrustChange::AddKey { user: user.clone(), key: public, invitation };
+    Ok(Enrolment { user, key, change: Some(Change::Trust(change)) })
+}
+
+impl Enrolment {
+    pub fn reply(self, replica: &Replica) -> Result<v1::EnrolReply, Status> {
+        let fleet = replica.fleet();
+        let trust = require_mtls(fleet.trust.as_deref())?;
+        let identity = replica.credentials.require_identity()?;
+        let sign = || {
+            let signer = Signer::of(trust, &data_key(&fleet, &identity)?)?;
+            signer.sign(CertSubject::User(&self.user), &self.key, clock::now())
+        };
+        let certificate = sign().map_err(internal_error)?;
+        Ok(v1::EnrolReply {
+            cluster_id: fleet.cluster.id.0.clone(),
+            cluster_name: fleet.cluster.name.clone(),
+            authority: trust.authorities.last().map(|ca| ca.certificate.0.clone()).unwrap_or_default(),
+            certificate,
+            addresses: fleet.members.values().map(|member| member.cluster_address.clone()).collect(),
+            user: self.user,
+        })
+    }
+}

@@ -1,0 +1,57 @@
+//! Checks at startup that the data directory is writable, before a Raft store exists in it. Without this check, a
+//! joining node would fail to create its store only after the cluster had admitted it, and would then retry forever.
+
+use std::{fs, io, path::Path};
+
+use anyhow::Context as _;
+
+const PROBE_FILE: &str = "writable";
+
+/// Creates the data directory if it is missing, and checks that it is writable.
+pub fn prepare(dir: &Path) -> anyhow::Result<()> {
+    let probe = dir.join(PROBE_FILE);
+    let result =
+        fs::create_dir_all(dir).and_then(|()| fs::write(&probe, "")).and_then(|()| fs::remove_file(&probe));
+    result.with_context(|| match fs::metadata(dir).map_err(|err| err.kind()) {
+        Err(io::ErrorKind::NotFound) => format!("failed to create {}", describe(dir)),
+        Ok(_) | Err(_) => format!("failed to write to {}", describe(dir)),
+    })
+}
+
+/// Replaces a small file of the data directory, atomically and durably.
+pub fn replace_file(dir: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
+    let path = dir.join(name);
+    let new = path.with_extension("new");
+    fs::write(&new, contents)?;
+    fs::File::open(&new)?.sync_all()?;
+    fs::rename(&new, &path)?;
+    fs::File::open(dir)?.sync_all()
+}
+
+/// Describes the data directory for error messages: its path, and the settings that change it.
+pub fn describe(dir: &Path) -> String {
+    let dir = dir.display();
+    format!("the data directory {dir} (set with `data_dir` in node.toml, --data-dir or FLOTILLA_DATA_DIR)")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_an_unusable_directory_includes_its_path_and_setting() {
+        let home = tempfile::tempdir().unwrap();
+        let new = home.path().join("new/deep");
+        prepare(&new).unwrap();
+        assert_eq!(fs::read_dir(&new).unwrap().count(), 0, "the probe file must be removed");
+        let file = home.path().join("file");
+        fs::write(&file, "mine").unwrap();
+        for dir in [file.clone(), file.join("below")] {
+            let error = format!("{:#}", prepare(&dir).unwrap_err());
+            let assert_contains = |what: &str| assert!(error.contains(what), "{error}");
+            assert_contains(&dir.display().to_string());
+            assert_contains("`data_dir` in node.toml");
+        }
+        assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
+    }
+}

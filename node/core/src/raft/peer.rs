@@ -1,0 +1,144 @@
+//! Connections between members: an address book, and a few gRPC channels to each peer.
+//!
+//! A member's address can change. The address book prefers the one that the member last announced, then the one in the
+//! replicated state, then the one in openraft's membership.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicU64},
+};
+
+use flotilla_api::v1::{self, peer_client::PeerClient};
+use flotilla_raft_store::{ClusterId, Fleet, NodeId};
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
+use crate::{raft::consistency::log_check::AckedIndexes, security::TlsMode};
+
+pub mod channel;
+mod connector;
+mod entry_encoder;
+pub(crate) mod network;
+mod responses;
+
+use channel::PeerChannel;
+pub use connector::Connector;
+
+/// Maximum size of a message between nodes. The largest is a node's first status report to a leader, which lists every
+/// upstream target of every app. Raft log entries stay below the 4 MiB that Flotilla 0.1 accepts.
+pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// A wildcard node id, used as the recipient of a peer message that any node at the destination address may accept.
+pub const ANY_NODE: NodeId = NodeId(0);
+
+/// This node's connections to the other members of the Raft cluster.
+pub struct Peers {
+    pub cluster: ClusterId,
+    pub me: NodeId,
+    pub connector: Connector,
+    fleet: watch::Receiver<Arc<Fleet>>,
+    state: Mutex<AddressBook>,
+    /// The Raft term in which the leader transferred leadership to this node; 0 if there has been no such transfer.
+    pub transfer_term: AtomicU64,
+    pub acknowledged: AckedIndexes,
+    pub pending_appends: responses::PendingAppends,
+    entry_encoder: entry_encoder::EntryEncoder,
+}
+
+#[derive(Default)]
+struct AddressBook {
+    /// Network addresses that cluster members have announced for themselves, but that are not in the Raft-replicated
+    /// state yet.
+    announced: BTreeMap<NodeId, String>,
+    /// The gRPC channels to each node, with the address and TLS mode that they were created for. A channel is recreated
+    /// when either changes, for example when mTLS is enabled.
+    channels: BTreeMap<(NodeId, PeerChannel), (String, TlsMode, Channel)>,
+}
+
+impl Peers {
+    pub fn new(
+        cluster: ClusterId,
+        me: NodeId,
+        fleet: watch::Receiver<Arc<Fleet>>,
+        connector: Connector,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster,
+            me,
+            connector,
+            fleet,
+            state: Mutex::default(),
+            transfer_term: AtomicU64::default(),
+            acknowledged: AckedIndexes::default(),
+            entry_encoder: entry_encoder::EntryEncoder::default(),
+            pending_appends: responses::PendingAppends::default(),
+        })
+    }
+
+    /// Records the new network address that the Raft peer `node` has announced. It is used immediately, before the
+    /// address change is committed to the Raft log: otherwise a cluster in which every address has changed could never
+    /// elect a leader to commit it.
+    pub fn set_announced_address(&self, node: NodeId, address: String) {
+        let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        book.announced.insert(node, address);
+    }
+
+    /// Returns a channel to `node`, which connects on first use and reconnects as needed.
+    pub fn channel(&self, node: NodeId, kind: PeerChannel) -> Result<Channel, NoAddress> {
+        self.channel_or(node, kind, None)
+    }
+
+    /// Returns a gRPC channel to the cluster member `node`, using the address `fallback` if no address of that member
+    /// is known.
+    pub(crate) fn channel_or(
+        &self,
+        node: NodeId,
+        kind: PeerChannel,
+        fallback: Option<&str>,
+    ) -> Result<Channel, NoAddress> {
+        let committed = self.fleet.borrow().members.get(&node).map(|member| member.cluster_address.clone());
+        let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if committed.is_some() && book.announced.get(&node) == committed.as_ref() {
+            book.announced.remove(&node);
+        }
+        let address =
+            book.announced.get(&node).cloned().or(committed).or_else(|| fallback.map(str::to_owned));
+        let address = address.ok_or(NoAddress { node })?;
+        let mode = self.connector.credentials.client_tls().mode();
+        match book.channels.get(&(node, kind)) {
+            Some((cached_address, cached_mode, channel))
+                if *cached_address == address && *cached_mode == mode =>
+            {
+                Ok(channel.clone())
+            }
+            Some(_) | None => {
+                let channel = self.connector.channel(&address).map_err(|_| NoAddress { node })?;
+                book.channels.insert((node, kind), (address, mode, channel.clone()));
+                Ok(channel)
+            }
+        }
+    }
+
+    pub fn client(&self, node: NodeId) -> Result<PeerClient<Channel>, NoAddress> {
+        self.client_on(node, PeerChannel::Control)
+    }
+
+    pub fn client_on(&self, node: NodeId, kind: PeerChannel) -> Result<PeerClient<Channel>, NoAddress> {
+        Ok(peer_client(self.channel(node, kind)?))
+    }
+
+    pub fn envelope(&self, to: NodeId) -> Option<v1::Envelope> {
+        Some(v1::Envelope { cluster_id: self.cluster.0.clone(), from: self.me.0, to: to.0 })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("no known address for node {node}")]
+pub struct NoAddress {
+    node: NodeId,
+}
+
+fn peer_client(channel: Channel) -> PeerClient<Channel> {
+    PeerClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}

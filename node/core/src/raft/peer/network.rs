@@ -1,0 +1,289 @@
+//! openraft's network layer, implemented over the connections of [`Peers`].
+//!
+//! openraft 0.9 cancels every AppendEntries call after one heartbeat interval, and then retries it. Log entries that
+//! take longer to transfer or to read would never arrive, and would block all later entries. Large entries are
+//! therefore sent as an [`InflightAppend`], a transfer that continues after openraft cancels the call. Until that
+//! transfer completes, each retry by openraft is sent as an empty heartbeat.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use flotilla_api::v1::{self, peer_client::PeerClient};
+use flotilla_raft_store::{
+    NodeId,
+    codec::raft::encode_snapshot_meta,
+    types::{LogId, TypeConfig},
+};
+use futures_util::StreamExt as _;
+use openraft::{
+    BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot, Vote,
+    error::{
+        Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError,
+        Unreachable,
+    },
+    network::{Backoff, RPCOption},
+    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+};
+use prost::Message as _;
+use tokio::{fs::File, io::AsyncReadExt as _, task::JoinSet, time::Instant};
+use tonic::transport::Channel;
+
+use super::{
+    Peers,
+    channel::{PeerChannel, transfer_time},
+    peer_client,
+};
+use crate::{
+    raft::{consistency::log_check::SentAppend, convert},
+    telemetry::metrics,
+};
+
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
+
+type AppendRequest = AppendEntriesRequest<TypeConfig>;
+type AppendResponse = AppendEntriesResponse<NodeId>;
+
+/// The factory for openraft's connections to other cluster members; [`Peers`] resolves the members' addresses.
+#[derive(Clone)]
+pub(crate) struct Network {
+    pub peers: Arc<Peers>,
+    /// The initial backoff before an unreachable peer is retried. It doubles up to eight times this value.
+    pub retry: Duration,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = PeerConnection;
+
+    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> PeerConnection {
+        PeerConnection {
+            peers: self.peers.clone(),
+            target,
+            address: node.addr.clone(),
+            retry: self.retry,
+            inflight: None,
+        }
+    }
+}
+
+pub(crate) struct PeerConnection {
+    peers: Arc<Peers>,
+    target: NodeId,
+    /// The peer's address from openraft's membership config. It is used until this node has applied enough of the Raft
+    /// log to find the address in the cluster state.
+    address: String,
+    retry: Duration,
+    inflight: Option<InflightAppend>,
+}
+
+/// A large Raft AppendEntries request that is being sent to a peer in the background. Dropping it cancels the request.
+struct InflightAppend {
+    vote: Vote<NodeId>,
+    /// The id of the log entry just before the first entry of this AppendEntries request.
+    prev_log_id: LogId,
+    last_log_id: LogId,
+    task: JoinSet<Result<AppendResponse, Unreachable>>,
+}
+
+type RpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
+
+impl InflightAppend {
+    /// Whether the entries of this in-flight AppendEntries request are a prefix of those in the new request `rpc`. The
+    /// new request may have more entries, because the log may have grown in the meantime.
+    fn is_prefix_of(&self, rpc: &AppendRequest) -> bool {
+        (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.prev_log_id))
+            && rpc.entries.iter().any(|entry| entry.log_id == self.last_log_id)
+    }
+
+    /// Waits for the peer's response to the in-flight AppendEntries request. Returns the id of the last entry if the
+    /// peer has accepted all entries.
+    async fn wait(&mut self) -> Result<Option<LogId>, Unreachable> {
+        let ended =
+            self.task.join_next().await.expect("an in-flight append is dropped once it has completed");
+        let response = ended.map_err(|panic| Unreachable::new(&panic))??;
+        Ok(matches!(response, AppendResponse::Success).then_some(self.last_log_id))
+    }
+}
+
+impl PeerConnection {
+    fn client(&self, kind: PeerChannel) -> Result<PeerClient<Channel>, Unreachable> {
+        let channel = self.peers.channel_or(self.target, kind, Some(&self.address));
+        Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
+    }
+
+    /// Converts the AppendEntries request `rpc` to a heartbeat, which is the same request without entries.
+    fn heartbeat(&self, rpc: &AppendRequest) -> v1::AppendEntriesRequest {
+        v1::AppendEntriesRequest {
+            envelope: self.peers.envelope(self.target),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            prev_log_id: rpc.prev_log_id.as_ref().map(convert::log_id_to_pb),
+            entries: Vec::new(),
+            leader_commit: rpc.leader_commit.as_ref().map(convert::log_id_to_pb),
+        }
+    }
+
+    fn send(
+        &self,
+        request: v1::AppendEntriesRequest,
+        time_limit: Duration,
+    ) -> impl Future<Output = Result<AppendResponse, Unreachable>> + use<> {
+        let bytes = request.encoded_len();
+        let (client, target) = (self.client(PeerChannel::for_bytes(bytes)), self.target);
+        async move {
+            let started = Instant::now();
+            let reply =
+                call(time_limit + transfer_time(bytes as u64), client?.append_entries(request)).await?;
+            metrics::record_peer_rtt(target, started.elapsed());
+            convert::append_reply(reply).map_err(|err| Unreachable::new(&err))
+        }
+    }
+
+    async fn append(&mut self, rpc: AppendRequest, time_limit: Duration) -> Result<AppendResponse, RpcError> {
+        let Some(last_log_id) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return Ok(self.send(self.heartbeat(&rpc), time_limit).await?);
+        };
+        self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
+        if self.inflight.is_none() {
+            let entries = rpc.entries.iter().map(|entry| self.peers.entry_encoder.encode(entry)).collect();
+            let request = v1::AppendEntriesRequest { entries, ..self.heartbeat(&rpc) };
+            let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
+            let prev_log_id = match rpc.prev_log_id {
+                Some(prev_log_id) if is_large => prev_log_id,
+                // A partial success cannot express that nothing matches yet, so send the first log entry on its own.
+                None if is_large && rpc.entries.len() > 1 => {
+                    return Err(PayloadTooLarge::new_entries_hint(1).into());
+                }
+                Some(_) | None => return Ok(self.send(request, time_limit).await?),
+            };
+            let mut task = JoinSet::new();
+            task.spawn(self.send(request, time_limit));
+            self.inflight = Some(InflightAppend { vote: rpc.vote, prev_log_id, last_log_id, task });
+        }
+        Ok(self.wait_for_inflight(&rpc, time_limit).await?)
+    }
+
+    /// Waits for the response to an earlier AppendEntries request that is still in flight to the peer, and sends a Raft
+    /// heartbeat meanwhile. Returns how far the peer's log is known to match the leader's. If the heartbeat succeeds,
+    /// the wait ends after half of the RPC timeout.
+    async fn wait_for_inflight(
+        &mut self,
+        rpc: &AppendRequest,
+        time_limit: Duration,
+    ) -> Result<AppendResponse, Unreachable> {
+        let (heartbeat, pause) =
+            (self.send(self.heartbeat(rpc), time_limit), tokio::time::sleep(time_limit / 2));
+        let heartbeat = async {
+            match heartbeat.await? {
+                AppendResponse::Success => pause.await,
+                rejection => return Ok(rejection),
+            }
+            Ok(AppendResponse::PartialSuccess(rpc.prev_log_id))
+        };
+        let mut heartbeat = std::pin::pin!(heartbeat);
+        let Some(inflight) = &mut self.inflight else { return heartbeat.await };
+        // Cancel-safe: the in-flight append is a task, and the heartbeat is pinned outside.
+        let result = tokio::select! {
+            biased;
+            result = inflight.wait() => result,
+            response = &mut heartbeat => return response,
+        };
+        self.inflight = None;
+        match result? {
+            Some(last) => Ok(AppendResponse::PartialSuccess(Some(last))),
+            // The rejection may be stale, and openraft would conclude that the peer's log has been truncated.
+            None => heartbeat.await,
+        }
+    }
+}
+
+impl RaftNetwork<TypeConfig> for PeerConnection {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResponse, RpcError> {
+        let sent = SentAppend::from_request(&rpc);
+        self.peers.pending_appends.record_request(self.target);
+        let response = self.append(rpc, option.hard_ttl()).await?;
+        self.peers.pending_appends.record_response(self.target);
+        self.peers.acknowledged.check(self.target, sent, &response).map_err(|err| Unreachable::new(&err))?;
+        Ok(response)
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<NodeId>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<NodeId>, RpcError> {
+        let request = v1::VoteRequest {
+            envelope: self.peers.envelope(self.target),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
+            handed_over: self.peers.transfer_term.load(Ordering::Relaxed),
+        };
+        let reply = call(option.hard_ttl(), self.client(PeerChannel::Control)?.vote(request)).await?;
+        convert::vote_reply(reply).map_err(|err| RPCError::Network(NetworkError::new(&err)))
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote<NodeId>,
+        snapshot: Snapshot<TypeConfig>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+        let size_bytes = snapshot
+            .snapshot
+            .metadata()
+            .await
+            .map_err(|err| StreamingError::Network(NetworkError::new(&err)))?
+            .len();
+        let head = v1::SnapshotHead {
+            envelope: self.peers.envelope(self.target),
+            vote: Some(convert::vote_to_pb(&vote)),
+            meta: encode_snapshot_meta(&snapshot.meta),
+            size_bytes,
+        };
+        let head = v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Head(head)) };
+        let chunks = futures_util::stream::unfold(*snapshot.snapshot, next_chunk);
+        let mut client = self.client(PeerChannel::Bulk)?;
+        let install = client.install_snapshot(futures_util::stream::iter([head]).chain(chunks));
+        let reply = tokio::select! {
+            // Cancel-safe: the receiver installs only complete snapshots.
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            reply = call(option.hard_ttl() + transfer_time(size_bytes), install) => reply?,
+        };
+        let vote =
+            convert::vote(reply.vote).map_err(|err| StreamingError::Network(NetworkError::new(&err)))?;
+        Ok(SnapshotResponse { vote })
+    }
+
+    fn backoff(&self) -> Backoff {
+        let retry = self.retry;
+        Backoff::new((0..).map(move |attempt: u32| retry * 2_u32.pow(attempt.min(3))))
+    }
+}
+
+/// Reads the next chunk of a Raft snapshot that is being streamed to a peer. A read error ends the stream early, and
+/// the receiver detects the missing bytes.
+async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
+    let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
+    let read = file.read(&mut chunk).await.unwrap_or(0);
+    chunk.truncate(read);
+    (read > 0).then_some((v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Data(chunk)) }, file))
+}
+
+/// Waits for a peer's response to a Raft RPC, with a timeout. A gRPC error status is also reported as `Unreachable`, so
+/// that openraft backs off: its causes (the peer is starting, or a different node now has its address) would also fail
+/// an immediate retry.
+async fn call<T>(
+    time_limit: Duration,
+    response: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, Unreachable> {
+    match tokio::time::timeout(time_limit, response).await {
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) => Err(Unreachable::new(&status)),
+        Err(elapsed) => Err(Unreachable::new(&elapsed)),
+    }
+}

@@ -1,0 +1,76 @@
+//! Determines the hosts for which apps request certificates from the cluster, and the names under which the cluster
+//! stores those certificates. A team's certificate grants refer to these hosts and names. Performs no I/O.
+
+use std::collections::HashSet;
+
+use flotilla_proxy::certificate::select::Kind;
+use flotilla_raft_store::{Fleet, Origin};
+use flotilla_spec::{AppName, AppSpec, Listen, split_claim};
+
+/// Certificates are stored under their host name. This suffix is appended to the name of a certificate from the
+/// internal CA if an ACME or imported certificate already has that name. Names of imported certificates must not use
+/// the suffix.
+pub const INTERNAL_SUFFIX: &str = "~internal";
+
+/// Returns the host name that a certificate is for, given the name under which the cluster stores it.
+pub(crate) fn host_of_name(name: &str) -> &str {
+    name.strip_suffix(INTERNAL_SUFFIX).unwrap_or(name)
+}
+
+/// Returns the issuer of a listener's certificates, or `None` if the cluster does not issue them.
+pub fn origin_of(listen: &Listen) -> Option<Origin> {
+    let tls = listen.tls.as_ref()?;
+    match (tls.acme, tls.internal) {
+        (true, _) => Some(Origin::Ordered),
+        (false, true) => Some(Origin::Internal),
+        (false, false) => None,
+    }
+}
+
+/// Returns a listener's hosts as they appear in certificates: in lower case, without a path prefix, a trailing dot or
+/// IPv6 brackets, and each once.
+pub fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
+    let mut seen = HashSet::new();
+    let hosts =
+        listen.hosts.iter().map(|claim| split_claim(claim).0.trim_end_matches('.').trim_matches(['[', ']']));
+    hosts.map(str::to_ascii_lowercase).filter(move |host| seen.insert(host.clone()))
+}
+
+/// Returns the name that identifies an app in the client certificate that it presents to its upstream targets.
+pub fn client_identity(app: &AppName) -> String {
+    format!("{app}.app.internal")
+}
+
+/// Returns the groups of host names for which the cluster obtains an app's certificates. Each listener that uses such
+/// certificates has one group. Another group is for the client certificate that the app presents to its upstream
+/// targets, if it uses one from the internal CA.
+pub fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
+    let listeners = spec
+        .listen
+        .iter()
+        .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
+    let has_identity =
+        spec.pools().filter_map(|pool| pool.upstream.tls).any(|tls| tls.enabled && tls.internal);
+    listeners.chain(has_identity.then(|| (vec![client_identity(&spec.name)], Origin::Internal)))
+}
+
+pub fn required_hosts(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> + '_ {
+    host_groups(spec).flat_map(|(hosts, origin)| hosts.into_iter().map(move |host| (host, origin)))
+}
+
+pub fn kind_of(origin: Origin) -> Kind {
+    match origin {
+        Origin::Imported => Kind::Imported,
+        Origin::Ordered => Kind::Acme,
+        Origin::Internal => Kind::Internal,
+    }
+}
+
+/// Returns the apps that need the cluster to issue the certificate with this name, because it is for one of their
+/// hosts.
+pub(crate) fn requested_by<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppName> {
+    let specs = fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app));
+    specs
+        .filter(|spec| required_hosts(spec).any(|(host, _)| host == host_of_name(name)))
+        .map(|spec| &spec.name)
+}

@@ -1,0 +1,141 @@
+//! Decides which secrets and certificates the members of a team may change. Callers that belong to no team may change
+//! all of them.
+
+use std::collections::BTreeSet;
+
+use flotilla_proxy::certificate::CertificateInfo;
+use flotilla_raft_store::{Fleet, Grant, Object, Origin};
+
+use super::{Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, pattern::covers};
+use crate::security::app_certificates;
+
+const NAME_TAKEN_HINT: &str = "names are unique in the fleet: choose another one";
+
+impl Scope {
+    /// Checks that the caller's team owns an app, secret or certificate.
+    pub fn check_owned(&self, fleet: &Fleet, object: &Object) -> Result<(), Denial> {
+        match self.team_for_keys()? {
+            Some(team) if fleet.teams.team_of(object) != Some(team) => {
+                let help = format!("`flotilla team describe {team}` shows what the team owns");
+                Err(Denial::not_owner(format!("{object} does not belong to team {team}"), &help))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Returns the team on whose behalf the caller changes secrets and certificates, if any. Fails for a team member
+    /// who is limited to some apps, because a team's secrets and certificates are shared by all of its apps.
+    fn team_for_keys(&self) -> Result<Option<&str>, Denial> {
+        match self.apps.is_empty() {
+            true => Ok(self.team()),
+            false => Err(Denial::not_owner(
+                format!(
+                    "{} is limited to the apps {}, and cannot change secrets or certificates",
+                    self.user,
+                    self.apps.join(", ")
+                ),
+                "a member of the team without `--app` can",
+            )),
+        }
+    }
+
+    pub fn check_put_secret(&self, fleet: &Fleet, name: &str) -> Result<(), Denial> {
+        let object = Object::Secret(name.to_owned());
+        let Some(team) = self.team_for_keys()?.filter(|team| fleet.teams.team_of(&object) != Some(team))
+        else {
+            return Ok(());
+        };
+        let exists = fleet.trust.as_ref().is_some_and(|trust| trust.secrets.contains_key(name));
+        // After a partial restore, an app may name a secret that does not exist yet.
+        match exists || Conflicts::of_team(fleet, team).others_use_secret(name) {
+            true => {
+                Err(Denial::not_owner(format!("{object} does not belong to team {team}"), NAME_TAKEN_HINT))
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that the caller's team may import a certificate called `name` for `hosts`. Apps select certificates by
+    /// host and by name, so neither the hosts nor the name may be in use by apps outside the team.
+    pub fn check_import(&self, fleet: &Fleet, name: &str, hosts: &[String]) -> Result<(), Denial> {
+        let Some(team) = self.team_for_keys()? else { return Ok(()) };
+        let (object, conflicts) = (Object::Certificate(name.to_owned()), Conflicts::of_team(fleet, team));
+        let existing = fleet.certificates.get(name).filter(|known| known.origin == Origin::Imported);
+        let is_own = fleet.teams.team_of(&object) == Some(team);
+        if !is_own && (existing.is_some() || conflicts.others_use_certificate(name)) {
+            return Err(Denial::not_owner(
+                format!("{object} does not belong to team {team}"),
+                NAME_TAKEN_HINT,
+            ));
+        }
+        // Managed certificates are stored under their host names, so a name of that form counts as a host.
+        let as_host =
+            (!is_own && (name.contains('.') || fleet.certificates.contains_key(name))).then_some(name);
+        let hosts = || hosts.iter().map(String::as_str).chain(as_host);
+        check_host_grants(fleet, team, &object, hosts())?;
+
+        // A renewal may cover the same hosts as before, even if an operator has since added an app under the team's
+        // wildcard.
+        let known = existing.and_then(|known| CertificateInfo::of(&known.chain)).unwrap_or_default().hosts;
+        hosts().filter(|host| !known.iter().any(|known| known == host)).try_for_each(|host| {
+            let checked = match conflicts.other_host_covered_by(host) {
+                Some(other) => {
+                    Err((format!("another app serves {other}"), "have an operator import it".to_owned()))
+                }
+                None => conflicts.check_host(host),
+            };
+            checked.map_err(|(reason, help)| {
+                Denial::conflict(format!("{object} must not cover {host}: {reason}"), &help)
+            })
+        })
+    }
+
+    /// Checks that the caller's team may remove a certificate from the cluster. A team may not force the removal of a
+    /// certificate that an app still uses. The app would then treat the certificate's name as a file path, and read
+    /// that file on the node.
+    pub fn check_remove_certificate(
+        &self,
+        fleet: &Fleet,
+        object: &Object,
+        force: bool,
+    ) -> Result<(), Denial> {
+        self.check_owned(fleet, object)?;
+        match force && self.team.is_some() {
+            true => Err(Denial::not_owner(
+                "members of a team cannot remove a certificate with --force".to_owned(),
+                "apply the apps without the certificate first",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that the caller's team may renew a certificate: the team must own it, or the cluster must issue it only
+    /// for that team's apps.
+    pub fn check_renew(&self, fleet: &Fleet, name: &str) -> Result<(), Denial> {
+        let Some(team) = self.team_for_keys()? else { return Ok(()) };
+        let owners: BTreeSet<_> =
+            app_certificates::requested_by(fleet, name).map(|app| fleet.teams.team_of_app(app)).collect();
+        match owners == BTreeSet::from([Some(team)]) {
+            true => Ok(()),
+            false => self.check_owned(fleet, &Object::Certificate(name.to_owned())),
+        }
+    }
+}
+
+/// Checks that a team has permission to use every host name that a certificate covers.
+pub(super) fn check_host_grants<'a>(
+    fleet: &Fleet,
+    team: &str,
+    certificate: &Object,
+    hosts: impl Iterator<Item = &'a str>,
+) -> Result<(), Denial> {
+    let granted = || fleet.teams.get(team).into_iter().flat_map(granted_hosts);
+    let missing =
+        hosts.filter(|host| !granted().any(|pattern| covers(pattern, host))).map(|host| MissingGrant {
+            resource: format!("host {host}"),
+            grant: Some(Grant::Host(host.to_owned())),
+            hint: None,
+        });
+    let missing: BTreeSet<_> = missing.collect();
+    if missing.is_empty() { Ok(()) } else { Err(Denial::no_grant(team, &certificate.to_string(), &missing)) }
+}

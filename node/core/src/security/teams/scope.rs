@@ -1,0 +1,117 @@
+//! Authorizes changes to apps: which apps an API caller may change, and which specs it may apply.
+
+use std::collections::BTreeMap;
+
+use flotilla_raft_store::{Fleet, Role};
+use flotilla_spec::{AppName, AppSpec};
+
+use super::{Denial, check_grants, conflicts::Conflicts, pattern::matches};
+use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
+
+/// Which apps an API caller may change, and the team whose permissions limit those changes. The default is
+/// unrestricted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scope {
+    pub(super) user: String,
+    pub(super) team: Option<String>,
+    /// The apps that the caller may change: name patterns with `*`, or labels as `key=value`. Empty means all apps.
+    pub(super) apps: Vec<String>,
+}
+
+impl Scope {
+    /// Returns the team and the apps that an API caller is restricted to. Fails if the caller has the deployer role,
+    /// and its user account was removed after the request was authenticated.
+    pub fn of(fleet: &Fleet, principal: Option<&Principal>) -> Result<Self, Denial> {
+        let Some(Caller::User { name, role, team }) = principal.map(|principal| &principal.caller) else {
+            return Ok(Self::default());
+        };
+        let apps = match (role, fleet.trust.as_ref().and_then(|trust| trust.users.get(name))) {
+            (Role::Deployer, Some(user)) => user.apps.clone(),
+            // The cluster does not store the users of the OpenID provider.
+            (Role::Deployer, None) if is_oidc_user(name) => Vec::new(),
+            (Role::Deployer, None) => {
+                return Err(Denial::not_owner(
+                    format!("user {name} does not exist"),
+                    "an admin can add the user again",
+                ));
+            }
+            (Role::Viewer | Role::Operator | Role::Admin, _) => Vec::new(),
+        };
+        Ok(Self { user: name.clone(), team: team.clone(), apps })
+    }
+
+    /// Creates the authorization scope of a member of `team`, or of an unrestricted user if that is `None`.
+    pub fn of_team(team: Option<String>) -> Self {
+        Self { team, ..Self::default() }
+    }
+
+    pub fn team(&self) -> Option<&str> {
+        self.team.as_deref()
+    }
+
+    /// Checks that the caller may change an app. `spec` is the new spec, if the change has one.
+    pub fn check_app(&self, fleet: &Fleet, app: &AppName, spec: Option<&AppSpec>) -> Result<(), Denial> {
+        let Self { user, team, apps } = self;
+        let before = fleet.apps.get(app).map(|stored| stored.spec.as_ref());
+        let owner = fleet.teams.team_of_app(app);
+        match (team, owner) {
+            (Some(team), _) if before.is_some() && owner != Some(team) => {
+                let help = "app names are unique in the fleet: choose another one";
+                return Err(Denial::not_owner(format!("app {app} does not belong to team {team}"), help));
+            }
+            (None, Some(owner)) if !apps.is_empty() => {
+                let help = format!(
+                    "an admin can run: flotilla cluster user add {user} --role deployer --team {owner}"
+                );
+                return Err(Denial::not_owner(
+                    format!("app {app} belongs to team {owner}, and {user} is not in it"),
+                    &help,
+                ));
+            }
+            (Some(_) | None, _) => {}
+        }
+        // Both the old and the new spec must match, so that changing a label can neither take an app over nor give it away.
+        if apps.is_empty() || before.into_iter().chain(spec).all(|spec| matches_any(spec, apps)) {
+            return Ok(());
+        }
+        let message =
+            format!("{user} may change {}, but not {app}; a cluster admin can change that", apps.join(", "));
+        Err(Denial::not_owner(
+            message,
+            "`flotilla cluster user add NAME --role deployer --app APP` sets the allowed apps",
+        ))
+    }
+
+    /// Checks that the caller may apply these app specs together. An app that a team owns may use only the resources
+    /// granted to that team, regardless of who applies its spec.
+    pub fn check_specs(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
+        specs.iter().try_for_each(|spec| self.check_app(fleet, &spec.name, Some(spec)))?;
+        let team_of = |spec: &AppSpec| match fleet.apps.contains_key(&spec.name) {
+            true => fleet.teams.team_of_app(&spec.name),
+            false => self.team(),
+        };
+        let mut by_team = BTreeMap::<_, Vec<_>>::new();
+        for spec in specs {
+            by_team.entry(team_of(spec)).or_default().push(*spec);
+        }
+        for (team, team_specs) in by_team {
+            let is_own =
+                |spec: &AppSpec| team_of(spec) == team && (team.is_some() || matches_any(spec, &self.apps));
+            match team {
+                Some(team) => team_specs.iter().try_for_each(|spec| check_grants(fleet, team, spec))?,
+                None if self.apps.is_empty() => continue,
+                None => {}
+            }
+            let conflicts = Conflicts::new(fleet, team, specs, is_own);
+            team_specs.iter().try_for_each(|spec| conflicts.check_spec(spec))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn matches_any(spec: &AppSpec, apps: &[String]) -> bool {
+    apps.iter().any(|pattern| match pattern.split_once('=') {
+        Some((key, value)) => spec.labels.get(key).is_some_and(|label| label == value),
+        None => matches(pattern, spec.name.as_str()),
+    })
+}

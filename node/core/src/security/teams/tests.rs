@@ -1,0 +1,346 @@
+use std::collections::BTreeSet;
+
+use flotilla_raft_store::{ApplyResult, Change, NodeId, Origin, Rejection, TeamChange, TrustChange};
+use serde_json::{Value, json};
+
+use super::{fixture::*, grants::missing_grants, *};
+use crate::testing::app;
+
+#[track_caller]
+fn check(result: Result<(), Denial>, expected: &str) {
+    match result {
+        Ok(()) => assert_eq!(expected, "", "the change was allowed"),
+        Err(Denial { message, help, .. }) => {
+            assert!(
+                !expected.is_empty() && format!("{message}; {help}").contains(expected),
+                "{message}; {help}"
+            );
+        }
+    }
+}
+
+impl TestFleet {
+    /// Checks whether a caller is authorized to apply a test spec. `expected` is a substring of the denial message, or
+    /// empty if the spec must be allowed.
+    #[track_caller]
+    fn check(&self, scope: &Scope, fields: Value, expected: &str) {
+        let spec = spec("shop-new", fields);
+        check(scope.check_specs(&self.0.fleet, &[&spec]), expected);
+    }
+}
+
+#[test]
+fn a_team_may_use_its_own_resources_of_every_kind_and_no_others() {
+    let fixture = TestFleet::new();
+    for (kind, fields) in USES {
+        for owner in ["shop", "bank", "nobody"] {
+            let result = team("shop").check_specs(&fixture.0.fleet, &[&spec("shop-new", fields(owner))]);
+            let expected = if owner == "shop" { Ok(()) } else { Err("E0620") };
+            assert_eq!(
+                result.clone().map_err(|denial| denial.code),
+                expected,
+                "{kind} of {owner}: {result:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_grant_that_a_denial_names_allows_the_spec() {
+    for (kind, fields) in USES.iter().filter(|(kind, _)| *kind != "nodes") {
+        let (mut fixture, spec) = (TestFleet::new(), spec("shop-new", fields("nobody")));
+        let grants =
+            missing_grants(&fixture.0.fleet, "shop", &spec).into_iter().filter_map(|missing| missing.grant);
+        fixture.update("shop", grants.collect(), BTreeMap::new());
+        assert_eq!(team("shop").check_specs(&fixture.0.fleet, &[&spec]), Ok(()), "{kind}");
+    }
+}
+
+#[test]
+fn the_grants_of_a_team_apply_regardless_of_who_applies_its_app() {
+    let mut fixture = TestFleet::new();
+    fixture.check(&Scope::default(), http_listener(81, &[]), "");
+    fixture.deploy(Some("shop"), spec("shop-new", json!({})));
+    fixture.check(&Scope::default(), http_listener(81, &[]), "flotilla team grant shop --port 81");
+    fixture.check(&team("bank"), json!({}), "does not belong to team bank");
+    fixture.check(&limited("shop-*"), json!({}), "belongs to team shop");
+}
+
+#[test]
+fn wide_grants_exclude_local_addresses_and_what_other_teams_own() {
+    let mut fixture = TestFleet::new();
+    fixture.grant("shop", "target-net=0.0.0.0/0 target-net=::/0 secret=* cert=*");
+    for (target, grant) in [
+        ("127.0.0.1:7401", "127.0.0.1/32"),
+        ("0.0.0.0:7401", "127.0.0.1/32"),
+        ("LocalHost.:7401", "127.0.0.1/32"),
+        ("[::]:7401", "::1/128"),
+        ("169.254.0.9:80", "169.254.0.9/32"),
+    ] {
+        fixture.check(&team("shop"), json!({ "targets": [target] }), &format!("--target-net {grant}"));
+    }
+    let passwords = |file| json!({ "access": { "basic": { "file": file } } });
+    fixture.check(&team("shop"), passwords("/etc/shop/../bank/users"), "no grant for file");
+    fixture.check(&team("shop"), passwords("secret:nobody"), "");
+    fixture.check(&team("shop"), passwords("secret:bank"), "no grant for secret bank");
+}
+
+#[test]
+fn the_narrowest_claim_to_a_host_wins() {
+    let mut fixture = TestFleet::new();
+    fixture.grant("wide", "host=*.test port=80 target-net=10.1.0.0/16");
+    fixture.deploy(None, spec("fallback", http_listener(80, &["*.other.test", "pay.shop.test"])));
+    fixture.check(&team("wide"), http_listener(80, &["free.test"]), "");
+    fixture.check(&team("wide"), http_listener(80, &["a.shop.test"]), "*.shop.test is granted to team shop");
+    fixture.check(&team("wide"), http_listener(80, &["a.other.test"]), "another app serves *.other.test");
+    fixture.check(&team("shop"), http_listener(80, &["a.shop.test"]), "");
+    fixture.check(&team("shop"), http_listener(8001, &["pay.shop.test"]), "another app serves it");
+    fixture.check(&team("shop"), http_listener(80, &[]), "the port is shared");
+    fixture.check(&team("shop"), http_listener(8001, &[]), "");
+    fixture.check(&team("shop"), json!({ "listen": ["https:8001"] }), "set the app's `hosts`");
+    fixture.grant("wide", "host=a.other.test");
+    fixture.check(&team("wide"), http_listener(80, &["a.other.test"]), "");
+}
+
+#[test]
+fn a_path_prefix_of_a_host_can_be_granted_to_another_team() {
+    let mut fixture = TestFleet::new();
+    let at = |host: &str| http_listener(80, &[host]);
+    fixture.grant("site", "host=both.example port=80 target-net=10.1.0.0/16");
+    fixture.deploy(Some("site"), spec("home", at("both.example")));
+    fixture.check(&team("shop"), at("both.example/api"), "--host both.example/api");
+    fixture.grant("shop", "host=both.example/api");
+    fixture.check(&team("site"), at("both.example/docs"), "");
+    fixture.check(&team("site"), at("both.example/api/v2"), "granted to team shop");
+    fixture.check(&team("shop"), at("both.example/api"), "");
+    fixture.check(&team("shop"), at("both.example/api/v2"), "");
+    fixture.check(&team("shop"), at("both.example/apix"), "--host both.example/apix");
+    fixture.check(&team("shop"), at("both.example"), "--host both.example");
+}
+
+#[test]
+fn no_app_gets_the_identity_of_another() {
+    let mut fixture = TestFleet::new();
+    fixture.grant("shop", "host=* cert=*");
+    fixture.deploy(None, spec("ledger", json!({})));
+    fixture
+        .write(None, put_certificate("ledger.app.internal", "ledger.app.internal", Origin::Internal))
+        .unwrap();
+    for scope in [team("shop"), limited("shop-*")] {
+        let presents = |name| json!({ "upstream": { "tls": { "certificate": name } } });
+        for name in ["ledger.app.internal", "ledger.app.internal~internal", "later.app.internal"] {
+            fixture.check(&scope, presents(name), "the identity of another app");
+        }
+        fixture.check(&scope, presents("shop-new.app.internal"), "");
+        fixture.check(&scope, http_listener(0, &["ledger.app.internal"]), "the identity of another app");
+        fixture.check(&scope, http_listener(0, &["*.app.internal"]), "the identity of another app");
+    }
+    check(
+        team("shop").check_import(&fixture.0.fleet, "mine", &["ledger.app.internal".to_owned()]),
+        "identity",
+    );
+}
+
+#[test]
+fn a_limited_deployer_may_use_local_resources_but_not_those_of_other_apps() {
+    let mut fixture = TestFleet::without_teams();
+    for change in [put_secret("users"), put_secret("ca"), put_secret("free")] {
+        fixture.write(None, change).unwrap();
+    }
+    for (name, host) in [("bank", "bank.test"), ("wild", "*.test")] {
+        fixture.write(None, put_certificate(name, host, Origin::Imported)).unwrap();
+    }
+    let serves = |hosts: &[&str], tls: Value| json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": hosts, "tls": tls }] });
+    let passwords = |file| json!({ "access": { "basic": { "file": file } } });
+    let identity = json!({ "upstream": { "tls": { "certificate": { "cert": "/etc/bank.pem", "key": "/etc/bank.key" } } } });
+    let bank = serves(
+        &["bank.test", "*.bank.test"],
+        json!({ "certificate": ["bank", "wild"], "client_ca": "secret:ca" }),
+    );
+    fixture.deploy(None, spec("bank", merged(merged(bank, passwords("secret:users")), identity.clone())));
+    fixture.deploy(
+        None,
+        spec("rest", merged(http_listener(80, &[]), route(json!({ "match": { "host": ["routed.test"] } })))),
+    );
+
+    let ann = limited("shop-*");
+    for allowed in [
+        json!({ "listen": [9000], "targets": ["127.0.0.1:9", "unix:/run/a"] }),
+        http_listener(80, &["shop.test"]),
+        passwords("secret:free"),
+        serves(&["shop.test"], json!({})),
+        serves(&["shop.test"], json!({ "certificate": ["wild"], "client_ca": "secret:ca" })),
+    ] {
+        fixture.check(&ann, allowed, "");
+    }
+    fixture.check(&ann, http_listener(9000, &["bank.test"]), "another app serves it");
+    fixture.check(&ann, http_listener(80, &["routed.test"]), "another app serves it");
+    fixture.check(&ann, route(json!({ "match": { "host": ["bank.test"] } })), "another app serves it");
+    fixture.check(&ann, serves(&["www.bank.test"], json!({})), "another app serves *.bank.test");
+    fixture.check(&ann, serves(&["*.test"], json!({ "internal": true })), "another app serves");
+    fixture.check(&ann, serves(&["shop.example"], json!({})), "no certificate of the fleet covers");
+    fixture.check(&ann, serves(&[], json!({})), "other apps have certificates");
+    fixture.check(&ann, serves(&["shop.test"], json!({ "certificate": ["bank"] })), "in use by others");
+    fixture.check(&ann, json!({ "upstream": { "tls": { "certificate": "wild" } } }), "in use by others");
+    fixture.check(&ann, identity, "in use by others");
+    fixture.check(&ann, passwords("secret:users"), "in use by others");
+
+    // A resource that an admin has configured for one of the deployer's apps stays allowed, but only for the same use.
+    fixture.deploy(None, spec("shop-old", passwords("secret:users")));
+    fixture.check(&ann, passwords("secret:users"), "");
+    fixture.check(
+        &ann,
+        json!({ "response_headers": { "set": { "a": "secret:users" } } }),
+        "in use by others",
+    );
+}
+
+#[test]
+fn a_team_imports_certificates_only_for_its_own_hosts_and_names() {
+    let mut fixture = TestFleet::new();
+    fixture.deploy(None, spec("pay", json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": ["pay.eu.shop.test"], "tls": { "certificate": ["on-disk"] } }] })));
+    let import = |name, host: &str| team("shop").check_import(&fixture.0.fleet, name, &[host.to_owned()]);
+    check(import("new", "a.shop.test"), "");
+    check(import("shop", "*.shop.test"), "");
+    check(import("bank", "a.shop.test"), "does not belong to team shop");
+    check(import("on-disk", "a.shop.test"), "does not belong to team shop");
+    check(import("new", "a.bank.test"), "no grant for host a.bank.test");
+    check(import("a.bank.test", "a.shop.test"), "no grant for host a.bank.test");
+    check(import("new", "*.eu.shop.test"), "another app serves pay.eu.shop.test");
+    for (name, expected) in
+        [("new", ""), ("shop", ""), ("bank", "does not belong"), ("nobody", "does not belong")]
+    {
+        check(team("shop").check_put_secret(&fixture.0.fleet, name), expected);
+    }
+}
+
+#[test]
+fn an_identity_is_not_shared_between_apps_of_one_team() {
+    let mut fixture = TestFleet::new();
+    let presents = json!({ "upstream": { "tls": { "certificate": "shop-pay.app.internal" } } });
+    fixture
+        .write(None, put_certificate("shop-pay.app.internal", "shop-pay.app.internal", Origin::Internal))
+        .unwrap();
+    fixture.deploy(
+        Some("shop"),
+        spec("shop-pay", merged(presents.clone(), http_listener(0, &["shop-pay.app.internal"]))),
+    );
+    fixture.check(&team("shop"), presents, "the identity of another app");
+    fixture.check(&team("shop"), http_listener(0, &["shop-pay.app.internal"]), "the identity of another app");
+}
+
+#[test]
+fn no_team_is_served_with_the_certificate_of_another() {
+    let mut fixture = TestFleet::new();
+    let chooses =
+        |host: &str| json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": [host], "tls": {} }] });
+    fixture.check(&team("shop"), chooses("a.shop.test"), "");
+    fixture.check(&team("shop"), chooses("a.eu.shop.test"), "no certificate of the fleet covers");
+    fixture.grant("shop", "host=moved.bank.test");
+    fixture.check(&team("shop"), chooses("moved.bank.test"), "certificate bank of another team covers it");
+}
+
+#[test]
+fn team_objects_are_checked_again_when_grants_change() {
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("shop"), spec("web", http_listener(8001, &[])));
+    assert_eq!(violations(&fixture.0.fleet), BTreeMap::new());
+    fixture.grant("bank", "port=8001");
+    let revoke = [Grant::Host("*.shop.test".to_owned())].into();
+    let change = TeamChange::Update {
+        name: "shop".to_owned(),
+        grant: BTreeSet::new(),
+        revoke,
+        quotas: BTreeMap::new(),
+    };
+    fixture.write(None, Change::Team(change)).unwrap();
+    let found: Vec<_> =
+        violations(&fixture.0.fleet).into_iter().map(|(object, denial)| (object, denial.code)).collect();
+    assert_eq!(
+        found,
+        [(Object::App(app("web")), "E0621"), (Object::Certificate("shop".to_owned()), "E0620")]
+    );
+    check(
+        team("shop").check_import(&fixture.0.fleet, "shop", &["*.shop.test".to_owned()]),
+        "no grant for host",
+    );
+}
+
+#[test]
+fn a_member_who_is_limited_to_apps_cannot_change_secrets() {
+    let scope = Scope { apps: vec!["web".to_owned()], ..team("shop") };
+    check(scope.check_put_secret(&TestFleet::new().0.fleet, "shop"), "cannot change secrets");
+}
+
+#[test]
+fn the_log_enforces_ownership_when_two_teams_race_for_a_name() {
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("bank"), spec("web", json!({})));
+    for change in [apply(spec("web", json!({}))), put_secret("bank"), put_secret("nobody")] {
+        assert!(matches!(fixture.write(Some("shop"), change), Err(Rejection::Team { .. })));
+    }
+}
+
+#[test]
+fn an_apply_and_a_removal_authorized_concurrently_do_not_both_succeed() {
+    let remove = || Change::Trust(TrustChange::RemoveSecret { name: "shop".to_owned() });
+    let uses = || apply(spec("web", json!({ "access": { "basic": { "file": "secret:shop" } } })));
+    for [first, second] in [[remove(), uses()], [uses(), remove()]] {
+        let mut fixture = TestFleet::new();
+        let authorized_at = fixture.0.fleet.index;
+        fixture.write(None, first.in_team(Some("shop"), authorized_at)).unwrap();
+        let result = fixture.write(None, second.in_team(Some("shop"), authorized_at));
+        assert!(matches!(result, Err(Rejection::Stale { .. })), "{result:?}");
+    }
+}
+
+#[test]
+fn quotas_reject_only_changes_that_increase_usage() {
+    let mut fixture = TestFleet::new();
+    let exceeds = |result: ApplyResult, text: &str| {
+        assert!(result.clone().is_err_and(|error| error.to_string().contains(text)), "{result:?}")
+    };
+    fixture
+        .deploy(Some("shop"), spec("one", http_listener(80, &["a.shop.test", "b.shop.test", "c.shop.test"])));
+    let quotas = [(Quota::Apps, 2), (Quota::Hosts, 2), (Quota::Secrets, 2), (Quota::FilterMemory, 1 << 20)];
+    fixture.update("shop", BTreeSet::new(), quotas.into());
+
+    fixture.deploy(Some("shop"), spec("two", json!({})));
+    exceeds(
+        fixture.write(Some("shop"), apply(spec("three", json!({})))),
+        "flotilla team grant shop --max-apps 3",
+    );
+    assert_eq!(fixture.0.fleet.teams.team_of_app(&app("three")), None);
+    exceeds(fixture.write(None, apply(spec("two", http_listener(80, &["d.shop.test"])))), "--max-hosts 4");
+    fixture
+        .deploy(Some("shop"), spec("one", http_listener(80, &["a.shop.test", "b.shop.test", "e.shop.test"])));
+    let filter = json!({ "filter": [{ "name": "f", "wasm": format!("sha256:{}", "0".repeat(64)), "max_memory": "2MiB" }] });
+    exceeds(fixture.write(Some("shop"), apply(spec("two", filter))), "--max-filter-memory 2097152B");
+    exceeds(fixture.write(Some("shop"), put_secret("more")), "--max-secrets 3");
+    fixture.write(Some("shop"), put_secret("shop")).unwrap();
+    fixture.deploy(Some("bank"), spec("three", json!({})));
+}
+
+#[test]
+fn a_node_without_its_store_still_confines_the_apps_of_teams() {
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("shop"), spec("web", json!({})));
+    fixture.update("shop", BTreeSet::new(), [(Quota::Connections, 7)].into());
+    let shop = groups(&fixture.0.fleet.node_view(NodeId(1))).remove("shop").unwrap();
+    assert_eq!((shop.apps.len(), shop.max_connections), (1, 7));
+    assert!(shop.networks.allows([10, 1, 0, 1].into()) && !shop.networks.allows([10, 2, 0, 1].into()));
+}
+
+#[test]
+fn a_team_does_not_see_the_history_of_a_deleted_app_of_the_same_name() {
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("bank"), spec("web", json!({})));
+    let (old, generation) = (fixture.0.fleet.index, fixture.0.fleet.apps[&app("web")].wanted);
+    fixture.write(None, Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
+    fixture.0.take_control(NodeId(1));
+    let transition = flotilla_raft_store::Transition::Forget { node: NodeId(1), app: app("web"), generation };
+    fixture.write(None, Change::Coordinate { term: 1, transition }).unwrap();
+    fixture.deploy(Some("shop"), spec("web", json!({})));
+    let (shop, fleet) = (Visibility(Some("shop".to_owned())), &fixture.0.fleet);
+    assert!(shop.shows_entry(fleet, "web", fleet.index) && !shop.shows_entry(fleet, "web", old));
+}

@@ -1,0 +1,160 @@
+//! Determines when invitations to join the cluster and authentication tokens expire, and which CA a token pins.
+//! Performs no I/O.
+//!
+//! [`Invitation::until`] uses the cluster's monotonic clock, which stops while no node runs. An invitation therefore
+//! also needs a wall-clock expiry. It is appended to the issuer's name in [`Invitation::by`]: `ann from 10.0.0.9 (until
+//! 2027-01-31T12:00:00.000Z, CA 1f3a9c07)`.
+//!
+//! The existing text field is used for compatibility: nodes of version 0.2 can store and display it, but could not stay
+//! in a cluster that used a new field.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use flotilla_api::Token;
+use flotilla_raft_store::{Blob, Fleet, Invitation, Invitee, KeyDigest, Timestamp, Trust};
+use tonic::Status;
+
+use super::{add_duration, caller::Clocks, identity::digest, preauth_limits::RateLimiter};
+use crate::error::status;
+
+/// Limits how many invalid tokens each client address may present per second. Above the limit, an invalid token gets a
+/// rate limit error.
+static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
+const UNTIL: &str = " (until ";
+const PIN: &str = ", CA ";
+
+/// The parsed form of [`Invitation::by`]: who issued an invitation to join the cluster, and the fingerprint of the CA
+/// certificate that the join token pins. Invitations created by Flotilla 0.2 record only the issuer.
+pub(crate) struct IssuerNote<'a> {
+    pub issuer: &'a str,
+    expires: Option<Timestamp>,
+    /// The fingerprint of the CA certificate that is pinned in the token of an invitation to join the cluster; see
+    /// [`Token::pin_of`].
+    pub pin: Option<&'a str>,
+}
+
+impl<'a> IssuerNote<'a> {
+    pub(crate) fn of(invitation: &'a Invitation) -> Self {
+        let parse = || {
+            let (issuer, rest) = invitation.by.strip_suffix(')')?.rsplit_once(UNTIL)?;
+            let (time, pin) = rest.split_once(PIN).map_or((rest, None), |(time, pin)| (time, Some(pin)));
+            let since_epoch = humantime::parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?;
+            Some(Self { issuer, expires: Some(add_duration(Timestamp(0), since_epoch)), pin })
+        };
+        parse().unwrap_or(Self { issuer: &invitation.by, expires: None, pin: None })
+    }
+}
+
+/// Creates an invitation for a node or user to join the cluster, valid for `ttl` from now. `ca` is the CA certificate
+/// that the invitation's token pins, if any.
+pub fn new_invitation(
+    invitee: Invitee,
+    (uses, ttl): (u32, Duration),
+    issuer: &str,
+    ca: Option<&Blob>,
+    now: Clocks,
+) -> Invitation {
+    // RFC 3339 ends with the year 9999.
+    const LATEST_MS: u64 = 253_402_300_799_999;
+    let expires = UNIX_EPOCH + Duration::from_millis(add_duration(now.wall, ttl).0.min(LATEST_MS));
+    let pin = ca.map(|ca| format!("{PIN}{}", Token::pin_of(&ca.0))).unwrap_or_default();
+    let by = format!("{issuer}{UNTIL}{}{pin})", humantime::format_rfc3339_millis(expires));
+    Invitation { guest: invitee, until: add_duration(now.fleet, ttl), uses, by }
+}
+
+/// The wall-clock time at which an invitation for a node or user to join this cluster expires.
+pub fn expiry(fleet: &Fleet, invitation: &Invitation) -> Timestamp {
+    IssuerNote::of(invitation).expires.unwrap_or_else(|| fleet.wall_time(invitation.until))
+}
+
+pub fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
+    let is_unexpired = IssuerNote::of(invitation).expires.is_none_or(|expires| now.wall < expires);
+    invitation.uses > 0 && now.fleet < invitation.until && is_unexpired
+}
+
+/// The invitations for nodes and users to join the cluster that can be used now, by id.
+pub fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Item = (&str, &Invitation)> {
+    trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
+}
+
+/// Whether any unexpired token, for a node or user to join the cluster, may have been issued under an older cluster CA.
+/// A token contains the fingerprint of the CA, against which its holder verifies the cluster's nodes.
+pub(crate) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
+    let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
+    valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {
+        Invitee::Secret(_) | Invitee::User { .. } => IssuerNote::of(invitation).pin != newest.as_deref(),
+        Invitee::Hosts(_) | Invitee::Key(_) => false,
+    })
+}
+
+pub fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
+    trust.filter(|trust| !trust.is_open).ok_or_else(|| {
+        status(
+            tonic::Code::FailedPrecondition,
+            "this cluster is insecure (no mTLS): it does not authenticate callers, so it has no users, tokens or secrets",
+            "E0608",
+            "`flotilla cluster status` shows whether a cluster is secured",
+        )
+    })
+}
+
+/// Verifies the secret of a token with which a node or user joins the cluster, and returns the name of the valid
+/// invitation that it belongs to.
+///
+/// Only attempts with an invalid secret are rate limited, so that valid clients behind a shared proxy address are not
+/// locked out. An attacker can therefore keep guessing, but a secret of 128 random bits cannot be guessed.
+pub fn verify_token(
+    trust: &Trust,
+    (secret, from): (&[u8], IpAddr),
+    now: Clocks,
+    matches_secret: impl Fn(&Invitee, &KeyDigest) -> bool,
+) -> Result<String, Status> {
+    let hash = digest(secret);
+    let mut matching =
+        trust.invitations.iter().filter(|(_, invitation)| matches_secret(&invitation.guest, &hash));
+    if let Some((name, _)) = matching.find(|(_, invitation)| is_valid(invitation, now)) {
+        return Ok(name.clone());
+    }
+    if BAD_TOKEN_LIMITER.is_exhausted(from) {
+        return Err(status(
+            tonic::Code::Unavailable,
+            &format!("too many invalid tokens from {from}"),
+            "E0610",
+            "try again in a second",
+        ));
+    }
+    BAD_TOKEN_LIMITER.record(from);
+    Err(status(
+        tonic::Code::PermissionDenied,
+        "the token has expired, was used or was revoked, or is not valid for this cluster; a cluster admin can issue a new one",
+        "E0610",
+        "run `flotilla cluster token create` for a node, or `flotilla cluster user add` for a user",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::KeyDigest;
+
+    use super::*;
+
+    #[test]
+    fn a_token_expires_by_the_wall_clock_even_if_the_fleet_clock_was_stopped() {
+        let at = |wall, fleet| Clocks { wall: Timestamp(wall), fleet: Timestamp(fleet) };
+        let (invitee, ca) = (Invitee::Secret(KeyDigest([1; 32])), Blob(vec![1]));
+        let token =
+            new_invitation(invitee, (1, Duration::from_secs(1)), "ann from ::1", Some(&ca), at(5_123, 100));
+        let note = IssuerNote::of(&token);
+        assert_eq!((note.issuer, note.pin), ("ann from ::1", Some(&*Token::pin_of(&ca.0))));
+        assert_eq!(expiry(&Fleet::default(), &token), Timestamp(6_123));
+        assert!(is_valid(&token, at(6_122, 1_099)));
+        assert!(!is_valid(&token, at(6_123, 100)), "the cluster was down");
+        assert!(!is_valid(&token, at(0, 1_100)), "the wall clock was set back");
+        let legacy = Invitation { by: "ann from ::1".to_owned(), ..token };
+        assert!(is_valid(&legacy, at(6_123, 100)));
+        assert_eq!(expiry(&Fleet::default(), &legacy), Timestamp(1_100));
+    }
+}

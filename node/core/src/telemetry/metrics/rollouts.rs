@@ -1,0 +1,216 @@
+//! Metrics for the phases and outcomes of rollouts.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use flotilla_raft_store::{Change, Fleet, GenerationId, Rollout, RolloutState, Step, Timestamp, Transition};
+use flotilla_spec::AppName;
+use metrics::{counter, gauge, histogram};
+
+pub(super) const DURATION: &str = "flotilla_rollout_duration_seconds";
+/// Bucket bounds of the rollout duration histogram, in seconds. For scale, a rollout spends ten seconds just on
+/// monitoring the new config generation after moving traffic to it.
+pub(super) const DURATION_BUCKETS: [f64; 10] =
+    [1.0, 5.0, 15.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1_800.0, 3_600.0];
+pub(super) const PHASES: [&str; 5] = ["preparing", "shifting", "monitoring", "paused", "rolling_back"];
+
+/// The apps for which this node has observed a rollout in progress. Other apps have no rollout metric series, so 10,000
+/// such apps cost nothing.
+pub type TrackedRollouts = Mutex<BTreeSet<AppName>>;
+
+/// Updates the Prometheus gauges for app rollouts when the metrics are scraped.
+#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; times stay far below 2^53")]
+pub(super) fn observe(fleet: &Fleet, tracked: &TrackedRollouts) {
+    let mut tracked = tracked.lock().unwrap_or_else(PoisonError::into_inner);
+    tracked.retain(|app| fleet.apps.contains_key(app));
+    let in_progress = fleet.rollouts.iter().filter(|(_, rollout)| !rollout.state.is_finished());
+    tracked.extend(in_progress.map(|((app, _), _)| app.clone()).filter(|app| fleet.apps.contains_key(app)));
+    for app in tracked.iter() {
+        let newest = fleet.newest_rollout(app).map(|(_, rollout)| rollout);
+        let current = newest.and_then(|rollout| phase(rollout));
+        let label = app.to_string();
+        gauge!("flotilla_rollout_in_progress", "app" => label.clone()).set(f64::from(current.is_some()));
+        for phase in PHASES {
+            let is_current = f64::from(current == Some(phase));
+            gauge!("flotilla_rollout_phase", "app" => label.clone(), "phase" => phase).set(is_current);
+        }
+        if let Some(rollout) = newest {
+            let seconds = rollout.progressed.0 as f64 / 1_000.0;
+            gauge!("flotilla_rollout_last_progress_timestamp_seconds", "app" => label).set(seconds);
+        }
+    }
+}
+
+/// Returns the phase of a rollout as a metric label, such as `preparing` or `paused`; `None` if the rollout has
+/// finished.
+fn phase(rollout: &Rollout) -> Option<&'static str> {
+    let any = |wanted: fn(&Step) -> bool| rollout.steps.values().any(wanted);
+    match rollout.state {
+        RolloutState::Progressing if any(|step| matches!(step, Step::Monitoring { .. })) => {
+            Some("monitoring")
+        }
+        RolloutState::Progressing if any(|step| step.share().is_some()) => Some("shifting"),
+        RolloutState::Progressing => Some("preparing"),
+        RolloutState::Paused => Some("paused"),
+        RolloutState::RollingBack => Some("rolling_back"),
+        RolloutState::RolledBack
+        | RolloutState::Completed
+        | RolloutState::Failed
+        | RolloutState::Superseded => None,
+    }
+}
+
+/// The result and duration of a rollout, to be recorded in the metrics once the Raft change that ends the rollout is
+/// committed.
+pub struct RolloutOutcome {
+    app: AppName,
+    result: &'static str,
+    duration: Duration,
+}
+
+impl RolloutOutcome {
+    pub fn from_change(fleet: &Fleet, change: &Change, now: Timestamp) -> Option<Self> {
+        let Change::Coordinate { transition, .. } = change else { return None };
+        let rollout = |app: &AppName, generation| fleet.rollouts.get(&(app.clone(), generation));
+        let (app, generation, result) = match transition {
+            Transition::Complete { app, generation } => (app, generation, "completed"),
+            // A rollback to a previous generation does not end the rollout: it continues in reverse.
+            Transition::RollBack { app, generation, .. } if rollout(app, *generation)?.from.is_none() => {
+                (app, generation, "failed")
+            }
+            Transition::RolledBack { app, generation, missing } if missing.is_empty() => {
+                (app, generation, "rolled_back")
+            }
+            Transition::RolledBack { app, generation, .. } => (app, generation, "failed"),
+            Transition::Pause { app, generation, .. } => (app, generation, "paused"),
+            Transition::Advance { .. }
+            | Transition::RollBack { .. }
+            | Transition::Assign { .. }
+            | Transition::Forget { .. }
+            | Transition::PlaceStable { .. }
+            | Transition::JoinRollout { .. }
+            | Transition::Place { .. }
+            | Transition::Note { .. }
+            | Transition::ChoosePorts { .. }
+            | Transition::AdvanceDrain { .. }
+            | Transition::TellPresence { .. }
+            | Transition::Scale { .. } => return None,
+        };
+        let started = rollout(app, *generation)?.started;
+        Some(Self { app: app.clone(), result, duration: now.since(started) })
+    }
+
+    /// Returns the app rollouts that `change` would supersede. `change` is a user's command that modifies the cluster
+    /// state, such as applying or deleting an app. The result does not account for commands that turn out to be no-ops.
+    pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<SupersededRollout> {
+        let apps: Vec<&AppName> = match change {
+            Change::ApplyApps { apps } => apps.iter().map(|app| &app.spec.name).collect(),
+            Change::RestoreApps { apps } => apps.iter().map(|app| &app.apply.spec.name).collect(),
+            Change::DeleteApp { app, .. } | Change::Rollback { app, .. } => vec![app],
+            Change::By { change, .. } | Change::InTeam { change, .. } => {
+                return Self::superseded(fleet, change, now);
+            }
+            Change::InitCluster { .. }
+            | Change::FoundCluster { .. }
+            | Change::AdmitMember { .. }
+            | Change::ReplaceMember(_)
+            | Change::ClearAlarms { .. }
+            | Change::Restore(_)
+            | Change::Trust(_)
+            | Change::Team(_)
+            | Change::Certificate(_)
+            | Change::Module { .. }
+            | Change::AddMember { .. }
+            | Change::UpdateMember { .. }
+            | Change::SetAvailability { .. }
+            | Change::SetBallot { .. }
+            | Change::DrainNode { .. }
+            | Change::Steer { .. }
+            | Change::ScaleApp { .. }
+            | Change::SetTarget { .. }
+            | Change::PurgeCache(_)
+            | Change::SetServingTarget { .. }
+            | Change::PutBalancer { .. }
+            | Change::RemoveBalancer { .. }
+            | Change::Tell { .. }
+            | Change::TakeControl { .. }
+            | Change::Coordinate { .. } => return Vec::new(),
+        };
+        let unfinished = apps.into_iter().filter_map(|app| {
+            let (generation, rollout) = fleet.newest_rollout(app)?;
+            let outcome =
+                Self { app: app.clone(), result: "superseded", duration: now.since(rollout.started) };
+            (!rollout.state.is_finished()).then_some(SupersededRollout { generation, outcome })
+        });
+        unfinished.collect()
+    }
+
+    pub fn record(self) {
+        let app = self.app.to_string();
+        counter!("flotilla_rollouts_total", "app" => app.clone(), "result" => self.result).increment(1);
+        if !matches!(self.result, "paused" | "superseded") {
+            histogram!(DURATION, "app" => app).record(self.duration.as_secs_f64());
+        }
+    }
+}
+
+/// An app's rollout in progress, recorded before a Raft command is applied. If the command turns out to supersede the
+/// rollout, this record is used to count the outcome in the metrics.
+pub(crate) struct SupersededRollout {
+    generation: GenerationId,
+    outcome: RolloutOutcome,
+}
+
+impl SupersededRollout {
+    /// Counts an app's rollout in the metrics if a change to the cluster state has superseded it. `fleet` is the
+    /// cluster state after that change was applied.
+    pub(crate) fn record_if_superseded(self, fleet: &Fleet) {
+        if self.is_confirmed(fleet) {
+            self.outcome.record();
+        }
+    }
+
+    fn is_confirmed(&self, fleet: &Fleet) -> bool {
+        let rollout = fleet.rollouts.get(&(self.outcome.app.clone(), self.generation));
+        rollout.is_none_or(|rollout| rollout.state == RolloutState::Superseded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::{ApplyApp, NodeId};
+
+    use super::*;
+    use crate::testing::{TestLog, app, member, spec};
+
+    #[test]
+    fn a_rollout_is_superseded_by_another_change_of_its_app_and_by_nothing_else() {
+        let mut log = TestLog::new();
+        log.take_control(NodeId(1));
+        let apply = |name: &str, listen: &str| {
+            let spec = spec(name, listen, "");
+            Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }] }
+        };
+        let delete = || Change::DeleteApp { app: app("web"), if_version: None };
+        // The cases: a change; the number of rollouts that it may supersede; the number that it does supersede.
+        for (change, predicted, actual) in [
+            (apply("web", "80"), 0, 0),
+            (apply("web", "80"), 1, 0),
+            (apply("mail", "25"), 0, 0),
+            (apply("web", "81"), 1, 1),
+            (Change::AddMember { member: member("n2") }, 0, 0),
+            (delete(), 1, 1),
+            (delete(), 0, 0),
+        ] {
+            let superseded = RolloutOutcome::superseded(&log.fleet, &change, log.now);
+            assert_eq!(superseded.len(), predicted, "{change:?}");
+            log.apply(change.clone()).unwrap();
+            let confirmed =
+                superseded.iter().filter(|superseded| superseded.is_confirmed(&log.fleet)).count();
+            assert_eq!(confirmed, actual, "{change:?}");
+        }
+    }
+}

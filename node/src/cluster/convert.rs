@@ -1,7 +1,0 @@
-//! Converts member records and node reports from and to the messages that nodes exchange.
-
-mod member;
-mod report;
-
-pub(crate) use member::*;
-pub(crate) use report::*;
