@@ -32,8 +32,35 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::write(out.join("methods.rs"), methods(&descriptors))?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure().skip_debug([".flotilla.v1.TicketKey"]).compile_fds(descriptors)?;
+    let generated = out.join("flotilla.v1.rs");
+    fs::write(&generated, erase_unary_calls(&fs::read_to_string(&generated)?))?;
     println!("cargo:rerun-if-changed=proto");
     Ok(())
+}
+
+/// Rewrites the unary calls of the generated clients and servers to use `src/unary.rs`.
+fn erase_unary_calls(code: &str) -> String {
+    const CODEC: &str = "tonic_prost::ProstCodec::default()";
+    const CALLS: [(&str, &str); 2] = [
+        (
+            "self.inner.unary(req, path, codec).await",
+            "crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)",
+        ),
+        ("grpc.unary(method, req)", "grpc.unary(crate::unary::Handler::new(method), req)"),
+    ];
+    for (call, _) in CALLS {
+        assert!(
+            code.contains(CODEC) && code.contains(call),
+            "tonic no longer generates `{call}` with `{CODEC}`"
+        );
+    }
+    // Each method creates its codec, and then makes its call.
+    let mut methods = code.split(CODEC);
+    let head = methods.next().unwrap_or_default().to_owned();
+    methods.fold(head, |text, method| match CALLS.iter().find(|(call, _)| method.contains(call)) {
+        Some((call, erased)) => text + "crate::unary::BytesCodec" + &method.replace(call, erased),
+        None => text + CODEC + method,
+    })
 }
 
 /// Generates an enum of all RPC methods of the `flotilla.v1` services, so that a `match` on it must cover every method.

@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod health;
 mod token;
+mod unary;
 
 pub use token::{InvalidToken, Token};
 
