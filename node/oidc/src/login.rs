@@ -1,8 +1,8 @@
 //! The authorization code flow (OpenID Connect Core §3.1). All data about a login in progress is encrypted into the
 //! OAuth `state` parameter, so one node can finish a login that another has started.
 
-use openidconnect::{RedirectUrl, url::form_urlencoded};
 use tracing::{debug, info, warn};
+use url::{Url, form_urlencoded};
 
 use crate::{
     Endpoint, Event, NoSession, RelyingParty, Request, Response,
@@ -173,7 +173,7 @@ impl RelyingParty {
     ) -> Result<Session, ProviderError> {
         let (code, secret) = (request.parameter("code").unwrap_or_default(), (self.secrets)().client_secret);
         let authorization = self.authorization(request, state)?;
-        let tokens = self.provider.exchange_code(authorization, code, &secret, request.now).await?;
+        let tokens = self.provider.exchange_code(authorization, &code, &secret, request.now).await?;
         let lacks_userinfo = tokens.userinfo.is_none();
         let session = Session::new(state.nonce.clone(), tokens, &self.settings, request.now);
         if lacks_userinfo && let Some(name) = session.missing_claim(&self.settings) {
@@ -202,7 +202,7 @@ impl RelyingParty {
         let state = LoginState { nonce, pkce_verifier, binding, replaces, started_at: request.now, ..state };
         let sealed = self.sealer(&state_purpose(request)).seal(&state);
         let url =
-            async { self.provider.authorization_url(self.authorization(request, &state)?, sealed).await };
+            async { self.provider.authorization_url(self.authorization(request, &state)?, &sealed).await };
         match url.await {
             Ok(url) => Response::redirect(url).with_cookies([cookie]),
             Err(error) => {
@@ -217,8 +217,9 @@ impl RelyingParty {
         request: &Request<'_>,
         state: &'a LoginState,
     ) -> Result<Authorization<'a>, ProviderError> {
-        let url = format!("{}{}", request.origin, self.path_of(Endpoint::Callback, request));
-        let redirect_uri = RedirectUrl::new(url)
+        let redirect_uri = format!("{}{}", request.origin, self.path_of(Endpoint::Callback, request));
+        // The provider compares the URI as a string, so it is not normalised.
+        Url::parse(&redirect_uri)
             .map_err(|error| ProviderError::Unavailable(format!("invalid redirect URI: {error}")))?;
         Ok(Authorization { redirect_uri, nonce: &state.nonce, pkce_verifier: &state.pkce_verifier })
     }

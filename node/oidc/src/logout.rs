@@ -117,7 +117,7 @@ impl RelyingParty {
     /// logout endpoint.
     async fn end_session_url(&self, session: Option<&Session>, after: Option<&str>) -> Option<String> {
         let metadata = self.provider.metadata().await.ok()?;
-        let mut url = metadata.additional_metadata().end_session_endpoint.as_ref()?.url().clone();
+        let mut url = metadata.end_session_endpoint.clone()?;
         let hint = session.map(Session::id_token).filter(|token| token.len() <= HINT_BYTES_MAX);
         url.query_pairs_mut()
             .append_pair("client_id", &self.settings.client_id)

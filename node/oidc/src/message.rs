@@ -1,7 +1,7 @@
 //! The HTTP request and response types of the OpenID Connect client (relying party): the browser requests that it
 //! inspects, and the responses that it generates. Performs no I/O.
 
-use openidconnect::url::form_urlencoded;
+use url::form_urlencoded;
 
 /// Maximum length in bytes of the URL to which a browser is redirected after an OpenID Connect login. The URL is
 /// carried in the `state` parameter, whose length providers limit. The query of a longer URL is dropped.

@@ -84,7 +84,7 @@ impl RelyingParty {
     async fn refresh(&self, session: Session, now: u64) -> RefreshOutcome {
         let (app, secret) = (&self.settings.realm, (self.secrets)().client_secret);
         let token = session.refresh_token.clone().unwrap_or_default();
-        let tokens = self.provider.refresh(token, &session.subject, &secret, now).await;
+        let tokens = self.provider.refresh(&token, &session.subject, &secret, now).await;
         let sealed = tokens.and_then(|tokens| {
             self.seal_session(&session.refreshed(tokens, &self.settings, now))
                 .map_err(ProviderError::InvalidToken)

@@ -5,7 +5,13 @@
 
 use std::time::Duration;
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{
+    Engine as _, alphabet,
+    engine::{
+        GeneralPurpose,
+        general_purpose::{NO_PAD, URL_SAFE_NO_PAD},
+    },
+};
 use serde_json::{Map, Value};
 
 use crate::Settings;
@@ -184,14 +190,20 @@ impl Session {
     }
 }
 
-/// Decodes one of the three parts of a JWT; empty if it is not base64url.
+/// Decodes one of the three parts of a JWT, or a parameter of a JWK; empty if it is not base64url.
 pub(crate) fn decode_part(part: &str) -> Vec<u8> {
-    URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).unwrap_or_default()
+    const LENIENT: GeneralPurpose =
+        GeneralPurpose::new(&alphabet::URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
+    LENIENT.decode(part.trim_end_matches('=')).unwrap_or_default()
 }
 
-/// Returns the JWT claim `name` as a timestamp, in whole seconds since the Unix epoch.
+/// Returns the JWT claim `name` as a timestamp, in whole seconds since the Unix epoch. Some providers send an RFC 3339
+/// string instead of a number.
 pub(crate) fn seconds(claims: &Claims, name: &str) -> Option<u64> {
-    Duration::try_from_secs_f64(claims.get(name)?.as_f64()?).ok().map(|time| time.as_secs())
+    match claims.get(name)? {
+        Value::String(text) => text.parse::<jiff::Timestamp>().ok()?.as_second().try_into().ok(),
+        number => Duration::try_from_secs_f64(number.as_f64()?).ok().map(|time| time.as_secs()),
+    }
 }
 
 #[cfg(test)]

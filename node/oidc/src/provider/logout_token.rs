@@ -1,15 +1,14 @@
 //! Verifies the tokens with which a provider reports a logout (OpenID Connect Back-Channel Logout 1.0 §2.6).
 
-use openidconnect::{
-    JsonWebKey as _, JwsSigningAlgorithm as _,
-    core::{CoreJsonWebKey, CoreJwsSigningAlgorithm},
-};
 use serde_json::Value;
 
-use super::{LEEWAY_SECONDS, Metadata, Provider};
+use super::{
+    LEEWAY_SECONDS, Metadata, Provider,
+    jwt::{Jwt, audiences},
+};
 use crate::{
     Settings,
-    session::{Claims, decode_part, seconds},
+    session::{Claims, seconds},
 };
 
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
@@ -33,36 +32,15 @@ impl Provider {
         client_secret: &str,
         now: u64,
     ) -> Result<(LoggedOut, u64), String> {
-        let payload = token.split('.').nth(1).map(decode_part).unwrap_or_default();
-        let claims = serde_json::from_slice(&payload).map_err(|_| "the token is not a JWT")?;
-        let logged_out = check_claims(&claims, &self.settings, now)?;
+        let jwt = Jwt::parse(token).ok_or("the token is not a JWT")?;
+        let logged_out = check_claims(&jwt.claims, &self.settings, now)?;
         let metadata = self.metadata().await.map_err(|error| error.to_string())?;
+        let is_signed = |metadata: &Metadata| jwt.verify_signature(metadata, client_secret).is_ok();
         // The provider may have rotated its keys.
-        let is_signed = is_signed(token, &metadata, client_secret)
-            || self.discover().await.is_ok_and(|metadata| is_signed(token, &metadata, client_secret));
+        let is_signed =
+            is_signed(&metadata) || self.discover().await.is_ok_and(|metadata| is_signed(&metadata));
         if is_signed { Ok(logged_out) } else { Err("the signature is invalid".to_owned()) }
     }
-}
-
-fn is_signed(token: &str, metadata: &Metadata, client_secret: &str) -> bool {
-    let Some((message, signature)) = token.rsplit_once('.') else { return false };
-    let Some((header, payload)) = message.split_once('.') else { return false };
-    let header: Value = serde_json::from_slice(&decode_part(header)).unwrap_or_default();
-    let Ok(algorithm) = serde_json::from_value::<CoreJwsSigningAlgorithm>(header["alg"].clone()) else {
-        return false;
-    };
-    let verifies = |key: &CoreJsonWebKey| {
-        key.verify_signature(&algorithm, message.as_bytes(), &decode_part(signature)).is_ok()
-    };
-    let is_allowed = algorithm != CoreJwsSigningAlgorithm::None
-        && metadata.id_token_signing_alg_values_supported().contains(&algorithm)
-        && header.get("crit").is_none()
-        && !payload.contains('.');
-    is_allowed
-        && match algorithm.uses_shared_secret() {
-            true => verifies(&CoreJsonWebKey::new_symmetric(client_secret.into())),
-            false => metadata.jwks().keys().iter().any(verifies),
-        }
 }
 
 /// Checks the claims of an OpenID Connect back-channel logout token. `exp` is optional, because providers did not send
@@ -70,14 +48,10 @@ fn is_signed(token: &str, metadata: &Metadata, client_secret: &str) -> bool {
 /// began before it was issued.
 fn check_claims(claims: &Claims, settings: &Settings, now: u64) -> Result<(LoggedOut, u64), &'static str> {
     let text = |name: &str| claims.get(name).and_then(Value::as_str).map(str::to_owned);
-    let audiences = match claims.get("aud") {
-        Some(Value::Array(audiences)) => audiences.as_slice(),
-        audience => audience.map_or(&[][..], std::slice::from_ref),
-    };
     if text("iss").as_ref() != Some(&settings.issuer) {
         return Err("`iss` is not the configured issuer");
     }
-    if !audiences.iter().any(|audience| *audience == settings.client_id) {
+    if !audiences(claims).iter().any(|audience| *audience == settings.client_id) {
         return Err("`aud` does not include this client");
     }
     if !claims.get("events").is_some_and(|events| events[LOGOUT_EVENT].is_object())
@@ -99,8 +73,6 @@ fn check_claims(claims: &Claims, settings: &Settings, now: u64) -> Result<(Logge
 
 #[cfg(test)]
 mod tests {
-    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-    use ring::hmac;
     use serde_json::json;
 
     use super::*;
@@ -126,28 +98,6 @@ mod tests {
                 "sub": "ann", "sid": "s", "events": { LOGOUT_EVENT: {} } });
             claims[name] = value;
             assert_eq!(check_claims(claims.as_object().unwrap(), &settings(), 1_000), expected, "{claims}");
-        }
-    }
-
-    #[test]
-    fn a_signature_needs_the_right_key_and_an_algorithm_that_the_provider_lists() {
-        for (listed, algorithm, secret, expected) in [
-            ("HS256", "HS256", "secret", true),
-            ("HS256", "HS256", "other", false),
-            ("RS256", "HS256", "secret", false),
-            ("RS256", "RS256", "secret", false),
-            ("none", "none", "secret", false),
-        ] {
-            let url = "https://id.example";
-            let metadata = json!({ "issuer": url, "authorization_endpoint": url, "jwks_uri": url,
-                "response_types_supported": [], "subject_types_supported": [],
-                "id_token_signing_alg_values_supported": [listed] });
-            let message = format!("{}.e30", URL_SAFE_NO_PAD.encode(json!({ "alg": algorithm }).to_string()));
-            let signature =
-                hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), message.as_bytes());
-            let token = format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature));
-            let metadata = serde_json::from_value(metadata).unwrap();
-            assert_eq!(is_signed(&token, &metadata, "secret"), expected, "{listed} {algorithm} {secret}");
         }
     }
 }

@@ -5,15 +5,14 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
-use http::{Method, StatusCode};
-use openidconnect::{AsyncHttpClient, HttpRequest, HttpResponse};
+use http::{Method, Request, Response, StatusCode, header};
+use serde::de::DeserializeOwned;
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},
 };
 
-use crate::{HttpClient, session::Claims};
+use crate::HttpClient;
 
 /// Timeout for a GET request to the OpenID provider. It includes any wait caused by the limit on concurrent requests to
 /// the provider.
@@ -35,12 +34,6 @@ pub(crate) struct Transport {
     failed_at: Mutex<Option<Instant>>,
 }
 
-/// The error of an HTTP request to the OpenID provider that got no response or a server error. It holds the error
-/// message.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct CallError(String);
-
 impl Transport {
     pub(super) fn new(http: HttpClient) -> Transport {
         Transport { http, calls: Semaphore::new(CALLS_MAX), failed_at: Mutex::default() }
@@ -53,21 +46,26 @@ impl Transport {
 
     /// Sends an HTTP request to the OpenID provider, with a timeout. Does not update the state that tracks whether the
     /// provider is failing.
-    pub(super) async fn send(&self, request: HttpRequest) -> Result<HttpResponse, CallError> {
+    pub(super) async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, String> {
         let limit = if request.method() == Method::POST { POST_TIMEOUT } else { GET_TIMEOUT };
         let call = async {
             let _slot = self.calls.acquire().await;
             (self.http)(request).await
         };
-        let result =
-            timeout(limit, call).await.unwrap_or_else(|_| Err(format!("no response within {limit:?}")));
-        let response = result.map_err(CallError)?;
+        let response = timeout(limit, call).await.map_err(|_| format!("no response within {limit:?}"))??;
         match response.status() {
             status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                Err(CallError(format!("the provider returned {status}")))
+                Err(format!("the provider returned {status}"))
             }
             _ => Ok(response),
         }
+    }
+
+    /// Sends a discovery or token request, and records whether it failed.
+    pub(super) async fn send_tracked(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, String> {
+        let result = self.send(request).await;
+        *self.failed_at() = result.is_err().then(Instant::now);
+        result
     }
 
     fn failed_at(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -75,35 +73,12 @@ impl Transport {
     }
 }
 
-impl<'c> AsyncHttpClient<'c> for Transport {
-    type Error = CallError;
-    type Future = BoxFuture<'c, Result<HttpResponse, CallError>>;
-
-    fn call(&'c self, request: HttpRequest) -> Self::Future {
-        Box::pin(async move {
-            let result = self.send(request).await;
-            *self.failed_at() = result.is_err().then(Instant::now);
-            Ok(result?.map(|body| with_numeric_expiry(&body).unwrap_or(body)))
-        })
+/// Parses the body of a response as JSON, unless its `Content-Type` is another one.
+pub(super) fn parse_json<T: DeserializeOwned>(response: &Response<Vec<u8>>) -> Result<T, String> {
+    if let Some(content_type) = response.headers().get(header::CONTENT_TYPE)
+        && !content_type.to_str().is_ok_and(|text| text.to_ascii_lowercase().contains("json"))
+    {
+        return Err(format!("the response has the Content-Type {content_type:?}, expected JSON"));
     }
-}
-
-/// Repairs an OAuth token response in which `expires_in` is a string, as some providers send it, by converting it to a
-/// number. Returns `None` for any other response body.
-fn with_numeric_expiry(body: &[u8]) -> Option<Vec<u8>> {
-    let mut fields: Claims = serde_json::from_slice(body).ok()?;
-    let expires_in = fields.get_mut("expires_in")?;
-    *expires_in = expires_in.as_str()?.parse::<u64>().ok()?.into();
-    serde_json::to_vec(&fields).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_lifetime_may_be_a_string() {
-        assert_eq!(with_numeric_expiry(br#"{"expires_in":"3599"}"#).unwrap(), br#"{"expires_in":3599}"#);
-        assert_eq!(with_numeric_expiry(br#"{"expires_in":3599}"#), None);
-    }
+    serde_json::from_slice(response.body()).map_err(|error| format!("invalid response: {error}"))
 }

@@ -1,0 +1,163 @@
+//! The requests and responses of the provider's token endpoint (RFC 6749 §4.1.3, §5 and §6). Performs no I/O.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use http::{Request, Response, StatusCode, header};
+use serde_json::Value;
+use url::{Url, form_urlencoded};
+
+use super::{Authorization, transport::parse_json};
+use crate::session::Tokens;
+
+/// The OAuth 2.0 grant that the proxy sends to the OpenID provider's token endpoint to get tokens: an authorization
+/// code or a refresh token.
+pub(super) enum Grant<'a> {
+    Code(&'a str, &'a Authorization<'a>),
+    RefreshToken(&'a str),
+}
+
+/// Where a token request carries the client's credentials (RFC 6749 §2.3.1).
+#[derive(Clone, Copy)]
+pub(super) enum ClientAuth {
+    /// In the `Authorization` header: `client_secret_basic`.
+    Basic,
+    /// In the body: `client_secret_post`.
+    Post,
+}
+
+/// Why a token request failed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TokenError {
+    /// The OAuth error code (RFC 6749 §5.2); `None` if there was no error response.
+    pub(super) code: Option<String>,
+    pub(super) message: String,
+}
+
+impl Grant<'_> {
+    pub(super) fn request(
+        &self,
+        endpoint: &Url,
+        auth: ClientAuth,
+        client_id: &str,
+        client_secret: &str,
+    ) -> Result<Request<Vec<u8>>, String> {
+        let mut fields = match self {
+            Grant::Code(code, Authorization { redirect_uri, pkce_verifier, nonce: _ }) => vec![
+                ("grant_type", "authorization_code"),
+                ("code", code),
+                ("code_verifier", pkce_verifier),
+                ("redirect_uri", redirect_uri),
+            ],
+            Grant::RefreshToken(token) => vec![("grant_type", "refresh_token"), ("refresh_token", token)],
+        };
+        let mut request = Request::post(endpoint.as_str())
+            .header(header::ACCEPT, "application/json")
+            .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+        match auth {
+            ClientAuth::Basic => {
+                // Unlike plain Basic authentication, OAuth form-encodes both parts first.
+                let encode =
+                    |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+                let credentials = STANDARD.encode(format!("{}:{}", encode(client_id), encode(client_secret)));
+                request = request.header(header::AUTHORIZATION, format!("Basic {credentials}"));
+            }
+            ClientAuth::Post => fields.extend([("client_id", client_id), ("client_secret", client_secret)]),
+        }
+        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
+        request.body(body.into_bytes()).map_err(|error| error.to_string())
+    }
+
+    /// Whether the OAuth error `code` means that the provider will never accept this authorization code or refresh
+    /// token. `invalid_grant` does. For a refresh token, a few other codes count too, because providers report
+    /// revocation differently: Dex, for example, sends `invalid_request`. The remaining codes may come from an outage
+    /// or a misconfigured provider, and must not end the user's session.
+    pub(super) fn is_rejected_by(&self, code: &str) -> bool {
+        match self {
+            Grant::Code(..) => code == "invalid_grant",
+            Grant::RefreshToken(_) => {
+                ["invalid_grant", "invalid_request", "access_denied"].contains(&code)
+                    || code.ends_with("_required")
+            }
+        }
+    }
+}
+
+impl From<String> for TokenError {
+    fn from(message: String) -> Self {
+        TokenError { code: None, message }
+    }
+}
+
+/// Parses a token response. Its ID token is not verified here.
+pub(super) fn parse_response(response: &Response<Vec<u8>>) -> Result<Tokens, TokenError> {
+    let text = |fields: &Value, name: &str| fields[name].as_str().map(str::to_owned);
+    if response.status() != StatusCode::OK {
+        let fields = serde_json::from_slice(response.body()).unwrap_or_default();
+        let (code, status) = (text(&fields, "error"), format!("the provider returned {}", response.status()));
+        let parts = [Some(status), code.clone(), text(&fields, "error_description")];
+        return Err(TokenError { code, message: parts.into_iter().flatten().collect::<Vec<_>>().join(": ") });
+    }
+    let fields: Value = parse_json(response)?;
+    // Some providers send the lifetime as a string.
+    let expires_in = fields["expires_in"].as_u64().or_else(|| fields["expires_in"].as_str()?.parse().ok());
+    Ok(Tokens {
+        id_token: text(&fields, "id_token"),
+        access_token: text(&fields, "access_token").ok_or("the response has no access token".to_owned())?,
+        refresh_token: text(&fields, "refresh_token"),
+        expires_in: expires_in.map(Duration::from_secs),
+        userinfo: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_the_client_or_the_server_keep_a_refresh_token_alive() {
+        let grant = Grant::RefreshToken("");
+        for (code, is_rejected) in [
+            ("invalid_grant", true),
+            ("invalid_request", true),
+            ("Realm does not exist", false),
+            ("interaction_required", true),
+            ("invalid_client", false),
+            ("temporarily_unavailable", false),
+        ] {
+            assert_eq!(grant.is_rejected_by(code), is_rejected, "{code}");
+        }
+    }
+
+    #[test]
+    fn credentials_are_form_encoded_and_sent_in_one_place() {
+        let endpoint = Url::parse("https://id.example/token").unwrap();
+        let request = |auth| Grant::RefreshToken("r&").request(&endpoint, auth, "a:b", "c +%").unwrap();
+        let (basic, post) = (request(ClientAuth::Basic), request(ClientAuth::Post));
+        assert_eq!(basic.headers()["authorization"], format!("Basic {}", STANDARD.encode("a%3Ab:c+%2B%25")));
+        assert_eq!(basic.body(), b"grant_type=refresh_token&refresh_token=r%26");
+        assert!(!post.headers().contains_key("authorization"));
+        assert_eq!(post.body()[basic.body().len()..], *b"&client_id=a%3Ab&client_secret=c+%2B%25");
+    }
+
+    #[test]
+    fn a_response_yields_a_token_lifetime_or_an_error_code() {
+        let json = "application/json; charset=utf-8";
+        for (status, content_type, body, expected) in [
+            (200, json, r#"{"access_token":"a","expires_in":3599}"#, Ok(Some(3599))),
+            (200, json, r#"{"access_token":"a","expires_in":"3599"}"#, Ok(Some(3599))),
+            (200, json, r#"{"access_token":"a","scope":["openid"]}"#, Ok(None)),
+            (200, json, r#"{"error":"invalid_grant"}"#, Err(None)),
+            (200, json, "", Err(None)),
+            (200, "text/html", r#"{"access_token":"a"}"#, Err(None)),
+            (302, json, r#"{"access_token":"a"}"#, Err(None)),
+            (400, "text/plain", r#"{"error":"invalid_grant"}"#, Err(Some("invalid_grant"))),
+            (403, "text/html", "<html>", Err(None)),
+        ] {
+            let response = Response::builder().status(status).header("content-type", content_type);
+            let result = parse_response(&response.body(body.into()).unwrap());
+            let lifetime = result.as_ref().map(|tokens| tokens.expires_in.map(|time| time.as_secs()));
+            assert_eq!(lifetime.map_err(|error| error.code.as_deref()), expected, "{status} {body}");
+        }
+    }
+}
