@@ -356,4 +356,15 @@ async fn keys_are_interchangeable_with_the_age_tool() {
     fs::write(fleet.directory().join("key.age"), &backup.head.encrypted_key).unwrap();
     let key = tool(&age, "-d -i theirs.key key.age");
     assert!(flotilla_api::backup::BackupKey::from_bytes(&key, &backup.body).is_some());
+
+    fs::write(fleet.directory().join("key"), &key).unwrap();
+    let recipients =
+        format!("-r {} -r {}", recipient_of("ours.key").trim(), recipient_of("theirs.key").trim());
+    let head = flotilla_api::v1::BackupHead {
+        encrypted_key: tool(&age, &format!("-e {recipients} key")),
+        ..backup.head
+    };
+    fs::write(fleet.directory().join("re-encrypted"), flotilla_api::backup::write(&head, &backup.body))
+        .unwrap();
+    run(&fleet, "cluster verify re-encrypted --recovery-key theirs.key").await;
 }

@@ -8,13 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use age::{
-    secrecy::ExposeSecret as _,
-    x25519::{Identity, Recipient},
-};
 use clap::Subcommand;
 use flotilla_api::{
-    backup::{Backup, BackupKey},
+    backup::{
+        Backup, BackupKey,
+        age::{Identity, Recipient},
+    },
     v1::{SetRecoveryKeyRequest, ShowRecoveryKeyRequest},
 };
 use serde_json::json;
@@ -148,9 +147,9 @@ fn report(recipient: &Recipient, previous: Option<String>, globals: &GlobalArgs)
 /// Writes the cluster's recovery key (an age private key) to a file, in the format of age-keygen.
 fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let (public, secret) = (identity.to_public(), identity.to_string());
+    let (public, secret) = (identity.to_public(), identity.to_secret_string());
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    writeln!(file, "# Flotilla recovery key\n# public key: {public}\n{}", secret.expose_secret())
+    writeln!(file, "# Flotilla recovery key\n# public key: {public}\n{secret}")
         .and_then(|()| file.sync_all())
         .and_then(|()| File::open(directory)?.sync_all())
         .inspect_err(|_| drop(fs::remove_file(path)))
@@ -183,7 +182,7 @@ pub(super) fn decrypt(backup: &Backup, path: &Path) -> Result<BackupKey, Failure
         ))
         .help("use the key that was set when the backup was made"));
     };
-    let decrypted = age::decrypt(identity, &head.encrypted_key).ok();
+    let decrypted = identity.decrypt(&head.encrypted_key);
     decrypted.and_then(|bytes| BackupKey::from_bytes(&bytes, &backup.body)).ok_or_else(|| {
         Failure::usage("the backup was modified after it was written: it does not match its encrypted key")
             .code("E0520")
@@ -202,7 +201,7 @@ mod tests {
         let key = BackupKey::new([7; 32], body).to_bytes();
         let head = BackupHead {
             recovery_recipient: identity.to_public().to_string(),
-            encrypted_key: age::encrypt(&identity.to_public(), &key).unwrap(),
+            encrypted_key: identity.to_public().encrypt(&key).unwrap(),
             ..BackupHead::default()
         };
         backup::read(&backup::write(&head, body)).unwrap()
@@ -222,7 +221,7 @@ mod tests {
     #[test]
     fn each_reason_why_a_key_does_not_decrypt_has_its_own_error() {
         let (right, wrong) = (Identity::generate(), Identity::generate());
-        let [right_text, wrong_text] = [&right, &wrong].map(|key| key.to_string().expose_secret().to_owned());
+        let [right_text, wrong_text] = [&right, &wrong].map(Identity::to_secret_string);
         let good = backup_for(&right, b"fleet");
         let modified = Backup { body: b"fleet with another admin".to_vec(), ..good.clone() };
         let keyless = Backup { head: BackupHead::default(), ..good.clone() };

@@ -12,6 +12,8 @@ use crate::v1::{BackupHead, RestoreRequest};
 
 pub use crate::compat::backup::*;
 
+pub mod age;
+
 const MAGIC: &[u8; 8] = b"flotback";
 const FORMAT: u8 = 1;
 const LENGTHS_OFFSET: usize = MAGIC.len() + 1;

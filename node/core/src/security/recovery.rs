@@ -5,11 +5,9 @@
 //! the CLI decrypts the data key and sends only the data key, and the restore re-encrypts everything with the data key
 //! of the new cluster.
 
-use age::x25519::Recipient;
 use anyhow::Context as _;
-use flotilla_api::backup::BackupKey;
+use flotilla_api::backup::{BackupKey, age::Recipient};
 use flotilla_raft_store::{Blob, Change, Fleet, Trust, TrustChange};
-use rustls::crypto::aws_lc_rs::kx_group::X25519;
 use tonic::{Code, Status};
 
 use super::{Credentials, DataKey, ca, data_key};
@@ -34,24 +32,9 @@ pub fn set_recipient(fleet: &Fleet, text: &str) -> Result<Change, Status> {
         status(Code::InvalidArgument, "the recovery key is not a valid age X25519 recipient", "E0530", help)
     };
     let recipient: Recipient = text.trim().parse().map_err(|_| invalid())?;
-    if !is_usable(&recipient) {
-        return Err(invalid());
-    }
+    // A point of low order parses, but would break every later backup.
+    recipient.encrypt(&[]).map_err(|_| invalid())?;
     Ok(Change::Trust(TrustChange::SetRecoveryKey { recipient: recipient.to_string() }))
-}
-
-/// Whether a key exchange with an `age` public key succeeds. The `age` library accepts low-order points (RFC 7748 §6.1)
-/// and panics when it encrypts to one, which would break every later backup.
-fn is_usable(recipient: &Recipient) -> bool {
-    // age does not expose the point, so it is taken from the Bech32 form (BIP 173): 5 bits per character after `age1`.
-    const ALPHABET: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
-    let text = recipient.to_string();
-    let values = text.chars().skip("age1".len()).filter_map(|character| ALPHABET.find(character));
-    let bits: Vec<bool> =
-        values.flat_map(|value| (0..5).rev().map(move |bit| (value >> bit) & 1 == 1)).collect();
-    let byte = |bits: &[bool]| bits.iter().fold(0_u8, |byte, bit| (byte << 1) | u8::from(*bit));
-    let point: Vec<u8> = bits.chunks(8).take(32).map(byte).collect();
-    X25519.start().and_then(|exchange| exchange.complete(&point)).is_ok()
 }
 
 /// Encrypts the cluster's data key, which protects its secrets, for storage in a backup. The result is in the `age`
@@ -63,9 +46,9 @@ pub fn encrypt_data_key(
     recipient: &str,
     body: &[u8],
 ) -> anyhow::Result<Vec<u8>> {
-    let recipient: Recipient = recipient.parse().map_err(anyhow::Error::msg)?;
+    let recipient: Recipient = recipient.parse()?;
     let key = BackupKey::new(credentials.own_data_key(fleet)?.newest(), body);
-    Ok(age::encrypt(&recipient, &key.to_bytes())?)
+    Ok(recipient.encrypt(&key.to_bytes())?)
 }
 
 fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
