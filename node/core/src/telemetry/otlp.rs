@@ -17,6 +17,7 @@ use crate::{config::Config, telemetry::metrics::Samples};
 mod client;
 mod common;
 mod metric;
+mod proto;
 mod settings;
 mod span;
 

@@ -6,25 +6,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
 use hyper_util::rt::TokioIo;
-use opentelemetry_proto::tonic::collector::{
-    metrics::v1::{
-        ExportMetricsServiceRequest, ExportMetricsServiceResponse,
-        metrics_service_client::MetricsServiceClient,
-    },
-    trace::v1::{
-        ExportTraceServiceRequest, ExportTraceServiceResponse, trace_service_client::TraceServiceClient,
-    },
-};
-use prost::Message as _;
+use prost::Message;
 use tonic::{
     Code, Status,
+    client::Grpc,
     metadata::MetadataMap,
     transport::{Channel, Endpoint},
 };
+use tonic_prost::ProstCodec;
 
-use super::settings::Destination;
+use super::{
+    proto::{ExportMetricsServiceRequest, ExportResponse, ExportTraceServiceRequest},
+    settings::Destination,
+};
 use crate::{
     config::OtlpProtocol,
     host::{clock, http_client::retry_after},
@@ -33,6 +29,8 @@ use crate::{
 /// Maximum size of an OTLP collector's response, in bytes. A successful response is empty, or says how much data was
 /// rejected.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const TRACES_METHOD: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+const METRICS_METHOD: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
 
 pub(super) enum OtlpRequest {
     Traces(ExportTraceServiceRequest),
@@ -86,26 +84,26 @@ impl CollectorClient {
     }
 
     async fn send_grpc(&self, message: &OtlpRequest) -> Result<PartialSuccess, ExportError> {
-        match message {
-            OtlpRequest::Traces(traces) => {
-                let mut client = TraceServiceClient::new(self.channel.clone());
-                let response =
-                    client.export(self.grpc_request(traces.clone())).await.map_err(classify_status)?;
-                Ok(response.into_inner().into())
-            }
-            OtlpRequest::Metrics(metrics) => {
-                let mut client = MetricsServiceClient::new(self.channel.clone());
-                let response =
-                    client.export(self.grpc_request(metrics.clone())).await.map_err(classify_status)?;
-                Ok(response.into_inner().into())
-            }
-        }
+        let response = match message {
+            OtlpRequest::Traces(traces) => self.call(TRACES_METHOD, traces.clone()).await,
+            OtlpRequest::Metrics(metrics) => self.call(METRICS_METHOD, metrics.clone()).await,
+        };
+        response.map(PartialSuccess::from).map_err(classify_status)
     }
 
-    fn grpc_request<T>(&self, message: T) -> tonic::Request<T> {
+    async fn call(
+        &self,
+        method: &'static str,
+        message: impl Message + 'static,
+    ) -> Result<ExportResponse, Status> {
         let mut request = tonic::Request::new(message);
         *request.metadata_mut() = MetadataMap::from_headers(self.config.headers.clone());
-        request
+        let mut client = Grpc::new(self.channel.clone());
+        client.ready().await.map_err(|err| Status::unknown(format!("the channel is not ready: {err}")))?;
+        Ok(client
+            .unary(request, PathAndQuery::from_static(method), ProstCodec::default())
+            .await?
+            .into_inner())
     }
 
     async fn send_http(&self, message: &OtlpRequest) -> Result<PartialSuccess, ExportError> {
@@ -126,7 +124,7 @@ impl CollectorClient {
             | StatusCode::GATEWAY_TIMEOUT => return Err(ExportError::retryable(text(), delay)),
             _ => return Err(ExportError::Permanent(text())),
         }
-        decode_success(message, response)
+        decode_success(response)
     }
 
     /// Sends an HTTP request to the OTLP collector over a new connection, which is cheap enough at one request every
@@ -157,16 +155,12 @@ impl ExportError {
 
 /// Decodes a 2xx response to an OTLP/HTTP export request. Some receivers respond with JSON or text instead of protobuf;
 /// such a response counts as a full success.
-fn decode_success(request: &OtlpRequest, response: Response<Bytes>) -> Result<PartialSuccess, ExportError> {
+fn decode_success(response: Response<Bytes>) -> Result<PartialSuccess, ExportError> {
     let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if !content_type.is_some_and(|value| value.to_ascii_lowercase().contains("protobuf")) {
         return Ok(PartialSuccess::default());
     }
-    let body = response.into_body();
-    let partial = match request {
-        OtlpRequest::Traces(_) => ExportTraceServiceResponse::decode(body).map(PartialSuccess::from),
-        OtlpRequest::Metrics(_) => ExportMetricsServiceResponse::decode(body).map(PartialSuccess::from),
-    };
+    let partial = ExportResponse::decode(response.into_body()).map(PartialSuccess::from);
     partial.map_err(|err| ExportError::Permanent(format!("invalid OTLP response: {err}")))
 }
 
@@ -189,14 +183,14 @@ fn classify_status(status: Status) -> ExportError {
 }
 
 /// The `details` field of `google.rpc.Status`.
-#[derive(prost::Message)]
+#[derive(Message)]
 struct StatusDetails {
     #[prost(message, repeated, tag = "3")]
     details: Vec<AnyMessage>,
 }
 
 /// The protobuf message `google.protobuf.Any`: a serialized message with the URL of its type.
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, Message)]
 struct AnyMessage {
     #[prost(string, tag = "1")]
     type_url: String,
@@ -205,14 +199,14 @@ struct AnyMessage {
 }
 
 /// The protobuf message `google.rpc.RetryInfo`, in which a gRPC server states how long to wait before a retry.
-#[derive(prost::Message)]
+#[derive(Message)]
 struct RetryInfo {
     #[prost(message, optional, tag = "1")]
     retry_delay: Option<ProtoDuration>,
 }
 
 /// The protobuf message `google.protobuf.Duration`: a time span in seconds and nanoseconds.
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, Message)]
 struct ProtoDuration {
     #[prost(int64, tag = "1")]
     seconds: i64,
@@ -228,23 +222,10 @@ fn retry_delay(details: &[u8]) -> Option<Duration> {
     Duration::from_secs(seconds.try_into().ok()?).checked_add(Duration::from_nanos(nanos.try_into().ok()?))
 }
 
-impl From<ExportTraceServiceResponse> for PartialSuccess {
-    fn from(response: ExportTraceServiceResponse) -> Self {
+impl From<ExportResponse> for PartialSuccess {
+    fn from(response: ExportResponse) -> Self {
         let partial = response.partial_success.unwrap_or_default();
-        Self {
-            rejected: u64::try_from(partial.rejected_spans).unwrap_or(0),
-            error_message: partial.error_message,
-        }
-    }
-}
-
-impl From<ExportMetricsServiceResponse> for PartialSuccess {
-    fn from(response: ExportMetricsServiceResponse) -> Self {
-        let partial = response.partial_success.unwrap_or_default();
-        Self {
-            rejected: u64::try_from(partial.rejected_data_points).unwrap_or(0),
-            error_message: partial.error_message,
-        }
+        Self { rejected: u64::try_from(partial.rejected).unwrap_or(0), error_message: partial.error_message }
     }
 }
 
@@ -275,8 +256,7 @@ mod tests {
     fn only_a_protobuf_response_is_decoded() {
         let rejected = |content_type, body: &'static [u8]| {
             let response = Response::builder().header(header::CONTENT_TYPE, content_type).body(body.into());
-            let request = OtlpRequest::Traces(ExportTraceServiceRequest::default());
-            decode_success(&request, response.unwrap()).ok().map(|partial| partial.rejected)
+            decode_success(response.unwrap()).ok().map(|partial| partial.rejected)
         };
         assert_eq!(rejected("application/json", br#"{"partialSuccess":{}}"#), Some(0));
         assert_eq!(rejected("application/x-protobuf", b"\x0a\x02\x08\x03"), Some(3));

@@ -1,17 +1,15 @@
 //! Converts metrics to OTLP, with the same names, labels and buckets as `/metrics`. Performs no I/O.
 
 use flotilla_proxy::metrics::families::{Family, Kind};
-use opentelemetry_proto::tonic::{
-    collector::metrics::v1::ExportMetricsServiceRequest,
-    common::v1::KeyValue,
-    metrics::v1::{
-        AggregationTemporality, Gauge, Histogram, HistogramDataPoint, Metric, NumberDataPoint,
-        ResourceMetrics, ScopeMetrics, Sum, metric::Data, number_data_point,
-    },
-    resource::v1::Resource,
-};
 
-use super::common::{scope, string_attribute, unix_nanos};
+use super::{
+    common::{scope, string_attribute, unix_nanos},
+    proto::{
+        AGGREGATION_TEMPORALITY_CUMULATIVE, Data, ExportMetricsServiceRequest, Gauge, Histogram,
+        HistogramDataPoint, KeyValue, Metric, Number, NumberDataPoint, Resource, ResourceMetrics,
+        ScopeMetrics, Sum,
+    },
+};
 use crate::telemetry::metrics::{Sample, Samples, Value};
 
 /// Builds the OTLP export requests for all metric series, with at most `max` series in each.
@@ -36,10 +34,9 @@ pub(super) fn requests(
         }
     }
     let request = |metrics| {
-        let scope_metrics = vec![ScopeMetrics { scope: scope(), metrics, ..ScopeMetrics::default() }];
+        let scope_metrics = vec![ScopeMetrics { scope: scope(), metrics }];
         let resource = Some(resource.clone());
-        let resource_metrics =
-            vec![ResourceMetrics { resource, scope_metrics, ..ResourceMetrics::default() }];
+        let resource_metrics = vec![ResourceMetrics { resource, scope_metrics }];
         ExportMetricsServiceRequest { resource_metrics }
     };
     requests.into_iter().map(request).collect()
@@ -53,11 +50,10 @@ struct Times {
 }
 
 fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
-    let temporality = AggregationTemporality::Cumulative.into();
     let data = match family.kind {
         Kind::Counter => Data::Sum(Sum {
             data_points: series.iter().map(|sample| point(sample, times)).collect(),
-            aggregation_temporality: temporality,
+            aggregation_temporality: AGGREGATION_TEMPORALITY_CUMULATIVE,
             is_monotonic: true,
         }),
         Kind::Gauge => {
@@ -65,7 +61,7 @@ fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
         }
         Kind::Histogram => Data::Histogram(Histogram {
             data_points: series.iter().map(|sample| histogram(sample, times)).collect(),
-            aggregation_temporality: temporality,
+            aggregation_temporality: AGGREGATION_TEMPORALITY_CUMULATIVE,
         }),
     };
     Metric {
@@ -73,7 +69,6 @@ fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
         description: family.help.to_owned(),
         unit: unit(family.name).to_owned(),
         data: Some(data),
-        ..Metric::default()
     }
 }
 
@@ -96,16 +91,15 @@ fn attributes(sample: &Sample) -> Vec<KeyValue> {
 
 fn point(sample: &Sample, times: Times) -> NumberDataPoint {
     let value = match &sample.value {
-        Value::Integer(number) => number_data_point::Value::AsInt(i64::try_from(*number).unwrap_or(i64::MAX)),
-        Value::Float(number) => number_data_point::Value::AsDouble(*number),
-        Value::Histogram { sum, .. } => number_data_point::Value::AsDouble(*sum),
+        Value::Integer(number) => Number::Int(i64::try_from(*number).unwrap_or(i64::MAX)),
+        Value::Float(number) => Number::Double(*number),
+        Value::Histogram { sum, .. } => Number::Double(*sum),
     };
     NumberDataPoint {
         attributes: attributes(sample),
         start_time_unix_nano: times.start,
         time_unix_nano: times.now,
         value: Some(value),
-        ..NumberDataPoint::default()
     }
 }
 
@@ -122,7 +116,6 @@ fn histogram(sample: &Sample, times: Times) -> HistogramDataPoint {
         sum: Some(sum),
         bucket_counts: counts,
         explicit_bounds: bounds,
-        ..HistogramDataPoint::default()
     }
 }
 

@@ -7,21 +7,19 @@ use flotilla_proxy::{
     Address,
     access_log::{Attempt, AttemptDetails, Reason, Trace},
 };
-use opentelemetry_proto::tonic::{
-    collector::trace::v1::ExportTraceServiceRequest,
-    common::v1::KeyValue,
-    resource::v1::Resource,
-    trace::v1::{ResourceSpans, ScopeSpans, Span, Status, span::SpanKind, status::StatusCode},
+
+use super::{
+    common::{int_attribute, scope, string_array_attribute, string_attribute, unix_nanos},
+    proto::{
+        ExportTraceServiceRequest, KeyValue, Resource, ResourceSpans, SPAN_KIND_CLIENT, SPAN_KIND_INTERNAL,
+        SPAN_KIND_SERVER, STATUS_CODE_ERROR, ScopeSpans, Span, Status,
+    },
 };
 
-use super::common::{int_attribute, scope, string_array_attribute, string_attribute, unix_nanos};
-
 pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServiceRequest {
-    let scope_spans = vec![ScopeSpans { scope: scope(), spans, ..ScopeSpans::default() }];
+    let scope_spans = vec![ScopeSpans { scope: scope(), spans }];
     let resource = Some(resource.clone());
-    ExportTraceServiceRequest {
-        resource_spans: vec![ResourceSpans { resource, scope_spans, ..ResourceSpans::default() }],
-    }
+    ExportTraceServiceRequest { resource_spans: vec![ResourceSpans { resource, scope_spans }] }
 }
 
 /// The HTTP methods that the OpenTelemetry semantic conventions allow in `http.request.method`: those of RFC 9110, and
@@ -41,20 +39,19 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
         span_id: trace.id().to_vec(),
         parent_span_id: trace.parent().map(Vec::from).unwrap_or_default(),
         name: span_name(&method, trace.record.route()),
-        kind: SpanKind::Server.into(),
+        kind: SPAN_KIND_SERVER,
         start_time_unix_nano: unix_nanos(trace.began()),
         end_time_unix_nano: unix_nanos(trace.ended()),
         attributes: [common_attributes(&method, error.as_deref()), server_attributes(trace)].concat(),
         status: status(error.as_deref()),
-        ..Span::default()
     }];
-    let child_span = |kind: SpanKind, name: &str| Span {
+    let child_span = |kind: i32, name: &str| Span {
         trace_id: trace_id.clone(),
         trace_state: trace_state.to_string(),
         span_id: rand::random::<[u8; 8]>().to_vec(),
         parent_span_id: trace.id().to_vec(),
         name: name.to_owned(),
-        kind: kind.into(),
+        kind,
         ..Span::default()
     };
     for (index, (attempt, details)) in trace.attempts().zip(trace.attempt_details()).enumerate() {
@@ -64,7 +61,7 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
             start_time_unix_nano: unix_nanos(choosing),
             end_time_unix_nano: unix_nanos(chosen),
             attributes: vec![string_attribute("flotilla.target", &target.to_string())],
-            ..child_span(SpanKind::Internal, "choose target")
+            ..child_span(SPAN_KIND_INTERNAL, "choose target")
         });
         let error = client_error(response, result);
         let mut attributes = common_attributes(&method, error.as_deref());
@@ -77,7 +74,7 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
             end_time_unix_nano: unix_nanos(ended),
             attributes,
             status: status(error.as_deref()),
-            ..child_span(SpanKind::Client, &span_name(&method, ""))
+            ..child_span(SPAN_KIND_CLIENT, &span_name(&method, ""))
         });
     }
     spans
@@ -235,7 +232,7 @@ fn client_attributes(
 }
 
 fn status(error: Option<&str>) -> Option<Status> {
-    error.map(|_| Status { code: StatusCode::Error.into(), ..Status::default() })
+    error.map(|_| Status { code: STATUS_CODE_ERROR })
 }
 
 /// Whether the client received the response head, but not the complete body.
