@@ -1,6 +1,6 @@
 //! Renders text tables: aligned columns, two spaces apart, without borders.
 
-use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, presets};
+use console::{Alignment, measure_text_width, pad_str};
 
 use crate::{humanize::printable, output::Style};
 
@@ -10,6 +10,14 @@ pub(crate) struct TableCell {
     text: String,
     color: Option<Color>,
     is_numeric: bool,
+}
+
+/// A colour, by its index in the 256-colour palette of a terminal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Color {
+    Red = 9,
+    Green = 10,
+    Yellow = 11,
 }
 
 pub(crate) fn text(text: impl Into<String>) -> TableCell {
@@ -30,30 +38,25 @@ pub(crate) fn state(state: &str) -> TableCell {
 }
 
 /// Renders a table. `columns` is the header row; `None` omits it, for `--no-headers`.
-pub(crate) fn render(style: Style, columns: Option<&[&str]>, rows: Vec<Vec<TableCell>>) -> String {
-    let mut table = comfy_table::Table::new();
-    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    // Disable comfy-table's own terminal detection: `output.rs` has already decided whether to use colour.
-    table.force_no_tty();
-    if style.color {
-        table.enforce_styling();
-    }
+pub(crate) fn render(style: Style, columns: Option<&[&str]>, mut rows: Vec<Vec<TableCell>>) -> String {
     if let Some(columns) = columns {
-        let is_numeric =
-            |index: usize| rows.first().is_some_and(|row: &Vec<TableCell>| row[index].is_numeric);
-        table.set_header(
-            columns.iter().enumerate().map(|(index, name)| aligned(Cell::new(*name), is_numeric(index))),
-        );
+        let is_numeric = |index: usize| rows.first().is_some_and(|row| row[index].is_numeric);
+        let header = columns
+            .iter()
+            .enumerate()
+            .map(|(index, name)| TableCell { is_numeric: is_numeric(index), ..text(*name) });
+        rows.insert(0, header.collect());
     }
-    for row in rows {
-        table.add_row(row.into_iter().map(TableCell::into_cell));
+    let mut widths = vec![1; rows.iter().map(Vec::len).max().unwrap_or(0)];
+    for (index, cell) in rows.iter_mut().flat_map(|row| row.iter_mut().enumerate()) {
+        cell.text = printable(&cell.text);
+        widths[index] = widths[index].max(measure_text_width(&cell.text));
     }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    let mut rendered = table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n");
-    rendered.push('\n');
-    rendered
+    let line = |row: &Vec<TableCell>| {
+        let cells: String = row.iter().zip(&widths).map(|(cell, width)| cell.render(*width, style)).collect();
+        cells.trim_end().to_owned()
+    };
+    rows.iter().map(line).collect::<Vec<_>>().join("\n") + "\n"
 }
 
 pub(crate) fn or_dash(text: &str) -> String {
@@ -61,17 +64,15 @@ pub(crate) fn or_dash(text: &str) -> String {
 }
 
 impl TableCell {
-    fn into_cell(self) -> Cell {
-        let cell = aligned(Cell::new(printable(&self.text)), self.is_numeric);
-        match self.color {
-            Some(color) => cell.fg(color),
-            None => cell,
+    /// Pads the cell to `width`, and appends the gap to the next column.
+    fn render(&self, width: usize, style: Style) -> String {
+        let alignment = if self.is_numeric { Alignment::Right } else { Alignment::Left };
+        let text = pad_str(&self.text, width, alignment, None);
+        match self.color.filter(|_| style.color) {
+            Some(color) => format!("\x1b[38;5;{}m{text}  \x1b[39m", color as u8),
+            None => format!("{text}  "),
         }
     }
-}
-
-fn aligned(cell: Cell, is_numeric: bool) -> Cell {
-    cell.set_alignment(if is_numeric { CellAlignment::Right } else { CellAlignment::Left })
 }
 
 fn state_color(state: &str) -> Option<Color> {
@@ -100,6 +101,12 @@ mod tests {
             table,
             "APP         VERSION  STATE\nweb              12  serving\nmail-relay        7  -\n"
         );
+    }
+
+    #[test]
+    fn a_column_is_as_wide_as_its_text_on_a_terminal() {
+        let rows = vec![vec![text("日本"), text(""), text("x")], vec![text("é\n"), text(""), text("y")]];
+        assert_eq!(render(Style::PLAIN, None, rows), "日本     x\né\u{fffd}       y\n");
     }
 
     #[test]
