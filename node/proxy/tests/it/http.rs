@@ -717,6 +717,9 @@ async fn a_request_target_is_forwarded_with_its_characters_unchanged() {
 
 #[tokio::test]
 async fn idle_connections_are_cheap() {
+    if passed_in_own_process().await {
+        return;
+    }
     let origin = Origin::http("ok").await;
     let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let before = resident_bytes();
@@ -727,7 +730,7 @@ async fn idle_connections_are_cheap() {
         clients.push(client);
     }
     let each = resident_bytes().saturating_sub(before) / clients.len();
-    // Other tests run in this process, so this is a ceiling and not a measurement.
+    // The clients and the origin run in this process too, so this is a ceiling and not a measurement.
     assert!(each < 128 * 1024, "{each} bytes for one idle connection");
 }
 

@@ -33,6 +33,7 @@ mod discovery;
 mod dns;
 mod dual_stack;
 mod early_response;
+mod examples;
 mod filters;
 mod flow_control;
 mod grpc;
@@ -57,6 +58,8 @@ mod probes_and_drift;
 mod request_limit;
 mod resilience;
 mod resolv_conf;
+#[cfg(target_os = "linux")]
+mod resource_limits;
 mod response_isolation;
 mod route;
 mod secrets;

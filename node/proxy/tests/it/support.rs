@@ -1,6 +1,7 @@
 //! Shared test helpers: a proxy, raw connections, scripted origins, and polling for conditions.
 
 use std::{
+    env,
     future::Future,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -111,6 +112,22 @@ pub(crate) async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
         assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Runs the current test in a process of its own, for tests that measure process-wide memory or metrics. Returns `true`
+/// once it has passed there, and `false` in that process.
+pub(crate) async fn passed_in_own_process() -> bool {
+    const IS_CHILD: &str = "FLOTILLA_TEST_OWN_PROCESS";
+    if env::var_os(IS_CHILD).is_some() {
+        return false;
+    }
+    // The harness names a test's thread after the test.
+    let test = std::thread::current().name().unwrap().to_owned();
+    let mut command = tokio::process::Command::new(env::current_exe().unwrap());
+    let run = command.args(["--exact", &test, "--nocapture"]).env(IS_CHILD, "1").output().await.unwrap();
+    let output = String::from_utf8_lossy(&run.stdout) + String::from_utf8_lossy(&run.stderr);
+    assert!(run.status.success() && output.contains(" 1 passed"), "{output}");
+    true
 }
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;

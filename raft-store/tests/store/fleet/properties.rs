@@ -10,7 +10,7 @@ use flotilla_spec::AppName;
 use imbl::OrdMap;
 use proptest::{collection::vec, prelude::*, strategy::ValueTree as _};
 
-use crate::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet};
+use super::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet};
 
 type Key = (NodeId, AppName, GenerationId);
 

@@ -1,7 +1,6 @@
 //! Shared helpers of the store tests: entries derived from their index, and a way to run this test binary as a child
 //! process to kill.
-#![allow(dead_code, reason = "each test file uses its own part")]
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 #![allow(clippy::result_large_err, reason = "openraft's errors")]
 
 use std::{

@@ -1,6 +1,6 @@
 //! Round-trip tests: every spec deserializes to the value that it was serialized from.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests may panic and use real time")]
+#![allow(clippy::disallowed_methods, reason = "a test measures real time")]
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -835,7 +835,7 @@ proptest! {
 
     #[test]
     fn no_text_makes_the_parser_panic(text in any::<String>(), cut in any::<prop::sample::Index>()) {
-        let full = include_str!("testdata/full.toml");
+        let full = include_str!("../testdata/full.toml");
         let cut = full.char_indices().map(|(at, _)| at).nth(cut.index(full.len())).unwrap_or(0);
         let broken = format!("{}{text}{}", &full[..cut], &full[cut..]);
         for format in [Format::Toml, Format::Json, Format::Yaml] {

@@ -1,11 +1,7 @@
 //! Tests opening a Raft store whose files are corrupted. Two outcomes are allowed: all acknowledged data is intact, or
 //! opening fails with `OpenError::Lost`. Opening with a shorter log is never allowed.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![allow(clippy::print_stdout, reason = "tests may print")]
 
-#[allow(unused_imports, reason = "all tests here are async so far")]
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
+#![allow(clippy::print_stdout, reason = "tests may print")]
 
 use std::{
     fs::{self, OpenOptions},
@@ -17,9 +13,7 @@ use flotilla_raft_store::{OpenError, Store, StoreOptions};
 use openraft::{StorageHelper, storage::RaftLogStorage};
 use tempfile::TempDir;
 
-use self::store_support::*;
-
-mod store_support;
+use crate::support::*;
 
 const LAST: u64 = 119;
 

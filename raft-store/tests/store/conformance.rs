@@ -1,9 +1,5 @@
 //! Runs openraft's storage test suite against the real store. It does not cover reopening, crashes or corruption: see
-//! `store_kill.rs`, `store_damage.rs` and `store_disk.rs`.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
+//! `kill.rs`, `damage.rs` and `disk.rs`.
 
 use flotilla_raft_store::{
     ClusterId, Identity, LogStore, NodeId, StateMachine, Store, StoreOptions,

@@ -138,7 +138,7 @@ fn run_in_parallel<T: Send>(learners: &mut [T], work: impl Fn(&mut T) + Sync) ->
 }
 
 /// Measures how long one change takes to reach a thousand Raft learners. Run it with `APPS=100 cargo test --release -p
-/// flotilla-raft-store --test fleet -- learners:: --ignored --nocapture`.
+/// flotilla-raft-store --test store -- learners:: --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement"]
 fn one_change_reaches_a_thousand_learners_within_a_second() {

@@ -1,15 +1,5 @@
 //! End-to-end tests of `flotilla dev`: nodes as real processes, traffic through them, and a leader failure.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::unwrap_used,
-    reason = "a test fails by panicking, and uses real time"
-)]
-#![cfg(target_os = "linux")]
-
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
-
 use std::{
     fs::{self, File},
     io::{Read as _, Write as _},

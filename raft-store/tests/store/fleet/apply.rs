@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_raft_store::*;
 use flotilla_spec::{AppName, Autoscale, Replicas};
 
-use crate::arbitrary::{history_of, name, spec};
+use super::arbitrary::{history_of, name, spec};
 
 /// A test fixture: the cluster state, and the log index of the last command applied to it.
 struct Scenario {
@@ -15,7 +15,7 @@ struct Scenario {
 
 /// Builds a cluster member for tests that runs the current Flotilla version.
 fn member(name: &str) -> Member {
-    Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..crate::arbitrary::member(name) }
+    Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..super::arbitrary::member(name) }
 }
 
 const APP: usize = 1;

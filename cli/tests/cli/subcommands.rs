@@ -1,23 +1,10 @@
 //! Tests CLI subcommands against fake nodes with scripted responses: exit codes, retries and interrupted watch streams.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::unwrap_used,
-    reason = "a test fails by panicking, and uses real time"
-)]
-
-#[allow(unused_imports, reason = "all tests here are async so far")]
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
-
-mod fake_fleet;
-
 use std::{
     fs,
     time::{Duration, Instant},
 };
 
-use fake_fleet::{FakeFleet, Script, api_error, flotilla, queue, run};
 use flotilla_api::v1::{app_changed::Outcome, *};
 use nix::{
     sys::signal::{Signal, kill},
@@ -27,6 +14,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tonic::{Code, Status};
+
+use crate::fake_fleet::{FakeFleet, Script, api_error, flotilla, queue, run};
 
 /// Writes a test app spec to `web.toml` in a new temporary directory.
 fn spec() -> (TempDir, String) {

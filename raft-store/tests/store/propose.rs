@@ -1,9 +1,4 @@
 //! Tests the proposer, which batches commands into Raft log entries, against a real Raft instance and a real store.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[allow(unused_imports, reason = "all tests here are async so far")]
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
 
 use std::{
     collections::BTreeSet,
@@ -23,9 +18,7 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use self::store_support::*;
-
-mod store_support;
+use crate::support::*;
 
 /// A single-node cluster that counts the fsyncs of its log.
 struct Node {

@@ -1,8 +1,6 @@
 //! Golden tests: each file in `testdata` has a transcript with its diagnostics next to it. `UPDATE=1 cargo test`
 //! regenerates the transcripts; review the diff before committing it.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
 use std::{fmt::Write as _, fs, path::Path};
 
 use flotilla_spec::{Diagnostic, Format, file_to_toml, parse};

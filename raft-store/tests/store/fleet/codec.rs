@@ -5,7 +5,7 @@ use std::{fmt::Write as _, path::PathBuf, time::Duration};
 use flotilla_raft_store::{codec::*, *};
 use proptest::{collection::vec, prelude::*};
 
-use crate::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet, history_of, member, name, spec};
+use super::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet, history_of, member, name, spec};
 
 /// Compares `bytes` with a golden file that records an on-disk encoding of the Raft store. Running the test with
 /// `UPDATE=1` writes the file. Never overwrite the file of a released version, because deployed stores contain that

@@ -1,10 +1,5 @@
 //! Tests of the CLI binary that need no running fleet.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
-
 use std::{
     io::{Read as _, Write as _},
     net::TcpListener,

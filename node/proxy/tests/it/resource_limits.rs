@@ -1,18 +1,5 @@
-//! Resource limits: each is enabled by default and counted when it is reached. These tests run in their own process, so
+//! Resource limits: each is enabled by default and counted when it is reached. Each test runs in its own process, so
 //! that other tests do not affect memory usage or metrics.
-
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![cfg(target_os = "linux")]
-
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
-
-#[path = "it/frames.rs"]
-#[allow(dead_code, reason = "each test binary uses only a part of it")]
-mod frames;
-#[path = "it/support.rs"]
-#[allow(dead_code, reason = "each test binary uses only a part of it")]
-mod support;
 
 use std::{net::SocketAddr, sync::LazyLock, time::Duration};
 
@@ -23,19 +10,21 @@ use flotilla_proxy::{
     },
     metrics,
 };
-use frames::{Outcome, RawH2Conn, frame};
+
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use support::*;
+
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    sync::Mutex,
     task::JoinSet,
     time::Instant,
 };
 
-/// Serializes the tests, because memory usage and metrics are process-wide.
-static SERIAL: Mutex<()> = Mutex::const_new(());
+use crate::{
+    frames::{Outcome, RawH2Conn, frame},
+    support::*,
+};
+
 static EXPORTER: LazyLock<PrometheusHandle> = LazyLock::new(|| {
     let exporter = PrometheusBuilder::new().install_recorder().expect("no other test installs one");
     metrics::describe();
@@ -282,7 +271,9 @@ async fn client(listen: SocketAddr, payload: Vec<u8>) {
 
 #[tokio::test]
 async fn every_limit_is_counted_when_it_is_reached() {
-    let _serial = SERIAL.lock().await;
+    if passed_in_own_process().await {
+        return;
+    }
     LazyLock::force(&EXPORTER);
     for Case { limit, configure_app, configure_proxy, connections, payload } in cases() {
         let before = limit_hits(limit);
@@ -326,7 +317,9 @@ async fn send_and_ping(raw: &mut RawH2Conn, frames: Vec<u8>) -> Outcome {
 #[tokio::test]
 async fn a_client_may_cancel_a_hundred_requests_and_the_next_one_closes_its_connection() {
     const ENHANCE_YOUR_CALM: Outcome = Outcome::Connection(11);
-    let _serial = SERIAL.lock().await;
+    if passed_in_own_process().await {
+        return;
+    }
     LazyLock::force(&EXPORTER);
     let origin = origin().await;
     // Raise the PING limit, so that only the reset limit can be reached.
@@ -386,7 +379,9 @@ async fn slow_clients(listen: SocketAddr, count: usize) {
 #[tokio::test]
 async fn a_thousand_clients_with_incomplete_heads_time_out_and_their_memory_is_freed() {
     const CLIENTS: usize = 1000;
-    let _serial = SERIAL.lock().await;
+    if passed_in_own_process().await {
+        return;
+    }
     LazyLock::force(&EXPORTER);
     let (proxy, origin) = (proxy(), origin().await);
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
@@ -415,7 +410,9 @@ async fn a_thousand_clients_with_incomplete_heads_time_out_and_their_memory_is_f
 #[tokio::test]
 async fn only_new_connections_are_rejected_while_memory_is_low() {
     const BALLAST: u64 = 256 << 20;
-    let _serial = SERIAL.lock().await;
+    if passed_in_own_process().await {
+        return;
+    }
     LazyLock::force(&EXPORTER);
     let budget = (anon_memory_kib() * 1024 + BALLAST / 2) * 100 / 95;
     let proxy = proxy_with(|config| config.memory_budget = Some(budget));

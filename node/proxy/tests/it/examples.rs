@@ -1,11 +1,5 @@
 //! Tests this crate's example programs by running them unmodified, as processes, against real origin servers.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[allow(unused_imports, reason = "all tests here are async so far")]
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
-
 use std::{
     collections::BTreeMap,
     env,
@@ -33,6 +27,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use crate::support::free_addr;
+
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// An origin that responds to every request with its name, until it is dropped.
@@ -59,13 +55,17 @@ impl Origin {
 }
 
 /// Starts an example program and waits until it accepts connections on all `ports`. The process is killed on drop.
-async fn start(example: &str, args: &[String], ports: &[SocketAddr]) -> Child {
+/// Returns `None`, and skips the test, if the example is not built: `cargo test --test it` builds no examples.
+async fn start(example: &str, args: &[String], ports: &[SocketAddr]) -> Option<Child> {
     // The test binary is in `<target>/debug/deps`, and the examples are in `<target>/debug/examples`.
     let mut path: PathBuf = env::current_exe().unwrap();
     path.pop();
     path.pop();
     path.extend(["examples", example]);
-    assert!(path.exists(), "{} is not built: run `cargo build -p flotilla-proxy --examples`", path.display());
+    if !path.exists() {
+        flotilla_panics::skip("the examples are not built: run `cargo build --workspace --examples`");
+        return None;
+    }
     let mut child = Command::new(path).args(args).stdout(Stdio::null()).kill_on_drop(true).spawn().unwrap();
     for &port in ports {
         eventually("the example listens", async || {
@@ -74,7 +74,7 @@ async fn start(example: &str, args: &[String], ports: &[SocketAddr]) -> Child {
         })
         .await;
     }
-    child
+    Some(child)
 }
 
 async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
@@ -83,10 +83,6 @@ async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         assert!(Instant::now() < deadline, "not within {DEADLINE:?}: {what}");
         sleep(Duration::from_millis(10)).await;
     }
-}
-
-async fn free_port() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
 /// A test HTTP client with one keep-alive connection.
@@ -126,10 +122,10 @@ async fn send_once(address: SocketAddr, method: Method, host: &str, path: &str) 
 #[tokio::test]
 async fn balance_gives_each_of_three_upstreams_its_share() {
     let origins = [Origin::start("a").await, Origin::start("b").await, Origin::start("c").await];
-    let listen = free_port().await;
+    let listen = free_addr();
     let mut args = vec![listen.to_string()];
     args.extend(origins.iter().map(|origin| origin.address.to_string()));
-    let _example = start("balance", &args, &[listen]).await;
+    let Some(_example) = start("balance", &args, &[listen]).await else { return };
     eventually("all three origins receive requests", async || {
         send_once(listen, Method::GET, "h", "/").await;
         origins.iter().all(|origin| origin.requests.load(Relaxed) > 0)
@@ -150,9 +146,9 @@ async fn balance_gives_each_of_three_upstreams_its_share() {
 #[tokio::test]
 async fn route_by_host_sends_api_hosts_to_the_api_and_all_others_to_the_frontend() {
     let (api, frontend) = (Origin::start("api").await, Origin::start("frontend").await);
-    let listen = free_port().await;
+    let listen = free_addr();
     let args = [listen, api.address, frontend.address].map(|address| address.to_string());
-    let _example = start("route_by_host", &args, &[listen]).await;
+    let Some(_example) = start("route_by_host", &args, &[listen]).await else { return };
     let mut client = Client::connect(listen).await.unwrap();
     for (host, expected) in [
         ("api.example.com", "api"),
@@ -196,9 +192,9 @@ impl Load {
 async fn admin_api_adds_and_removes_upstreams_without_failing_a_request() {
     let origins = [Origin::start("a").await, Origin::start("b").await, Origin::start("c").await];
     let [a, b, c] = origins.each_ref().map(|origin| origin.address);
-    let (listen, admin) = (free_port().await, free_port().await);
+    let (listen, admin) = (free_addr(), free_addr());
     let args = [listen, admin, a].map(|address| address.to_string());
-    let mut example = start("admin_api", &args, &[listen, admin]).await;
+    let Some(mut example) = start("admin_api", &args, &[listen, admin]).await else { return };
 
     let load = Arc::new(Load::default());
     let mut clients = JoinSet::new();
@@ -255,9 +251,9 @@ async fn admin_api_adds_and_removes_upstreams_without_failing_a_request() {
 #[tokio::test]
 async fn layers_requires_the_password_before_anything_reaches_the_origin() {
     let origin = Origin::start("a").await;
-    let listen = free_port().await;
+    let listen = free_addr();
     let args = [listen, origin.address].map(|address| address.to_string());
-    let _example = start("layers", &args, &[listen]).await;
+    let Some(_example) = start("layers", &args, &[listen]).await else { return };
     let (status, body) = send_once(listen, Method::GET, "h", "/").await;
     assert_eq!((status, body.as_str()), (StatusCode::UNAUTHORIZED, "who are you?\n"));
     assert_eq!(origin.requests.load(Relaxed), 0);

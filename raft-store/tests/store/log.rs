@@ -1,9 +1,4 @@
 //! Tests the lifecycle of the Raft log and snapshots: reopening, purging, truncating and installing.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[allow(unused_imports, reason = "all tests here are async so far")]
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
 
 use flotilla_raft_store::{
     Batch, Change, ClusterId, Command, OpenedStore, RequestId, Store, StoreOptions, Timestamp,
@@ -15,9 +10,7 @@ use openraft::{
 };
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 
-use self::store_support::*;
-
-mod store_support;
+use crate::support::*;
 
 #[tokio::test]
 async fn all_data_survives_reopening() {

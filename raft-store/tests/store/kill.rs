@@ -1,12 +1,9 @@
 //! Tests that after a SIGKILL at any moment, acknowledged writes survive and the Raft store opens again.
 //!
 //! The page cache outlives the process, so this tests the order of writes, not power loss.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 #![allow(clippy::print_stdout, reason = "tests may print")]
 #![allow(clippy::disallowed_methods, reason = "real processes need real time")]
-
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
 
 use std::{
     io::{BufRead, Write},
@@ -17,9 +14,7 @@ use std::{
 
 use openraft::{StorageHelper, storage::RaftLogStorage};
 
-use self::store_support::*;
-
-mod store_support;
+use crate::support::*;
 
 const KILLS_WRITING: u64 = 50;
 const KILLS_OPENING: usize = 30;
@@ -36,7 +31,7 @@ fn acknowledged_writes_survive_fifty_kills_while_writing() {
     let runtime = runtime();
     let mut acked = Acked::default();
     for kill in 0..KILLS_WRITING {
-        let (mut child, mut stdout) = spawn_child("child_writes_until_it_is_killed", dir.path());
+        let (mut child, mut stdout) = spawn_child("kill::child_writes_until_it_is_killed", dir.path());
         wait_for_line(&mut stdout, "writing");
         // The multiplier is a prime, so that the kills are spread over the cycle of operations.
         let delay = Duration::from_millis(5 + kill * 37 % 60);
@@ -78,7 +73,7 @@ fn a_store_opens_after_thirty_kills_while_it_was_opening() {
         if killed == KILLS_OPENING {
             break;
         }
-        let (mut child, mut stdout) = spawn_child("child_opens", dir.path());
+        let (mut child, mut stdout) = spawn_child("kill::child_opens", dir.path());
         wait_for_line(&mut stdout, "opening");
         std::thread::park_timeout(open_time.mul_f64(f64::from(attempt * 7 % 20) / 20.0));
         child.kill().unwrap();
@@ -95,7 +90,7 @@ fn a_store_opens_after_thirty_kills_while_it_was_opening() {
 fn store_creation_can_be_retried_after_a_kill() {
     for kill in 0..10 {
         let dir = tempfile::tempdir().unwrap();
-        let (mut child, mut stdout) = spawn_child("child_writes_until_it_is_killed", dir.path());
+        let (mut child, mut stdout) = spawn_child("kill::child_writes_until_it_is_killed", dir.path());
         wait_for_line(&mut stdout, "opening");
         std::thread::park_timeout(Duration::from_millis(kill));
         child.kill().unwrap();
@@ -196,7 +191,7 @@ fn record_ack(acked: &mut Acked, line: &str) {
 }
 
 fn time_to_open(dir: &std::path::Path) -> Duration {
-    let (mut child, mut stdout) = spawn_child("child_opens", dir);
+    let (mut child, mut stdout) = spawn_child("kill::child_opens", dir);
     wait_for_line(&mut stdout, "opening");
     let started = Instant::now();
     wait_for_line(&mut stdout, "opened");
@@ -218,7 +213,7 @@ fn runtime() -> tokio::runtime::Runtime {
 #[test]
 fn a_directory_in_use_by_another_process_is_rejected_with_its_pid() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut child, mut stdout) = spawn_child("child_writes_until_it_is_killed", dir.path());
+    let (mut child, mut stdout) = spawn_child("kill::child_writes_until_it_is_killed", dir.path());
     wait_for_line(&mut stdout, "writing");
     let err = runtime().block_on(open(dir.path())).unwrap_err();
     assert!(err.to_string().contains(&format!("in use by process {}", child.id())), "{err}");
@@ -233,7 +228,7 @@ fn the_test_binary_contains_the_child_tests() {
     let output =
         Command::new(std::env::current_exe().unwrap()).arg("--list").stdin(Stdio::null()).output().unwrap();
     let list = String::from_utf8(output.stdout).unwrap();
-    for child in ["child_opens: test", "child_writes_until_it_is_killed: test"] {
+    for child in ["kill::child_opens: test", "kill::child_writes_until_it_is_killed: test"] {
         assert!(list.contains(child), "{list}");
     }
 }

@@ -1,10 +1,6 @@
 //! Tests the Raft store's handling of its data directory and disk: node identity, locking, free space, and a full disk.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![allow(clippy::print_stdout, reason = "tests may print")]
 
-#[allow(unused_imports, reason = "all tests here are async so far")]
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
+#![allow(clippy::print_stdout, reason = "tests may print")]
 
 use std::{path::Path, process::Command, time::Duration};
 
@@ -14,9 +10,7 @@ use flotilla_raft_store::{
 };
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 
-use self::store_support::*;
-
-mod store_support;
+use crate::support::*;
 
 #[tokio::test]
 async fn an_empty_directory_has_no_identity_and_does_not_open() {

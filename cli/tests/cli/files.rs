@@ -1,14 +1,5 @@
 //! Tests how the CLI reads spec and config files with various encodings and names, and reloads them when they change.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::unwrap_used,
-    reason = "a test fails by panicking, and uses real time"
-)]
-
-#[macro_use(test)]
-extern crate flotilla_panics as tokio;
-
 use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},

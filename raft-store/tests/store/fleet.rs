@@ -1,0 +1,9 @@
+//! Tests of the replicated state: applying commands, and encoding.
+
+#![allow(clippy::cast_possible_truncation, reason = "tests")]
+
+mod apply;
+mod arbitrary;
+mod codec;
+mod learners;
+mod properties;
