@@ -29,8 +29,10 @@ pub use flotilla_panics_macros::test;
 pub use tokio::test as tokio_test;
 pub use tokio::*;
 
+mod port;
 mod skip;
 
+pub use port::{free_addr, free_addr_at};
 pub use skip::{skip, skipped_list};
 
 /// Marks the current test as one that counts failed requests or lost writes. CI finds the mark in the output of a failed

@@ -78,8 +78,7 @@ fn invalid_arguments_are_a_usage_error_with_a_suggestion() {
 
 #[test]
 fn an_unreachable_fleet_is_exit_3_with_the_address_and_a_hint() {
-    // The listener is dropped immediately, so connections to this address are refused.
-    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let address = flotilla_panics::free_addr().to_string();
     for args in
         [&["app", "list"][..], &["cluster", "status"], &["cluster", "init"], &["app", "rollback", "web"]]
     {

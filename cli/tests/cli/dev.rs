@@ -6,6 +6,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::{LazyLock, Mutex},
     time::{Duration, Instant},
 };
 
@@ -114,12 +115,16 @@ fn flotilla(args: &[&str]) -> Command {
 }
 
 /// Returns the first of `count` consecutive ports that are free on three loopback addresses, below the kernel's
-/// ephemeral port range.
+/// ephemeral port range. No port is returned twice, because the nodes bind their ports only later.
 fn free_port(count: u16) -> u16 {
+    static NEXT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(rand::random_range(10_000..30_000)));
     let free =
         |port| (1..=3).all(|last| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], port))).is_ok());
-    let from = 10_000 + rand::random_range(0..20_000);
-    (from..32_000).step_by(7).find(|first| (0..count).all(|offset| free(first + offset))).unwrap()
+    let mut next = NEXT.lock().unwrap();
+    let first =
+        (*next..32_000).step_by(7).find(|first| (0..count).all(|offset| free(first + offset))).unwrap();
+    *next = first + count;
+    first
 }
 
 /// Sends a GET to the demo app, and returns the name of the backend that served it, taken from the response body `hello

@@ -3,12 +3,13 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::Path,
     process::{Child, Command, Output, Stdio},
     time::{Duration, Instant},
 };
 
+use flotilla_panics::free_addr;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -129,10 +130,6 @@ impl Drop for Proxy {
     }
 }
 
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 /// Returns the spec of an app that sends a direct response to every request.
 fn direct_response_app(name: &str, port: u16, status: u16) -> String {
     format!(
@@ -168,7 +165,7 @@ fn wait_for_status(port: u16, expected: u16) {
 fn a_proxy_reloads_changed_added_and_removed_files_in_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| fs::write(Path::new(dir.path()).join(name), text).unwrap();
-    let (first, second) = (free_port(), free_port());
+    let (first, second) = (free_addr().port(), free_addr().port());
     write("a.toml", &direct_response_app("a", first, 201));
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
     let proxy = Proxy::start(command.args(["proxy", "--workers", "1", "-f"]).arg(dir.path()));
@@ -191,7 +188,7 @@ fn a_proxy_reloads_changed_added_and_removed_files_in_its_directory() {
 
 #[test]
 fn a_proxy_serves_many_clients_despite_a_low_soft_limit_on_open_files() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_addr().port());
     fs::write(dir.path().join("a.toml"), direct_response_app("a", port, 204)).unwrap();
     let mut shell = Command::new("sh");
     shell.args([

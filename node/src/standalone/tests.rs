@@ -1,4 +1,4 @@
-use std::{net::TcpListener as StdListener, path::Path};
+use std::path::Path;
 
 use flotilla_spec::Format;
 use tokio::{
@@ -11,11 +11,6 @@ use super::*;
 
 fn apps(text: &str) -> Vec<AppSpec> {
     flotilla_spec::parse(text, Format::Toml).unwrap_or_else(|errors| panic!("{errors:?}"))
-}
-
-/// Returns a loopback TCP port that was free at the time of the call, for use in a test.
-fn free_port() -> u16 {
-    StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// A server that sends its greeting to every client and closes the connection.
@@ -79,7 +74,7 @@ async fn request_after(preamble: &str, port: u16, host: &str) -> (String, String
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_moves_from_one_app_to_another_in_one_step() {
     let ((a, _a), (b, _b)) = (web("a").await, web("b").await);
-    let port = free_port();
+    let port = flotilla_panics::free_addr().port();
     let app = |name: &str, hosts: &str, target: &str| {
         format!(
             "[[app]]\nname = \"{name}\"\ntargets = [\"{target}\"]\ncheck = \"none\"\n\
@@ -132,7 +127,7 @@ async fn a_host_moves_from_one_app_to_another_in_one_step() {
 async fn the_apps_of_a_port_change_its_settings_in_one_reload() {
     const HEADER: &str = "PROXY TCP4 192.0.2.1 192.0.2.2 1000 80\r\n";
     let (target, _target) = web("t").await;
-    let port = free_port();
+    let port = flotilla_panics::free_addr().port();
     let app = |name: &str, settings: &str| {
         apps(&format!(
             "[[app]]\nname = '{name}'\ntargets = ['{target}']\ncheck = 'none'\n\
@@ -173,7 +168,7 @@ async fn an_app_can_switch_from_one_unix_socket_target_to_another() {
     let paths = ["one.sock", "two.sock"].map(|name| directory.path().join(name));
     let [one, two] = &paths;
     let _origins = [greeter(one, "one"), greeter(two, "two")];
-    let port = free_port();
+    let port = flotilla_panics::free_addr().port();
     let spec = |path: &Path| {
         let path = path.display();
         apps(&format!(

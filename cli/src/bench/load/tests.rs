@@ -162,12 +162,7 @@ async fn the_load_continues_after_errors_and_classifies_them() {
 
 #[tokio::test]
 async fn a_closed_port_counts_as_connection_refused() {
-    let (address, server) = serve("127.0.0.1", echo).await;
-    drop(server);
-    // The aborted task drops the listener the next time the runtime schedules it.
-    while TcpStream::connect(address).await.is_ok() {
-        tokio::task::yield_now().await;
-    }
+    let address = flotilla_panics::free_addr();
     let stats = run_load(Load { exchanges: Some(7), ..tcp(address, 64) }).await;
     assert_eq!(error_counts(&stats), [(ErrorClass::Refused, 7)]);
     assert_eq!(stats.connect_latency.count(), 0);

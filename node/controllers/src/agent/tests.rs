@@ -59,8 +59,7 @@ struct Node {
 impl Node {
     async fn start() -> Self {
         let proxy = Proxy::start(ProxyConfig { workers: 2, ..ProxyConfig::default() }).unwrap();
-        // The port was free a moment ago; SO_REUSEADDR lets the proxy bind it.
-        let listen = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let listen = flotilla_panics::free_addr();
         let published = watch::Sender::new(desired_state(Fleet::default()));
         let file = format!(
             "name = 'n1'\ndata_dir = '/nowhere'\n[cluster]\nlisten = '127.0.0.1:7400'\n[traffic]\naddress = '{}'",

@@ -303,9 +303,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_port_is_refused() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        drop(listener);
+        let address = flotilla_panics::free_addr();
         for kind in [CheckKind::Tcp, http("/", &[(200, 399)])] {
             assert_eq!(run(&probe(address, kind)).await, Err("connection refused".to_owned()));
         }

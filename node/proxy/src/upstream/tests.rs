@@ -111,9 +111,8 @@ fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
 }
 
 async fn origin() -> (TcpListener, SocketAddr) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    (listener, address)
+    let address = flotilla_panics::free_addr();
+    (TcpListener::bind(address).await.unwrap(), address)
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //! back when one is unreachable.
 
 use std::{
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
@@ -25,10 +25,11 @@ use crate::{name_server::NameServer, support::*};
 /// 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Binds listeners to the same port on 127.0.0.1 and ::1. `backlog` applies to the IPv6 listener.
+/// Binds listeners to the same port on 127.0.0.1 and ::1. `backlog` applies to the IPv6 listener. The IPv4 port stays
+/// reserved after its listener is closed.
 pub(crate) async fn dual_stack_listeners(backlog: u32) -> (TcpListener, TcpListener) {
     loop {
-        let v4 = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let v4 = TcpListener::bind(free_addr()).await.unwrap();
         let v6 = TcpSocket::new_v6().unwrap();
         // The port may already be in use on ::1.
         if v6.bind((Ipv6Addr::LOCALHOST, v4.local_addr().unwrap().port()).into()).is_ok() {

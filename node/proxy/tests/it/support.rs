@@ -13,11 +13,12 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use flotilla_panics::{free_addr, free_addr_at};
 use flotilla_proxy::{
     AppConfig, Proxy, ProxyConfig,
     config::{CheckConfig, CheckKind, PoolConfig, Protocol},
 };
-use socket2::{Domain, SockRef, Socket, Type};
+use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -36,24 +37,6 @@ pub(crate) fn proxy_with(change: impl FnOnce(&mut ProxyConfig)) -> Proxy {
 
 pub(crate) fn proxy() -> Proxy {
     proxy_with(|_| ())
-}
-
-/// Reserves an unused address. It stays bound, without listening, until the process exits, so that no other test or
-/// outgoing connection gets it; `SO_REUSEADDR` lets the proxy under test bind it.
-pub(crate) fn free_addr() -> SocketAddr {
-    free_addr_at(LOCALHOST)
-}
-
-/// Reserves an unused port on `address`, which may be a wildcard. A port that is free on one address may still be in
-/// use on another.
-pub(crate) fn free_addr_at(address: IpAddr) -> SocketAddr {
-    let address = SocketAddr::new(address, 0);
-    let holder = Socket::new(Domain::for_address(address), Type::STREAM, None).unwrap();
-    holder.bind(&address.into()).unwrap();
-    holder.set_reuse_address(true).unwrap();
-    let address = holder.local_addr().unwrap().as_socket().unwrap();
-    std::mem::forget(holder);
-    address
 }
 
 /// Returns the configuration and address of a test app that listens on a free port and forwards to `targets`, without
@@ -112,6 +95,23 @@ pub(crate) async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
         assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Runs an experiment in which something must happen before a real timer expires. A stall of the machine can break
+/// that, so a failed experiment is repeated with a longer timer. It must scale its own pauses with the timer, so that a
+/// fault of the proxy fails every run. Only returned errors are repeated, not panics.
+pub(crate) async fn retry_with_longer_timer(
+    first: Duration,
+    mut experiment: impl AsyncFnMut(Duration) -> anyhow::Result<()>,
+) {
+    let mut errors = Vec::new();
+    for timer in [first, first * 3, first * 9] {
+        match experiment(timer).await {
+            Ok(()) => return,
+            Err(error) => errors.push(format!("with a timer of {timer:?}: {error:#}")),
+        }
+    }
+    panic!("{}", errors.join("\n"));
 }
 
 /// Runs the current test in a process of its own, for tests that measure process-wide memory or metrics. Returns `true`

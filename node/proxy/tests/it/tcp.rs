@@ -200,7 +200,7 @@ async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
     for closes_sessions in [true, false] {
         let origin = Origin::echo().await;
         // Simulates a database that reports its health on a separate port, and hangs with its connections open.
-        let health = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let health = TcpListener::bind(free_addr()).await.unwrap();
         let proxy = proxy();
         let (mut config, listen) = app(Tcp, &[origin.address]);
         let pool = config.pools.get_mut("default").unwrap();
