@@ -56,8 +56,8 @@ fn setup() -> Setup {
         settings: b"settings".to_vec(),
         pools: vec!["default".to_owned()],
         shared: Arc::new(Shared::new("app".into())),
-        timeout: Duration::from_millis(50),
-        start_timeout: Duration::from_secs(5),
+        timeout: Duration::from_secs(30),
+        start_timeout: Duration::from_secs(30),
         memory_bytes: 1 << 20,
     }
 }
@@ -132,7 +132,8 @@ fn a_filter_that_traps_fails_permanently_and_reports_the_function() {
 #[test]
 fn a_filter_that_never_returns_is_stopped() {
     let loops = r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) (loop (br 0)) i32.const 0)"#;
-    let mut instance = start(loops).unwrap();
+    let setup = Setup { timeout: Duration::from_millis(50), ..setup() };
+    let mut instance = Instance::start(&program("", loops).unwrap(), &Arc::new(setup)).unwrap();
     assert_eq!(run_request(&mut instance, &Arc::default()), Err("the module timed out".to_owned()));
 }
 
@@ -213,8 +214,8 @@ fn check_host(imports: &str, data: &str, checks: &str) {
         r#"{data} (func $is (param i32 i32) (if (i32.ne (local.get 0) (local.get 1)) (then unreachable)))
         (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) (local $i i32) {checks} i32.const 0)"#
     );
-    let setup = Setup { timeout: Duration::from_secs(30), ..setup() };
-    let mut instance = Instance::start(&program(imports, &functions).unwrap(), &Arc::new(setup)).unwrap();
+
+    let mut instance = Instance::start(&program(imports, &functions).unwrap(), &Arc::new(setup())).unwrap();
     assert_eq!(run_request(&mut instance, &Arc::default()), Ok(Verdict::Go));
 }
 

@@ -30,11 +30,16 @@ fn acknowledged_writes_survive_fifty_kills_while_writing() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = runtime();
     let mut acked = Acked::default();
-    for kill in 0..KILLS_WRITING {
+    for kill in 0.. {
+        // On a busy machine, the child writes less before each kill.
+        if kill >= KILLS_WRITING && acked.entry > Some(KILLS_WRITING) && acked.term.is_some() {
+            break;
+        }
+        assert!(kill < 10 * KILLS_WRITING, "{acked:?}: hardly anything was written");
         let (mut child, mut stdout) = spawn_child("kill::child_writes_until_it_is_killed", dir.path());
         wait_for_line(&mut stdout, "writing");
         // The multiplier is a prime, so that the kills are spread over the cycle of operations.
-        let delay = Duration::from_millis(5 + kill * 37 % 60);
+        let delay = Duration::from_millis((5 + kill * 37 % 60) * (1 + kill / KILLS_WRITING));
         let killer = std::thread::spawn(move || {
             std::thread::park_timeout(delay);
             child.kill().unwrap();
@@ -46,10 +51,6 @@ fn acknowledged_writes_survive_fifty_kills_while_writing() {
         killer.join().unwrap();
         runtime.block_on(check(dir.path(), &acked, kill));
     }
-    assert!(
-        acked.entry > Some(KILLS_WRITING) && acked.term.is_some(),
-        "{acked:?}: hardly anything was written"
-    );
 }
 
 #[test]
@@ -66,7 +67,7 @@ fn a_store_opens_after_thirty_kills_while_it_was_opening() {
         close(opened).await;
         Acked { entry: Some(399), term: Some(5) }
     });
-    let open_time = time_to_open(dir.path());
+    let mut open_time = time_to_open(dir.path());
     let mut killed = 0;
     for attempt in 0_u32.. {
         assert!(attempt < 400, "only {killed} kills hit a store that was opening");
@@ -78,7 +79,12 @@ fn a_store_opens_after_thirty_kills_while_it_was_opening() {
         std::thread::park_timeout(open_time.mul_f64(f64::from(attempt * 7 % 20) / 20.0));
         child.kill().unwrap();
         child.wait().unwrap();
-        killed += usize::from(!stdout.lines().any(|line| line.unwrap() == "opened"));
+        if stdout.lines().any(|line| line.unwrap() == "opened") {
+            // The last measurement may have included a stall.
+            open_time = time_to_open(dir.path());
+        } else {
+            killed += 1;
+        }
         if attempt % 5 == 0 {
             runtime.block_on(check(dir.path(), &acked, attempt.into()));
         }

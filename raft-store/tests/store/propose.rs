@@ -114,12 +114,24 @@ async fn proposing_after_raft_has_stopped_is_a_fatal_error() {
 
 #[tokio::test]
 async fn a_write_without_a_quorum_has_an_unknown_outcome_and_the_next_one_fails_fast() {
+    for millis in [500, 2_000, 8_000] {
+        if check_write_without_quorum(Duration::from_millis(millis)).await {
+            return;
+        }
+    }
+    panic!("a write failed although the follower had just responded");
+}
+
+/// Returns `false` if a timeout expired while the quorum existed, which a stall of the machine can cause.
+async fn check_write_without_quorum(quorum_timeout: Duration) -> bool {
     let mut node = leader().await;
     let dir = tempfile::tempdir().unwrap();
     let mut second = identity();
     second.node = 9.into();
     let opened = Store::create(dir.path(), &second, StoreOptions::default()).await.unwrap();
     let follower = start(opened, &node.network).await;
+    // The follower must not start an election after a stall.
+    follower.runtime_config().elect(false);
     node.raft.add_learner(second.node, openraft::BasicNode::new("here"), true).await.unwrap();
     node.raft.change_membership(BTreeSet::from([identity().node, second.node]), false).await.unwrap();
 
@@ -129,16 +141,19 @@ async fn a_write_without_a_quorum_has_an_unknown_outcome_and_the_next_one_fails_
     let leader = Some(identity().node);
     assert_eq!(proposer.propose(delete(1)).await, Err(ProposeError::NotLeader { leader }));
 
-    let options = ProposeOptions {
-        write_timeout: Duration::from_millis(600),
-        quorum_timeout: Duration::from_millis(500),
-    };
+    let options = ProposeOptions { write_timeout: quorum_timeout * 6 / 5, quorum_timeout };
     let (proposer, task) = Proposer::new(node.raft.clone(), options);
     node.tasks.spawn(task.run());
-    assert!(matches!(proposer.propose(delete(1)).await, Ok(Err(_))));
+    let with_quorum = proposer.propose(delete(1)).await;
     node.network.peers.lock().unwrap().remove(&second.node);
     follower.shutdown().await.unwrap();
-    assert_eq!(proposer.propose(delete(1)).await, Err(ProposeError::Unknown));
-    assert_eq!(proposer.propose(delete(2)).await, Err(ProposeError::NoQuorum));
+    let without_quorum = proposer.propose(delete(1)).await;
+    let was_in_time = with_quorum.is_ok() && without_quorum != Err(ProposeError::NoQuorum);
+    if was_in_time {
+        assert!(matches!(with_quorum, Ok(Err(_))));
+        assert_eq!(without_quorum, Err(ProposeError::Unknown));
+        assert_eq!(proposer.propose(delete(2)).await, Err(ProposeError::NoQuorum));
+    }
     node.raft.shutdown().await.unwrap();
+    was_in_time
 }

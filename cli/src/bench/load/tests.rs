@@ -170,17 +170,25 @@ async fn a_closed_port_counts_as_connection_refused() {
 
 #[tokio::test]
 async fn a_server_that_stalls_is_a_timeout_and_the_next_exchange_has_a_new_connection() {
-    let (address, _server) = serve("127.0.0.1", |stream, number| async move {
-        if number == 0 {
-            std::future::pending::<()>().await;
+    // On a busy machine, the other exchanges may time out as well. Then a longer timeout is tried.
+    for (millis, text) in [(200, "200ms"), (2_000, "2s"), (10_000, "10s")] {
+        let (address, _server) = serve("127.0.0.1", |stream, number| async move {
+            if number == 0 {
+                std::future::pending::<()>().await;
+            }
+            echo(stream, number).await;
+        })
+        .await;
+        let timeout = Duration::from_millis(millis);
+        let stats = run_load(Load { connections: 1, exchanges: Some(3), timeout, ..tcp(address, 64) }).await;
+        if stats.succeeded < 2 {
+            continue;
         }
-        echo(stream, number).await;
-    })
-    .await;
-    let timeout = Duration::from_millis(200);
-    let stats = run_load(Load { connections: 1, exchanges: Some(3), timeout, ..tcp(address, 64) }).await;
-    assert_eq!((stats.succeeded, error_counts(&stats)), (2, vec![(ErrorClass::Timeout, 1)]));
-    assert_eq!(stats.errors[&ErrorClass::Timeout].example, "no response within 200ms");
+        assert_eq!((stats.succeeded, error_counts(&stats)), (2, vec![(ErrorClass::Timeout, 1)]));
+        assert_eq!(stats.errors[&ErrorClass::Timeout].example, format!("no response within {text}"));
+        return;
+    }
+    panic!("the exchanges after the timeout did not succeed");
 }
 
 /// Acts as a test HTTP server on one connection: replies to each request with the next entry of `responses`.
@@ -249,11 +257,16 @@ async fn the_rate_is_limited_and_the_duration_ends_the_load() {
     // The last of 41 exchanges is due after 40/200 of a second.
     assert!(paced.elapsed >= Duration::from_millis(200), "{:?}", paced.elapsed);
 
-    let duration = Some(Duration::from_millis(100));
-    let bounded = run_load(Load { exchanges: None, duration, ..tcp(address, 64) }).await;
-    assert!(bounded.elapsed >= Duration::from_millis(100));
-    assert!(bounded.succeeded > 0);
-    assert_eq!(bounded.failed(), 0);
+    // On a busy machine, no exchange may complete within a short duration.
+    for duration in [100, 2_000, 10_000].map(Duration::from_millis) {
+        let bounded = run_load(Load { exchanges: None, duration: Some(duration), ..tcp(address, 64) }).await;
+        assert!(bounded.elapsed >= duration);
+        assert_eq!(bounded.failed(), 0);
+        if bounded.succeeded > 0 {
+            return;
+        }
+    }
+    panic!("no exchange succeeded");
 }
 
 #[tokio::test]

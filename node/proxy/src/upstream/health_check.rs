@@ -280,7 +280,9 @@ mod tests {
         });
         let check = |send: &str, expect: &str| {
             let kind = CheckKind::Udp { send: send.to_owned(), expect: expect.to_owned() };
-            let probe = Probe { timeout: Duration::from_millis(300), ..probe(address, kind) };
+            // Only the check that never gets its expected response has a short timeout.
+            let timeout = Duration::from_millis(if expect == "pong" { 300 } else { 20_000 });
+            let probe = Probe { timeout, ..probe(address, kind) };
             async move { run(&probe).await }
         };
         assert_eq!(check("", "").await, Ok(()), "no response");

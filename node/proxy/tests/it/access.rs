@@ -441,13 +441,13 @@ async fn forward_auth_authorizes_requests_and_sets_the_user_header() {
         pool: "auth".to_owned(),
         path: "/verify".to_owned(),
         copy: vec!["x-user".to_owned(), "x-asked".to_owned()],
-        timeout: Duration::from_millis(400),
+        timeout: TIMEOUT,
     };
-    let (_proxy, _origin, listen) = serve_with_auth(|app| {
-        app.pools.insert("auth".to_owned(), pool(&[service.address]));
-        app.access.forward = Some(forward);
-    })
-    .await;
+    let (proxy, origin) = (proxy(), head_echo_origin().await);
+    let (mut config, listen) = app(Http, &[origin.address]);
+    config.pools.insert("auth".to_owned(), pool(&[service.address]));
+    config.access.forward = Some(forward);
+    serve(&proxy, &config).await;
     let mut client = connect(listen).await;
     for _again in 0..2 {
         let (status, _, forwarded) = get_with_headers(&mut client, "x-say: pass\r\nx-user: root\r\n").await;
@@ -459,7 +459,11 @@ async fn forward_auth_authorizes_requests_and_sets_the_user_header() {
         assert_eq!((status, header_value(&head, "location"), body.as_str()), (302, Some("/login"), "login"));
     }
     assert_eq!(service.accepted(), 1, "one connection is enough");
-    for mode in ["silence", "error"] {
+    // Only the silent service has a short timeout.
+    for (mode, timeout) in [("silence", Duration::from_millis(200)), ("error", TIMEOUT * 3)] {
+        config.generation += 1;
+        config.access.forward.as_mut().unwrap().timeout = timeout;
+        serve(&proxy, &config).await;
         let (status, head, _) = get_with_headers(&mut client, &format!("x-say: {mode}\r\n")).await;
         assert_eq!((status, header_value(&head, "retry-after")), (503, Some("1")), "{mode}");
     }

@@ -1,7 +1,7 @@
 //! Tests WebAssembly filters between real clients and a real upstream endpoint. Filters built with the public SDK are
 //! covered by the multi-node tests.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 use flotilla_proxy::{
@@ -75,7 +75,7 @@ fn filter(name: &str, functions: &str, failure: FilterFailure) -> FilterConfig {
         module: FilterModule::new(wat::parse_str(format!("(module {COMMON} {functions})")).unwrap()),
         settings: Bytes::new(),
         failure,
-        timeout: Duration::from_millis(500),
+        timeout: TIMEOUT / 2,
         max_memory_bytes: 1 << 20,
     }
 }

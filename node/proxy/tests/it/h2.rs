@@ -1,6 +1,6 @@
 //! Tests HTTPS and HTTP/2 with real client libraries.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_proxy::config::{Protocol, TlsConfig, UpstreamProtocol, UpstreamTls};
@@ -389,11 +389,12 @@ async fn each_stream_selects_its_generation_and_the_connection_stays_open() {
 
 #[tokio::test]
 async fn a_shutdown_sends_goaway_and_completes_in_flight_requests() {
-    let origin = Origin::new(|mut stream| {
+    let (release, released) = tokio::sync::watch::channel(false);
+    let origin = Origin::new(move |mut stream| {
+        let mut released = released.clone();
         Box::pin(async move {
             let _head = read_head(&mut stream).await;
-            // Delays the response until the shutdown has started.
-            tokio::time::sleep(Duration::from_millis(300)).await;
+            released.wait_for(|is_released| *is_released).await.unwrap();
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndone").await.unwrap();
         })
     })
@@ -402,7 +403,11 @@ async fn a_shutdown_sends_goaway_and_completes_in_flight_requests() {
     let client = Client::plain(listen).await;
     let (response, _) = client.start_request(request("GET", "/"), true).await;
     eventually("the request reaches the origin", || origin.accepted() == 1).await;
-    let (result, ()) = tokio::join!(collect_response(response), proxy.shutdown(TIMEOUT));
+    let respond = async {
+        eventually("the shutdown has begun", || !proxy.is_listening(listen.port())).await;
+        release.send_replace(true);
+    };
+    let (result, (), ()) = tokio::join!(collect_response(response), proxy.clone().shutdown(TIMEOUT), respond);
     assert_eq!(result.unwrap().1, "done");
     client.close().await.unwrap();
 }

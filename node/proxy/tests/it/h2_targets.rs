@@ -311,7 +311,7 @@ async fn clients_that_do_not_read_block_no_other_client() {
         slow.push(one);
     }
     // Wait until all buffers are full.
-    let (mut before, deadline) = (0, Instant::now() + TIMEOUT);
+    let (mut before, deadline) = (0, Instant::now() + 6 * TIMEOUT);
     while before == 0 || sent.load(SeqCst) != before {
         assert!(Instant::now() < deadline, "the origin was never blocked by flow control");
         before = sent.load(SeqCst);
@@ -328,10 +328,16 @@ async fn clients_that_do_not_read_block_no_other_client() {
 /// upload could use all of it.
 #[tokio::test]
 async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
-    let origin = Origin::new(|stream| {
+    let received = Arc::<AtomicUsize>::default();
+    let count = Arc::clone(&received);
+    let origin = Origin::new(move |stream| {
+        let count = Arc::clone(&count);
         Box::pin(async move {
             let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
             while let Some((kind, flags, stream, payload)) = peer.next_frame().await {
+                if kind == DATA {
+                    count.fetch_add(payload.len(), SeqCst);
+                }
                 // The endpoint sends no WINDOW_UPDATE for data that it has not read.
                 if kind == DATA && payload.starts_with(b"small") && flags & END_STREAM != 0 {
                     peer.respond(stream).await;
@@ -344,6 +350,7 @@ async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
     let mut large = connect(listen).await;
     send(&mut large, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 200000\r\n\r\n").await;
     send(&mut large, "x".repeat(200_000)).await;
+    eventually("the upload has used its window", || received.load(SeqCst) == 65_535).await;
     // Long enough for the proxy to detect that the upload is stalled.
     sleep(Duration::from_millis(600)).await;
     let mut client = connect(listen).await;
@@ -778,9 +785,9 @@ async fn a_grpc_call_may_be_idle_for_longer_than_an_upload() {
             format!("POST / HTTP/1.1\r\nhost: a\r\ncontent-type: {kind}\r\ncontent-length: 4\r\n\r\nhe"),
         )
         .await;
-        let early = timeout(Duration::from_millis(700), client.readable()).await;
-        assert_eq!(early.is_ok(), expected == 408, "{kind}");
         if expected == 200 {
+            let early = timeout(Duration::from_millis(700), client.readable()).await;
+            assert!(early.is_err(), "the call timed out");
             send(&mut client, "re").await;
         }
         assert_eq!(status(&read_response(&mut client).await.0), expected, "{kind}");

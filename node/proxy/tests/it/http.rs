@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use flotilla_proxy::{
     AppConfig,
     config::{MirrorConfig, PathMatch, Protocol::Http, RouteConfig},
@@ -12,7 +13,10 @@ use tokio::{
     time::Instant,
 };
 
-use crate::support::*;
+use crate::{
+    dual_stack::{black_hole, dual_stack_listeners},
+    support::*,
+};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 
@@ -117,17 +121,15 @@ async fn each_upstream_failure_has_its_own_status_code() {
         send_via_proxy("", AfterResponse::Close, "POST / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert_eq!(status(&read_response(&mut client).await.0), 502);
 
-    // A black-holed address: SYNs get no reply.
+    // A listener with a full accept queue does not reply to SYNs.
+    let (_, full) = dual_stack_listeners(1).await;
+    let _queued = black_hole(&full, 1).await;
     let (_proxy, mut client) = connect_to_new_proxy(&silent, |app| {
-        app.pools.get_mut("default").unwrap().targets[0].address = "192.0.2.1:9".into();
+        app.pools.get_mut("default").unwrap().targets[0].address = full.local_addr().unwrap().to_string();
         app.timeouts.connect = Duration::from_millis(300);
     })
     .await;
-    let code = get(&mut client, "/").await.0;
-    assert!(
-        code == 504 || code == 502,
-        "expected 504, or 502 on a host without a route to the address: {code}"
-    );
+    assert_eq!(get(&mut client, "/").await.0, 504);
 }
 
 #[tokio::test]
@@ -512,23 +514,38 @@ async fn a_client_that_reads_only_after_its_upload_still_gets_the_413() {
 #[tokio::test]
 async fn a_slow_request_head_and_an_idle_connection_time_out() {
     let origin = Origin::http("ok").await;
-    let (_proxy, mut client) =
-        connect_to_new_proxy(&origin, |app| app.timeouts.request_header = Duration::from_millis(300)).await;
-    let start = Instant::now();
-    for byte in b"GET / HTTP/1.1\r\nhost: a\r\nx: 0123456789" {
-        // The write may fail, because the proxy closes the connection before everything is sent.
-        let _ended = client.write_all(&[*byte]).await;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    assert_eq!(status(&read_head(&mut client).await.unwrap()), 408);
-    assert!(start.elapsed() >= Duration::from_millis(300));
+    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
+        let (_proxy, mut client) =
+            connect_to_new_proxy(&origin, |app| app.timeouts.request_header = timer).await;
+        // The head is never complete, and each byte arrives well within the timeout.
+        let (mut sent, mut response) = (0, [0; 12]);
+        for byte in b"GET / HTTP/1.1\r\nhost: a\r\nx: 0123456789" {
+            // The write may fail, because the proxy closes the connection before everything is sent.
+            let _ended = client.write_all(&[*byte]).await;
+            sent += 1;
+            if tokio::time::timeout(timer / 15, client.peek(&mut response)).await.is_ok() {
+                break;
+            }
+        }
+        ensure!(
+            response == *b"HTTP/1.1 408" && sent > 1,
+            "{:?} after {sent} bytes",
+            String::from_utf8_lossy(&response)
+        );
+        Ok(())
+    })
+    .await;
 
-    let (_proxy, mut client) =
-        connect_to_new_proxy(&origin, |app| app.timeouts.idle = Duration::from_millis(300)).await;
-    assert_eq!(get(&mut client, "/").await.0, 200);
-    let start = Instant::now();
-    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
-    assert!(start.elapsed() >= Duration::from_millis(200));
+    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
+        let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.timeouts.idle = timer).await;
+        let start = Instant::now();
+        assert_eq!(get(&mut client, "/").await.0, 200);
+        assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
+        // The proxy's clock lags by up to 100 ms, and by more during a stall.
+        ensure!(start.elapsed() >= timer * 2 / 3, "closed after {:?}", start.elapsed());
+        Ok(())
+    })
+    .await;
 }
 
 /// A test pause longer than the idle time after which the proxy parks a keep-alive connection to save memory.
@@ -556,36 +573,39 @@ async fn a_parked_connection_resumes_with_its_state() {
 #[tokio::test]
 async fn a_parked_connection_closes_like_any_other() {
     let origin = Origin::http("ok").await;
-    let parked = async || {
-        let (proxy, mut client) =
-            connect_to_new_proxy(&origin, |app| app.timeouts.idle = Duration::from_secs(3)).await;
+    let parked = async |idle: Duration| {
+        let (proxy, mut client) = connect_to_new_proxy(&origin, |app| app.timeouts.idle = idle).await;
         assert_eq!(get(&mut client, "/").await.0, 200);
         tokio::time::sleep(IDLE).await;
         (proxy, client)
     };
-    // A parked connection is closed by its client.
-    let (proxy, client) = parked().await;
-    assert_eq!(proxy.connections(), 1);
-    drop(client);
-    eventually("the connection is closed", || proxy.connections() == 0).await;
-
-    // A parked connection is closed by its idle timeout.
-    let start = Instant::now();
-    let (proxy, mut client) = parked().await;
-    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
-    assert!(start.elapsed() >= Duration::from_millis(2_900), "{:?}", start.elapsed());
-    eventually("the connection is closed", || proxy.connections() == 0).await;
-
-    // A parked connection is force-closed.
-    let (proxy, mut client) = parked().await;
-    proxy.cut();
-    assert!(read_to_end(&mut client).await.is_err(), "expected a reset");
-    eventually("the connection is closed", || proxy.connections() == 0).await;
-
-    // A parked connection is closed promptly on shutdown.
-    let (proxy, mut client) = parked().await;
-    let (ended, ()) = tokio::join!(read_to_end(&mut client), proxy.shutdown(Duration::from_millis(200)));
-    assert_eq!(ended.unwrap(), b"");
+    let never = Duration::from_secs(3_600);
+    let by_client = async {
+        let (proxy, client) = parked(never).await;
+        assert_eq!(proxy.connections(), 1);
+        drop(client);
+        eventually("the connection is closed", || proxy.connections() == 0).await;
+    };
+    let by_idle_timeout = async {
+        let start = Instant::now();
+        let (proxy, mut client) = parked(Duration::from_secs(3)).await;
+        assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
+        assert!(start.elapsed() >= Duration::from_millis(2_900), "{:?}", start.elapsed());
+        eventually("the connection is closed", || proxy.connections() == 0).await;
+    };
+    let by_force = async {
+        let (proxy, mut client) = parked(never).await;
+        proxy.cut();
+        assert!(read_to_end(&mut client).await.is_err(), "expected a reset");
+        eventually("the connection is closed", || proxy.connections() == 0).await;
+    };
+    // A shutdown closes idle connections after half of its deadline, and resets the others at the end.
+    let by_shutdown = async {
+        let (proxy, mut client) = parked(never).await;
+        let (ended, ()) = tokio::join!(read_to_end(&mut client), proxy.shutdown(Duration::from_secs(5)));
+        assert_eq!(ended.unwrap(), b"");
+    };
+    tokio::join!(by_client, by_idle_timeout, by_force, by_shutdown);
 }
 
 #[tokio::test]

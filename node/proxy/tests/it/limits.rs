@@ -181,7 +181,13 @@ async fn a_request_leaves_the_queue_on_timeout_and_on_client_disconnect() {
 #[tokio::test]
 async fn a_target_over_its_soft_limit_is_skipped_and_never_exceeds_its_hard_limit() {
     let (one, other) = (gated_origin("one").await, gated_origin("other").await);
-    let limits = Limits { target_soft: 2, target_hard: 3, max_pending: 100, ..Limits::default() };
+    let limits = Limits {
+        target_soft: 2,
+        target_hard: 3,
+        max_pending: 100,
+        pending_timeout: TIMEOUT * 3,
+        ..Limits::default()
+    };
     let (_proxy, _, listen) = start_with_limits(&[&one, &other], limits).await;
     let mut clients = JoinSet::new();
     let mut spawn_requests = |count: usize| {

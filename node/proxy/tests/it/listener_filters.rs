@@ -310,7 +310,7 @@ async fn the_client_address_from_a_trusted_proxy_is_forwarded() {
 #[tokio::test]
 async fn accept_mode_serves_connections_with_and_without_a_proxy_header() {
     let origin = raw_echo_origin().await;
-    let proxy = proxy_with(|config| config.proxy_header_timeout = Duration::from_millis(300));
+    let proxy = proxy_with(|config| config.proxy_header_timeout = TIMEOUT * 3);
     let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
     enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
     app.pools.get_mut("default").unwrap().send_proxy = Some(ProxyVersion::V1);
@@ -331,8 +331,10 @@ async fn accept_mode_serves_connections_with_and_without_a_proxy_header() {
     }
     assert!(read_to_end(&mut slow).await.unwrap().ends_with(b"\r\nPOST"));
     let greeter = Origin::greeter("220 ready").await;
-    app = AppConfig { generation: 2, ..app };
-    app.pools.insert("default".to_owned(), pool(&[greeter.address]));
+    let proxy = proxy_with(|config| config.proxy_header_timeout = Duration::from_millis(300));
+    let (mut app, listen) = crate::support::app(Protocol::Tcp, &[greeter.address]);
+    enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
+
     serve(&proxy, &app).await;
     assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"220 ready");
 }

@@ -94,6 +94,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     // A missing Unix socket: the connect is retried for one second.
     let (mut file, file_listen) = app(Tcp, &[]);
     file.app = "counted-file".into();
+    file.timeouts.connect = TIMEOUT;
     let gone = "unix:/nonexistent/app.sock";
     file.pools.get_mut("default").unwrap().targets = vec![TargetConfig::new(gone, 100)];
     serve(&proxy, &file).await;
@@ -152,8 +153,13 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     let wait_for_line =
         async |line: &str| eventually(line, || exporter.render().lines().any(|actual| actual == line)).await;
     wait_for_line("flotilla_connections_parked{app=\"counted\"} 1").await;
-    assert_eq!(get(&mut client, "/").await.0, 200);
-    wait_for_line("flotilla_connections_parked{app=\"counted\"} 0").await;
+    let unparked = async {
+        while !exporter.render().contains("\nflotilla_connections_parked{app=\"counted\"} 0\n") {
+            assert_eq!(get(&mut client, "/").await.0, 200);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, unparked).await.expect("a connection in use is not parked");
     wait_for_line("flotilla_connections_parked{app=\"counted\"} 1").await;
     drop(client);
     wait_for_line("flotilla_connections_parked{app=\"counted\"} 0").await;

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use flotilla_proxy::{
     DriftKind, ProbeListenerError,
     config::{AppConfig, PathMatch, Protocol, RouteConfig},
 };
-use tokio::net::TcpStream;
 
 use crate::support::*;
 
@@ -48,13 +48,10 @@ async fn a_probe_listener_uses_the_routes_of_a_generation_that_does_not_serve_ye
 
     let address = probe.address();
     drop(probe);
-    for _ in 0..200 {
-        if TcpStream::connect(address).await.is_err() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    assert!(TcpStream::connect(address).await.is_err(), "dropping the handle closes the probe listener");
+    eventually("dropping the handle closes the probe listener", || {
+        std::net::TcpStream::connect(address).is_err()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -149,11 +146,9 @@ async fn the_drift_check_restarts_a_worker_listener_that_stopped_accepting() {
     let (proxy, listen) = serve_targets(Protocol::Tcp, &[origin.address]).await;
     proxy.inject_closed_listener(listen.ip(), listen.port(), 1);
     let mut drift = Vec::new();
-    for _ in 0..100 {
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    while drift.is_empty() && tokio::time::Instant::now() < deadline {
         drift = proxy.audit().await;
-        if !drift.is_empty() {
-            break;
-        }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(drift.len(), 1, "{drift:?}");
@@ -188,7 +183,16 @@ async fn equal_configurations_have_equal_digests_and_changed_ones_differ() {
 #[tokio::test]
 async fn a_stalled_worker_is_detected() {
     let proxy = proxy();
-    proxy.stall_worker(0, Duration::from_secs(3));
-    eventually("the worker stalls for two seconds", || proxy.stalled_for() >= Duration::from_secs(2)).await;
+    retry_with_longer_timer(Duration::from_secs(1), async |timer| {
+        let stall = Duration::from_secs(2) + timer;
+        let end = tokio::time::Instant::now() + stall;
+        proxy.stall_worker(0, stall);
+        while proxy.stalled_for() < Duration::from_secs(2) {
+            ensure!(tokio::time::Instant::now() < end, "a stall of {stall:?} was not detected");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    })
+    .await;
     eventually("the worker resumes", || proxy.stalled_for() <= Duration::from_secs(1)).await;
 }

@@ -194,24 +194,30 @@ fn cases() -> Vec<Case> {
             1,
             all,
         ),
-        case(
-            "proxy_header_timeout",
-            |app| {
-                app.ports[0].proxy_protocol = ProxyProtocol::Accept;
-                app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
-            },
-            1,
-            "PROX",
-        ),
-        case(
-            "tls_handshake_timeout",
-            |app| {
-                app.ports[0].protocol = Protocol::Tcp;
-                app.routes = vec![RouteConfig::hosts("a", ["a.test"], "default")];
-            },
-            1,
-            b"\x16",
-        ),
+        Case {
+            configure_proxy: |proxy| proxy.proxy_header_timeout = SHORT_TIMEOUT,
+            ..case(
+                "proxy_header_timeout",
+                |app| {
+                    app.ports[0].proxy_protocol = ProxyProtocol::Accept;
+                    app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+                },
+                1,
+                "PROX",
+            )
+        },
+        Case {
+            configure_proxy: |proxy| proxy.hello_timeout = SHORT_TIMEOUT,
+            ..case(
+                "tls_handshake_timeout",
+                |app| {
+                    app.ports[0].protocol = Protocol::Tcp;
+                    app.routes = vec![RouteConfig::hosts("a", ["a.test"], "default")];
+                },
+                1,
+                b"\x16",
+            )
+        },
         case("h2_pings", |_| (), 1, http2(101, |_| frame(6, 0, 0, b"abcdefgh"))),
         case("h2_settings", |_| (), 1, http2(101, |_| frame(4, 0, 0, &[]))),
         case("h2_resets", |_| (), 1, http2(101, cancelled_request)),

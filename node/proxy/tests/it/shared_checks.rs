@@ -64,10 +64,17 @@ async fn switchable_origin() -> (Origin, Arc<AtomicBool>) {
 /// Waits for ten more health checks to reach the test target, and asserts that at most one arrived per check interval,
 /// although several upstream pools use the target. A slow machine only lowers the rate.
 async fn assert_one_check_per_interval(count: impl Fn() -> usize) {
-    let earlier = count();
-    eventually("the target has accepted the checks that were queued during the setup", || count() > earlier)
-        .await;
-    let (started, before) = (Instant::now(), count());
+    // The period starts before the target last empties its accept queue, so that a stall adds no earlier checks to it.
+    let (earlier, mut started) = (count(), Instant::now());
+    eventually("the target has accepted the checks that were queued during the setup", || {
+        let has_accepted = count() > earlier;
+        if !has_accepted {
+            started = Instant::now();
+        }
+        has_accepted
+    })
+    .await;
+    let before = count();
     eventually("ten more checks", || count() >= before + 10).await;
     let checks = count() - before;
     // The jitter is 10 %. One check may be at each end of the period, and one may have been in transit.

@@ -5,8 +5,12 @@ use std::{
     time::Duration,
 };
 
+use anyhow::ensure;
 use flotilla_proxy::config::{CheckConfig, CheckKind, Protocol::Tcp};
-use tokio::{io::AsyncWriteExt, net::TcpListener};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
+};
 
 use crate::support::*;
 
@@ -62,13 +66,16 @@ async fn a_reset_by_the_origin_is_propagated_to_the_client() {
 async fn a_reset_by_the_client_is_propagated_to_the_origin_even_after_a_half_close() {
     for half_closed in [false, true] {
         let (tx, mut rx) = tokio::sync::mpsc::channel(1);
+        let (arrived, mut has_arrived) = tokio::sync::watch::channel(false);
         let origin = Origin::new(move |mut stream| {
-            let tx = tx.clone();
+            let (tx, arrived) = (tx.clone(), arrived.clone());
             Box::pin(async move {
                 receive(&mut stream, 2).await;
+                arrived.send_replace(!half_closed);
                 let mut end = read_to_end(&mut stream).await;
                 if half_closed {
                     assert!(end.is_ok(), "the client's FIN arrives first");
+                    arrived.send_replace(true);
                     // After EOF, only a write can detect the reset.
                     while stream.write_all(b"x").await.is_ok() {
                         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -85,9 +92,8 @@ async fn a_reset_by_the_client_is_propagated_to_the_origin_even_after_a_half_clo
         if half_closed {
             client.shutdown().await.unwrap();
         }
-        // The data must arrive before the reset, which would otherwise overtake it.
-        eventually("the session is open", || origin.accepted() == 1).await;
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        // The data and the FIN must arrive before the reset, which would otherwise overtake them.
+        tokio::time::timeout(TIMEOUT, has_arrived.wait_for(|arrived| *arrived)).await.unwrap().unwrap();
         reset(client);
         assert_eq!(rx.recv().await.unwrap(), Err(std::io::ErrorKind::ConnectionReset));
         eventually("the session ended", || proxy.status()[0].pins == 0).await;
@@ -132,20 +138,24 @@ async fn a_client_is_reset_when_no_endpoint_can_be_reached() {
 #[tokio::test]
 async fn an_idle_session_is_reset_after_the_idle_timeout() {
     let origin = Origin::echo().await;
-    let proxy = proxy();
-    let (mut app, listen) = app(Tcp, &[origin.address]);
-    app.timeouts.tcp_idle = Duration::from_millis(400);
-    serve(&proxy, &app).await;
-    let mut client = connect(listen).await;
-    let start = tokio::time::Instant::now();
-    for _ in 0..6 {
-        send(&mut client, "x").await;
-        receive(&mut client, 1).await;
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert_reset(&mut client).await;
-    let elapsed = start.elapsed();
-    assert!(elapsed > Duration::from_millis(850), "traffic must restart the idle timer: {elapsed:?}");
+    retry_with_longer_timer(Duration::from_millis(400), async |timer| {
+        let proxy = proxy();
+        let (mut app, listen) = app(Tcp, &[origin.address]);
+        app.timeouts.tcp_idle = timer;
+        serve(&proxy, &app).await;
+        let mut client = connect(listen).await;
+        let start = tokio::time::Instant::now();
+        for _ in 0..6 {
+            client.write_all(b"x").await?;
+            tokio::time::timeout(TIMEOUT, client.read_u8()).await??;
+            tokio::time::sleep(timer / 4).await;
+        }
+        assert_reset(&mut client).await;
+        let elapsed = start.elapsed();
+        ensure!(elapsed > timer * 17 / 8, "traffic must restart the idle timer: {elapsed:?}");
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]

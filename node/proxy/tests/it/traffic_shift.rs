@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::ensure;
 use flotilla_proxy::{
     AppConfig, Phase, PortState, PrepareError, Proxy,
     config::{
@@ -31,6 +32,11 @@ fn next_generation(app: &AppConfig, targets: &[SocketAddr]) -> AppConfig {
 
 fn phases(proxy: &Proxy) -> Vec<(u64, Phase)> {
     proxy.status().iter().map(|status| (status.generation, status.phase)).collect()
+}
+
+/// Connects, and returns what arrives before EOF.
+async fn greeting(address: SocketAddr) -> std::io::Result<Vec<u8>> {
+    read_to_end(&mut TcpStream::connect(address).await?).await
 }
 
 async fn is_refused(address: SocketAddr) -> bool {
@@ -202,18 +208,23 @@ async fn two_hundred_shifts_lose_no_connection() {
 
 #[tokio::test]
 async fn an_unused_port_accepts_until_the_close_horizon_and_then_refuses() {
+    const HORIZON: Duration = Duration::from_millis(800);
     let origin = Origin::greeter("hi").await;
-    let proxy = proxy_with(|config| config.close_horizon = Some(Duration::from_millis(800)));
+    let proxy = proxy_with(|config| config.close_horizon = Some(HORIZON));
     let (app, listen) = app(Tcp, &[origin.address]);
     serve(&proxy, &app).await;
     let start = Instant::now();
     proxy.drain("web", 1).unwrap();
-    while start.elapsed() < Duration::from_millis(600) {
-        assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"hi");
-        assert!(matches!(proxy.status()[0].ports[0].state, PortState::Closing { .. }));
+    while start.elapsed() < HORIZON * 3 / 4 {
+        let (received, status) = (greeting(listen).await, proxy.status());
+        // After a stall, the port may have closed before it was observed.
+        if start.elapsed() < HORIZON {
+            assert_eq!(received.unwrap(), b"hi");
+            assert!(matches!(status[0].ports[0].state, PortState::Closing { .. }));
+        }
     }
     eventually("the port is closed", || proxy.status()[0].ports.is_empty()).await;
-    assert!(start.elapsed() >= Duration::from_millis(800));
+    assert!(start.elapsed() >= HORIZON);
     assert!(is_refused(listen).await);
     assert_eq!(phases(&proxy), [(1, Phase::Draining)]);
 }
@@ -221,18 +232,23 @@ async fn an_unused_port_accepts_until_the_close_horizon_and_then_refuses() {
 #[tokio::test]
 async fn a_port_that_is_reused_within_the_close_horizon_is_never_closed() {
     let origin = Origin::greeter("hi").await;
-    let proxy = proxy();
-    let (first, listen) = app(Tcp, &[origin.address]);
-    serve(&proxy, &first).await;
-    proxy.remove("web", 1, None).unwrap();
-    let second = next_generation(&first, &[origin.address]);
-    serve(&proxy, &second).await;
-    let start = Instant::now();
-    while start.elapsed() < Duration::from_millis(600) {
-        assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"hi");
-    }
-    assert_eq!(proxy.status()[0].ports[0].state, PortState::Listening);
-    assert_eq!(phases(&proxy), [(2, Phase::Serving)]);
+    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
+        let proxy = proxy_with(|config| config.close_horizon = Some(timer));
+        let (first, listen) = app(Tcp, &[origin.address]);
+        serve(&proxy, &first).await;
+        let start = Instant::now();
+        proxy.remove("web", 1, None).unwrap();
+        let second = next_generation(&first, &[origin.address]);
+        serve(&proxy, &second).await;
+        ensure!(start.elapsed() < timer, "the port was reused only after the horizon");
+        while start.elapsed() < timer * 2 {
+            assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"hi");
+        }
+        assert_eq!(proxy.status()[0].ports[0].state, PortState::Listening);
+        assert_eq!(phases(&proxy), [(2, Phase::Serving)]);
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -260,27 +276,32 @@ async fn a_generation_that_is_served_again_before_its_ports_close_is_not_interru
 #[tokio::test]
 async fn a_shift_closes_only_the_ports_its_generation_does_not_have() {
     let origin = Origin::greeter("hi").await;
-    let proxy = proxy();
-    let (mut first, keep_alive) = app(Tcp, &[origin.address]);
-    let (dropped, added) = (free_addr(), free_addr());
-    first.ports.push(PortConfig::new(dropped, Tcp));
-    serve(&proxy, &first).await;
-    let mut second = next_generation(&first, &[origin.address]);
-    second.ports[1] = PortConfig::new(added, Tcp);
-    proxy.prepare(second).await.unwrap();
-    assert!(is_refused(added).await, "bound, and not yet listening");
-    proxy.serve("web", 2).unwrap();
-    for address in [keep_alive, dropped, added] {
-        assert_eq!(read_to_end(&mut connect(address).await).await.unwrap(), b"hi", "{address}");
-    }
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_refused(dropped).await {
-        assert!(Instant::now() < deadline, "the dropped port never closed");
-    }
-    assert_eq!(read_to_end(&mut connect(keep_alive).await).await.unwrap(), b"hi");
-    // Rolling back to the first generation reopens its port.
-    proxy.serve("web", 1).unwrap();
-    assert_eq!(read_to_end(&mut connect(dropped).await).await.unwrap(), b"hi");
+    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
+        let proxy = proxy_with(|config| config.close_horizon = Some(timer));
+        let (mut first, keep_alive) = app(Tcp, &[origin.address]);
+        let (dropped, added) = (free_addr(), free_addr());
+        first.ports.push(PortConfig::new(dropped, Tcp));
+        serve(&proxy, &first).await;
+        let mut second = next_generation(&first, &[origin.address]);
+        second.ports[1] = PortConfig::new(added, Tcp);
+        proxy.prepare(second).await.unwrap();
+        assert!(is_refused(added).await, "bound, and not yet listening");
+        proxy.serve("web", 2).unwrap();
+        ensure!(greeting(dropped).await? == b"hi", "the dropped port accepts until the close horizon");
+        for address in [keep_alive, added] {
+            assert_eq!(read_to_end(&mut connect(address).await).await.unwrap(), b"hi", "{address}");
+        }
+        let deadline = Instant::now() + TIMEOUT;
+        while !is_refused(dropped).await {
+            assert!(Instant::now() < deadline, "the dropped port never closed");
+        }
+        assert_eq!(read_to_end(&mut connect(keep_alive).await).await.unwrap(), b"hi");
+        // Rolling back to the first generation reopens its port.
+        proxy.serve("web", 1).unwrap();
+        assert_eq!(read_to_end(&mut connect(dropped).await).await.unwrap(), b"hi");
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]

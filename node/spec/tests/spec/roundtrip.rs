@@ -858,13 +858,12 @@ fn a_deeply_nested_file_is_rejected() {
     }
 }
 
-/// Parsing time must be linear in the file size. If it were quadratic, this test would take minutes.
-#[test]
-fn a_file_full_of_errors_is_parsed_in_linear_time() {
-    let many = |one: &dyn Fn(usize) -> String| (0..30_000).map(one).collect::<String>();
+/// Returns files of several kinds with about `errors` errors each.
+fn files_full_of_errors(errors: usize) -> [(&'static str, String, Format); 8] {
+    let many = |one: &dyn Fn(usize) -> String| (0..errors).map(one).collect::<String>();
     let app = |rest: &str| format!("[[app]]\nname = \"web\"\nlisten = [1]\ntargets = [\"a:1\"]\n{rest}");
     let in_one_line = |items: String| format!("{{\"app\":[{}]}}", items.trim_end_matches(','));
-    for (case, text, format) in [
+    [
         ("unknown fields of apps", many(&|n| app(&format!("x = {n}\n"))), Format::Toml),
         ("unknown fields of one app", app(&many(&|n| format!("x{n} = 1\n"))), Format::Toml),
         ("wrong values", in_one_line(many(&|_| r#"{"name":"A","listen":[true]},"#.to_owned())), Format::Json),
@@ -885,12 +884,32 @@ fn a_file_full_of_errors_is_parsed_in_linear_time() {
         ("pools without targets", app(&many(&|n| format!("[app.pool.p{n}]\n"))), Format::Toml),
         ("duplicate app names", many(&|_| app("")), Format::Toml),
         ("invalid TOML", many(&|_| "= 1\n".to_owned()), Format::Toml),
-    ] {
-        let started = std::time::Instant::now();
-        let found = parse(&text, format).unwrap_err().len();
-        assert!(found >= 29_999, "{case}: {found}");
-        let elapsed = started.elapsed();
-        assert!(elapsed < Duration::from_secs(20), "{case}: {found} in {elapsed:?}");
+    ]
+}
+
+/// One large file must take about as long as twenty small ones. In quadratic time, it would take twenty times as long.
+#[test]
+fn a_file_full_of_errors_is_parsed_in_linear_time() {
+    const SMALL: usize = 500;
+    const LARGE: usize = 20 * SMALL;
+    for ((case, small, format), (_, large, _)) in
+        files_full_of_errors(SMALL).into_iter().zip(files_full_of_errors(LARGE))
+    {
+        let time = |text: &str, errors: usize| {
+            let started = std::time::Instant::now();
+            let found = parse(text, format).unwrap_err().len();
+            assert!(found >= errors - 1, "{case}: {found}");
+            started.elapsed()
+        };
+        // The load of the machine may change between two measurements.
+        let mut times = Vec::new();
+        let is_linear = (0..4).any(|_| {
+            let parts: Duration = (0..LARGE / SMALL).map(|_| time(&small, SMALL)).sum();
+            let whole = time(&large, LARGE);
+            times.push((parts, whole));
+            whole < 3 * parts
+        });
+        assert!(is_linear, "{case}: {times:?}");
     }
 }
 

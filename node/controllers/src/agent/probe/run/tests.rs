@@ -153,6 +153,10 @@ async fn a_command_probe_runs_a_program_from_the_directory_within_its_limits() {
         let timed_out = run_probe(&short(words), address, &key(), &settings).await.unwrap_err();
         assert_eq!(timed_out, "no response within 500ms");
     }
+    // On a busy machine, the script may be killed before it has started its child process.
+    while !pids.exists() && began.elapsed() < Duration::from_secs(20) {
+        run_probe(&short(&["slow"]), address, &key(), &settings).await.unwrap_err();
+    }
     assert!(began.elapsed() < Duration::from_secs(30), "the command must be killed, not awaited");
     let child: i32 = std::fs::read_to_string(&pids).unwrap().trim().parse().unwrap();
     for _ in 0..500 {

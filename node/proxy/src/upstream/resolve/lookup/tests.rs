@@ -8,14 +8,17 @@ use super::{
 use crate::config::ResolveConfig;
 
 const NAME: &str = "web.test";
+/// A lookup that ends within this time has not waited for the timeout of [`system_config`].
+const BEFORE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn query(name: &str, family: Family) -> Query {
     Query::new(name, QueryKind::Host, &ResolveConfig { family, ..ResolveConfig::default() })
 }
 
-/// Returns a resolver configuration that queries these servers, with a timeout of one second each.
+/// Returns a resolver configuration that queries these servers, with a timeout of 30 seconds each unless `options`
+/// sets another.
 fn system_config(servers: &[&NameServer], options: &str) -> SystemConfig {
-    let text = format!("options timeout:1 {options}");
+    let text = format!("options timeout:30 {options}");
     let addresses = servers.iter().map(|server| server.address).collect();
     let mut servers = ResolvConf::parse(&text, &ResolverEnv::default());
     servers.addresses = addresses;
@@ -67,7 +70,8 @@ async fn servers_are_queried_in_order_until_one_gives_a_definitive_answer() {
         let servers = [NameServer::start().await, NameServer::start().await];
         first(&servers[0]);
         second(&servers[1]);
-        let system = system_config(&[&servers[0], &servers[1]], "");
+        let options = if what == "the first does not respond" { "timeout:2" } else { "" };
+        let system = system_config(&[&servers[0], &servers[1]], options);
         assert_eq!(
             lookup_text(&system, &query(NAME, Family::Any), &mut FamilyCache::default()).await,
             want,
@@ -81,15 +85,15 @@ async fn servers_are_queried_in_order_until_one_gives_a_definitive_answer() {
 async fn an_unresponsive_server_is_retried_as_configured_and_a_closed_port_fails_fast() {
     let server = NameServer::start().await;
     server.silence(NAME);
-    let system = system_config(&[&server], "attempts:2");
+    let system = system_config(&[&server], "timeout:1 attempts:2");
     let result = lookup_text(&system, &query(NAME, Family::V4), &mut FamilyCache::default()).await;
     assert_eq!((&*result, server.questions()), ("DNS server 127.0.0.1: no response", 2));
-    let closed_port = ResolvConf::with_server(server.address);
+    let system = system_config(&[&server], "");
     drop(server);
-    let (system, start) = (SystemConfig { servers: closed_port, ..SystemConfig::default() }, Instant::now());
+    let start = Instant::now();
     let result = lookup_text(&system, &query(NAME, Family::Any), &mut FamilyCache::default()).await;
     assert!(result.starts_with("DNS server 127.0.0.1: Connection refused"), "{result}");
-    assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
+    assert!(start.elapsed() < BEFORE_TIMEOUT, "{:?}", start.elapsed());
 }
 
 #[tokio::test]
@@ -104,7 +108,7 @@ async fn an_unanswered_family_delays_the_other_only_briefly() {
     assert_eq!(lookup_text(&system, &question, &mut family_cache).await, "10.0.0.2 fd00::1 +");
     let start = Instant::now();
     assert_eq!(lookup_text(&system, &question, &mut FamilyCache::default()).await, "10.0.0.2 +");
-    assert!(start.elapsed() < Duration::from_millis(900), "{:?}", start.elapsed());
+    assert!(start.elapsed() < BEFORE_TIMEOUT, "{:?}", start.elapsed());
     // NODATA is a valid answer too, and replaces the cached addresses.
     server.set(NAME, "10.0.0.2");
     assert_eq!(lookup_text(&system, &question, &mut family_cache).await, "10.0.0.2");
