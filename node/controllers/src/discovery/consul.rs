@@ -2,7 +2,7 @@
 //! blocking queries of the health API.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     env, fs,
     net::IpAddr,
     path::{Path, PathBuf},
@@ -24,7 +24,7 @@ use tracing::{info, warn};
 pub(super) use self::connections::ConsulAgent;
 use self::{
     connections::Subscription,
-    instances::{Instance, Node},
+    instances::{HostNames, Instance, Node},
     recent::{GRACE_PERIOD, RecentInstances},
 };
 use super::{
@@ -76,7 +76,7 @@ pub(super) struct ConsulWatcher {
     /// endpoints.
     skipped: Vec<String>,
     /// The last resolved IP addresses of the Consul service instances that are registered with a host name.
-    host_names: BTreeMap<String, Vec<IpAddr>>,
+    host_names: HostNames,
     rate_limit: RateLimit,
 }
 
@@ -116,7 +116,7 @@ impl Watcher for ConsulWatcher {
             restored: None,
             uses_fallback: false,
             skipped: Vec::new(),
-            host_names: BTreeMap::new(),
+            host_names: HostNames::new(),
             rate_limit: RateLimit::default(),
         })
     }
@@ -132,19 +132,21 @@ impl Watcher for ConsulWatcher {
             .inspect_err(|_| self.recent.record_outage(Instant::now()))
             .with_context(|| format!("failed to query Consul at {client}"))?;
         drop(permit);
-        let is_unknown = instances.iter().all(Instance::is_health_unknown);
+        self.resolve_host_names(&instances).await;
+        let is_unknown = instances.iter().all(|instance| {
+            instance.is_health_unknown() || instance.is_skipped(&self.service, &self.host_names)
+        });
         self.restored.take_if(|(_, until)| !is_unknown || *until <= Instant::now());
         if let Some((stored, _)) = self.restored.clone() {
             self.log_fallback(stored.len());
             self.wait = SHORT_WAIT;
             return Ok(Ok(stored));
         }
-        let fallback = self.recent.fallback();
+        let fallback = self.recent.fallback(&self.service, &self.host_names);
         self.log_fallback(fallback.len());
         if !fallback.is_empty() {
             instances = fallback;
         }
-        self.resolve_host_names(&instances).await;
         let is_stable = !instances.is_empty() && self.host_names.is_empty() && !self.uses_fallback;
         self.wait = if is_stable { WAIT } else { SHORT_WAIT };
         let (snapshot, skipped) = instances::endpoints(&instances, &self.service, &self.host_names);
@@ -181,7 +183,7 @@ impl ConsulWatcher {
         if uses_wan_address {
             instances.iter_mut().for_each(Instance::use_wan_address);
         }
-        self.recent.update(&instances, &self.service, Instant::now());
+        self.recent.update(&instances, &self.service, &self.host_names, Instant::now());
         let datacenter = datacenter_parameter(self.service.datacenter.as_deref());
         for node in self.recent.nodes_of_unlisted() {
             let path = format!("/v1/catalog/node/{}?{datacenter}", percent_encode(&node.name));
@@ -225,8 +227,12 @@ impl ConsulWatcher {
         }
     }
 
+    /// Resolves the host names of the healthy instances in a response, and of those that may be used as a fallback.
     async fn resolve_host_names(&mut self, instances: &[Instance]) {
-        let usable = instances.iter().filter(|instance| instance.weight(&self.service).is_some());
+        let usable = instances
+            .iter()
+            .chain(self.recent.instances())
+            .filter(|instance| instance.weight(&self.service).is_some());
         let names: BTreeSet<String> = usable
             .map(Instance::host)
             .filter(|host| host.parse::<IpAddr>().is_err())
@@ -439,6 +445,8 @@ mod tests {
         watcher.restore(&[DiscoveredEndpoint::new(([10, 0, 0, 9], 80).into())]);
         assert_eq!(next(watcher, &server, &[("stale", INDEX_7, "[]")]).await, "10.0.0.9:80");
         assert!(watcher.stale_reason().unwrap().contains("no healthy instance"));
+        let without_port = &INSTANCE.replace("80", "0");
+        assert_eq!(next(watcher, &server, &[("index=7", INDEX_7, without_port)]).await, "10.0.0.9:80");
         assert_eq!(next(watcher, &server, &[("index=7", INDEX_7, INSTANCE)]).await, "10.0.0.1:80");
         assert_eq!(watcher.stale_reason(), None);
     }

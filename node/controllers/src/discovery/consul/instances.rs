@@ -31,6 +31,9 @@ pub(super) struct Instance {
 /// Identifies a Consul instance across responses, by the name of its node, its address and its port.
 pub(super) type InstanceKey = (String, String, i64);
 
+/// The IP addresses of the host names with which Consul instances are registered; empty for a name that failed to resolve.
+pub(super) type HostNames = BTreeMap<String, Vec<IpAddr>>;
+
 /// A node in the Consul catalog.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -97,7 +100,7 @@ struct Check {
 pub(super) fn endpoints(
     instances: &[Instance],
     service: &ConsulService,
-    host_names: &BTreeMap<String, Vec<IpAddr>>,
+    host_names: &HostNames,
 ) -> (Snapshot, Vec<String>) {
     let name = &service.name;
     let (mut found, mut skipped) = (Vec::new(), Vec::new());
@@ -108,12 +111,11 @@ pub(super) fn endpoints(
             let (id, node) = (&instance.service.id, &instance.node.name);
             format!("instance {id:?} of the Consul service `{name}` on node {node:?}")
         };
-        let Ok(port @ 1..) = u16::try_from(instance.service.port) else {
+        let Some(port) = instance.port() else {
             skipped.push(format!("{} is registered without a port", describe()));
             continue;
         };
-        let ips =
-            host.parse().map_or_else(|_| host_names.get(host).cloned().unwrap_or_default(), |ip| vec![ip]);
+        let ips = instance.ips(host_names);
         if ips.is_empty() {
             skipped.push(format!("failed to resolve {host:?}, the address of {}", describe()));
         }
@@ -192,6 +194,26 @@ impl Instance {
     pub(super) fn host(&self) -> &str {
         let host = if self.service.address.is_empty() { &self.node.address } else { &self.service.address };
         host.trim_matches(['[', ']'])
+    }
+
+    /// Whether the Consul instance is healthy and yields an endpoint, for which it needs a port and an IP address.
+    pub(super) fn is_usable(&self, service: &ConsulService, host_names: &HostNames) -> bool {
+        self.weight(service).is_some() && self.port().is_some() && !self.ips(host_names).is_empty()
+    }
+
+    /// Whether the Consul instance yields no endpoint for a reason other than its health.
+    pub(super) fn is_skipped(&self, service: &ConsulService, host_names: &HostNames) -> bool {
+        // Only the names of healthy instances are resolved.
+        self.port().is_none() || self.weight(service).is_some() && self.ips(host_names).is_empty()
+    }
+
+    fn port(&self) -> Option<u16> {
+        u16::try_from(self.service.port).ok().filter(|port| *port > 0)
+    }
+
+    fn ips(&self, host_names: &HostNames) -> Vec<IpAddr> {
+        let host = self.host();
+        host.parse().map_or_else(|_| host_names.get(host).cloned().unwrap_or_default(), |ip| vec![ip])
     }
 
     /// Returns the weight of the Consul instance for the state of its worst check, or `None` if it must get no traffic.

@@ -3,13 +3,14 @@
 //! Consul reports an agent's instances as critical while the agent is down, and after its restart until their health
 //! checks have run. If an agent leaves the Consul cluster, its instances are removed from the catalog. In neither case
 //! have the instances failed, so they stay in use for a limited time if the service has no healthy instance.
+//! An instance that yields no endpoint, because it has no port or its name does not resolve, never counts as healthy.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_spec::ConsulService;
 use tokio::time::Instant;
 
-use super::instances::{Instance, InstanceKey, Node};
+use super::instances::{HostNames, Instance, InstanceKey, Node};
 
 /// How long a previously healthy instance of a Consul service keeps getting traffic while its health is unknown. This
 /// allows for a restart of its Consul agent and the first run of its health checks, which Consul delays by up to one
@@ -52,11 +53,16 @@ impl RecentInstances {
     }
 
     /// Updates the set of recently healthy instances of a Consul service from the instances in Consul's latest
-    /// response.
-    pub(super) fn update(&mut self, instances: &[Instance], service: &ConsulService, now: Instant) {
+    /// response. `host_names` may lack the names that are new in it.
+    pub(super) fn update(
+        &mut self,
+        instances: &[Instance],
+        service: &ConsulService,
+        host_names: &HostNames,
+        now: Instant,
+    ) {
         let listed: BTreeMap<_, _> = instances.iter().map(|instance| (instance.key(), instance)).collect();
-        let healthy = || instances.iter().filter(|instance| instance.weight(service).is_some());
-        let has_healthy = healthy().next().is_some();
+        let has_healthy = instances.iter().any(|instance| instance.is_usable(service, host_names));
         let follows_outage = self.outage_at.is_some_and(|at| now - at < GRACE_PERIOD);
         let ends_outage = std::mem::take(&mut self.is_in_outage);
         self.entries.retain(|key, entry| {
@@ -69,7 +75,8 @@ impl RecentInstances {
             });
             is_unknown && now - *entry.unknown_since.get_or_insert(now) < GRACE_PERIOD
         });
-        self.entries.extend(healthy().map(|instance| {
+        let passing = instances.iter().filter(|instance| instance.weight(service).is_some());
+        self.entries.extend(passing.map(|instance| {
             (
                 instance.key(),
                 Entry {
@@ -80,6 +87,10 @@ impl RecentInstances {
                 },
             )
         }));
+    }
+
+    pub(super) fn instances(&self) -> impl Iterator<Item = &Instance> {
+        self.entries.values().map(|entry| &entry.instance)
     }
 
     /// Returns the Consul nodes that host service instances which were recently healthy, but are missing from Consul's
@@ -104,11 +115,12 @@ impl RecentInstances {
 
     /// Returns the recently healthy instances of a Consul service whose health is now unknown, for use as a fallback.
     /// Returns none while the service has a healthy instance.
-    pub(super) fn fallback(&self) -> Vec<Instance> {
-        if self.entries.values().any(|entry| entry.unknown_since.is_none()) {
+    pub(super) fn fallback(&self, service: &ConsulService, host_names: &HostNames) -> Vec<Instance> {
+        let usable = || self.entries.values().filter(|entry| entry.instance.is_usable(service, host_names));
+        if usable().any(|entry| entry.unknown_since.is_none()) {
             return Vec::new();
         }
-        self.entries.values().map(|entry| entry.instance.clone()).collect()
+        usable().map(|entry| entry.instance.clone()).collect()
     }
 }
 
@@ -118,7 +130,8 @@ mod tests {
 
     use super::*;
 
-    /// Parses a Consul instance written as `ADDRESS=STATE`, where the state names the result of its only check.
+    /// Parses a Consul instance written as `ADDRESS=STATE`, where the state names the result of its only check. The
+    /// address `no-port` is registered without a port.
     fn instance(text: &str) -> Instance {
         let (address, state) = text.split_once('=').unwrap();
         let check = match state {
@@ -130,7 +143,7 @@ mod tests {
             "agent-down" => json!({ "Status": "critical", "CheckID": "serfHealth", "Output": "not live" }),
             other => panic!("unknown state {other}"),
         };
-        let service = json!({ "Address": address, "Port": 80 });
+        let service = json!({ "Address": address, "Port": if address == "no-port" { 0 } else { 80 } });
         serde_json::from_value(json!({ "Node": { "Node": "n" }, "Service": service, "Checks": [check] }))
             .unwrap()
     }
@@ -138,7 +151,7 @@ mod tests {
     #[test]
     fn instances_of_unknown_health_are_a_fallback_for_a_limited_time() {
         // Each step is a time in seconds, and a response or an event. The instances `a` and `b` start healthy.
-        let cases: [(&[(u64, &str)], &str); 18] = [
+        let cases: [(&[(u64, &str)], &str); 25] = [
             (&[(1, "a=unchecked b=unchecked")], "a b"),
             (&[(1, "a=unchecked b=passing")], ""),
             (&[(1, "a=unchecked b=passing"), (2, "a=unchecked b=unchecked")], "a b"),
@@ -157,7 +170,16 @@ mod tests {
             (&[(1, "outage"), (2, "a=passing b=passing"), (3, ""), (3, "node is registered")], ""),
             (&[(1, "a=unchecked"), (1, "node is registered")], "a"),
             (&[(1, "a=passing"), (2, "")], "a"),
+            (&[(1, "a=agent-down b=unchecked no-port=passing")], "a b"),
+            (&[(1, "a=agent-down b=unchecked unresolved=passing")], "a b"),
+            (&[(1, "no-port=passing")], "a b"),
+            (&[(1, "unresolved=passing")], "a b"),
+            (&[(1, "no-port=passing"), (1, "node is registered")], ""),
+            (&[(1, "a=failed b=failed no-port=passing"), (2, "no-port=unchecked")], ""),
+            (&[(1, "c=passing no-port=passing"), (2, "c=unchecked no-port=passing")], "c"),
         ];
+        let names = ["a", "b", "c", "no-port"].map(|name| (name.to_owned(), vec![[10, 0, 0, 1].into()]));
+        let names = HostNames::from(names);
         let (service, start) = (ConsulService::default(), Instant::now());
         for (steps, expected) in cases {
             let mut recent = RecentInstances::default();
@@ -168,10 +190,15 @@ mod tests {
                     "node is registered" => {
                         recent.nodes_of_unlisted().iter().for_each(|node| recent.remove_unlisted_of(node));
                     }
-                    _ => recent.update(&Vec::from_iter(step.split_whitespace().map(instance)), &service, now),
+                    _ => recent.update(
+                        &Vec::from_iter(step.split_whitespace().map(instance)),
+                        &service,
+                        &names,
+                        now,
+                    ),
                 }
             }
-            let fallback = recent.fallback();
+            let fallback = recent.fallback(&service, &names);
             assert_eq!(Vec::from_iter(fallback.iter().map(Instance::host)).join(" "), expected, "{steps:?}");
         }
     }
