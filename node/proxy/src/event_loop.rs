@@ -1,9 +1,12 @@
 //! A worker thread and its event loop, which accepts connections and executes the control plane's commands.
 //!
-//! A worker makes no decisions itself.
+//! A worker makes no decisions itself. If its event loop panics or one of its essential tasks ends, it is restarted on
+//! the same thread, with a new runtime and new state.
 
 use std::{
-    io,
+    collections::VecDeque,
+    io, mem,
+    ops::ControlFlow,
     pin::pin,
     rc::Rc,
     sync::{self, Arc},
@@ -11,21 +14,19 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::OptionFuture;
 use tokio::{
-    runtime::{Builder, LocalOptions, RuntimeMetrics},
+    runtime::{Builder, LocalOptions, LocalRuntime, RuntimeMetrics},
     sync::{mpsc, oneshot},
-    task::{spawn_local, yield_now},
+    task::yield_now,
     time::MissedTickBehavior,
 };
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    accept::listener::Listeners,
+    accept::listener::{Listeners, OpenPort},
     config::ProxyConfig,
     net::{batch, socket::PortSockets},
     port::{ListenerState, PortBinding},
-    runtime::{clock::TICK, time_slice},
+    runtime::{clock::TICK, task::catch_panic, time_slice},
     upstream::pool::RunningPool,
     worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared},
 };
@@ -34,6 +35,9 @@ use crate::{
 /// queue fills up only if the thread has been stalled for a long time, and by then the watchdog has already reported
 /// the stall.
 const COMMANDS_MAX: usize = 1 << 18;
+/// How long a failed worker's tasks may take to reset their connections. It also keeps a worker that fails again and
+/// again from spinning.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// A command from the control plane to a worker.
 pub(crate) enum WorkerCommand {
@@ -69,6 +73,9 @@ pub(crate) enum WorkerCommand {
     /// restarted.
     #[cfg(feature = "test-hooks")]
     InjectAcceptPanic { listener_id: u64 },
+    /// Makes the worker thread panic the next time that it reaches the failpoint `name`.
+    #[cfg(feature = "test-hooks")]
+    ArmFailpoint { name: &'static str, done: oneshot::Sender<()> },
 }
 
 /// The control plane's handle to a proxy worker thread, used to send it commands and to join it.
@@ -84,50 +91,108 @@ pub(crate) fn start(
     config: &ProxyConfig,
     shared: Arc<WorkerShared>,
 ) -> io::Result<WorkerHandle> {
-    let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
+    let (commands, received) = mpsc::channel(COMMANDS_MAX);
     let (started, starting) = std::sync::mpsc::sync_channel(1);
     let uses_io_uring = config.io_uring;
     let thread = thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
         time_slice::shorten();
-        // A local runtime must stay on the thread that created it.
-        let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
-        let runtime = match runtime {
+        let mut runtime = match new_runtime() {
             Ok(runtime) => runtime,
             Err(error) => return drop(started.send(Err(error))),
         };
         if started.send(Ok(runtime.metrics())).is_err() {
             return;
         }
-        runtime.block_on(async {
-            let batching = uses_io_uring.then(|| start_batching(index)).flatten();
-            let worker = Rc::new(Worker::new(index, shared));
-            // Without its batch task, a worker would accept connections and look healthy, but perform no I/O. A worker
-            // that has ended sends no heartbeats, which the watchdog reports.
-            tokio::select! {
-                () = run(worker, inbox) => {}
-                Some(Err(error)) = OptionFuture::from(batching) => {
-                    tracing::error!(worker = index, %error, "the io_uring task failed; stopping the worker");
-                }
-            }
-        });
+        let mut inbox = Inbox { replayed: VecDeque::new(), received };
+        while runtime.block_on(run_supervised(index, &shared, uses_io_uring, &mut inbox)).is_continue() {
+            // This ends all remaining tasks of the failed worker, and closes their sockets.
+            runtime.shutdown_background();
+            runtime = match new_runtime() {
+                Ok(runtime) => runtime,
+                // A worker that has ended sends no heartbeats, which the watchdog reports.
+                Err(error) => return tracing::error!(worker = index, %error, "failed to restart the worker"),
+            };
+        }
     })?;
     let runtime = starting.recv().map_err(io::Error::other)??;
     Ok(WorkerHandle { commands, thread, runtime })
 }
 
-/// Spawns the task that submits this worker thread's socket I/O in batches; `None` if io_uring is not available.
-fn start_batching(worker: usize) -> Option<AbortOnDropHandle<()>> {
-    let task = batch::enable().inspect_err(|error| {
-        tracing::info!(worker, %error, "io_uring is not available; using ordinary system calls");
-    });
-    task.ok().map(|task| AbortOnDropHandle::new(spawn_local(task)))
+/// Creates a worker's runtime, which must stay on the calling thread.
+fn new_runtime() -> io::Result<LocalRuntime> {
+    Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
 }
 
-async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
+/// The commands for a worker thread.
+struct Inbox {
+    /// The commands that restore the state of a restarted worker. They are executed first.
+    replayed: VecDeque<WorkerCommand>,
+    received: mpsc::Receiver<WorkerCommand>,
+}
+
+impl Inbox {
+    async fn recv(&mut self) -> Option<WorkerCommand> {
+        match self.replayed.pop_front() {
+            Some(command) => Some(command),
+            None => self.received.recv().await,
+        }
+    }
+}
+
+/// Runs a worker with new state. Returns `Break` when it is stopped, and `Continue` when it has failed and must be
+/// restarted. Its listening sockets stay open, so new connections wait in their backlog meanwhile.
+async fn run_supervised(
+    index: usize,
+    shared: &Arc<WorkerShared>,
+    uses_io_uring: bool,
+    inbox: &mut Inbox,
+) -> ControlFlow<()> {
+    let worker = Rc::new(Worker::new(index, Arc::clone(shared)));
+    if uses_io_uring {
+        match batch::enable() {
+            Ok(task) => worker.essential_tasks.spawn(task),
+            Err(error) => {
+                tracing::info!(worker = index, %error, "io_uring is not available; using ordinary system calls");
+            }
+        }
+    }
     let mut listeners = Listeners::new(Rc::clone(&worker));
+    if worker.essential_tasks.supervise(run(&worker, &mut listeners, inbox)).await.is_some() {
+        return ControlFlow::Break(());
+    }
+    tracing::error!(
+        worker = index,
+        "an essential task ended; restarting the worker, which aborts its connections"
+    );
+    let unfinished = mem::take(&mut inbox.replayed);
+    inbox.replayed = restoring_commands(&worker, listeners).chain(unfinished).collect();
+    // Aborted connections are reset and logged; dropping their tasks would look like an orderly close. The worker's
+    // state may be inconsistent, so this may panic too.
+    catch_panic(async { worker.abort_all() }).await;
+    tokio::time::sleep(RESTART_DELAY).await;
+    catch_panic(async { worker.log.flush() }).await;
+    ControlFlow::Continue(())
+}
+
+/// Returns the commands that give a new worker the ports, filters, preconnected pools and drain of a failed one.
+fn restoring_commands(worker: &Worker, listeners: Listeners) -> impl Iterator<Item = WorkerCommand> {
+    let mut commands = vec![WorkerCommand::Drain { period: worker.drain_time_left() }];
+    for OpenPort { listener, sockets, with_filters } in listeners.into_open_ports() {
+        let listener_id = listener.id;
+        commands.push(WorkerCommand::Listen { listener, sockets });
+        commands.extend(
+            with_filters.into_iter().map(|binding| WorkerCommand::StartFilters { listener_id, binding }),
+        );
+    }
+    commands
+        .into_iter()
+        .chain(worker.preconnector.pools().into_iter().map(|pool| WorkerCommand::Preconnect { pool }))
+}
+
+async fn run(worker: &Rc<Worker>, listeners: &mut Listeners, inbox: &mut Inbox) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut maintenance = pin!(run_maintenance(&worker));
+    let mut maintenance = pin!(run_maintenance(worker));
     loop {
         // `recv`, `tick` and `ended` are cancel-safe. `maintenance` is pinned outside the loop and resumes where it was.
         tokio::select! {
@@ -143,22 +208,24 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<WorkerCommand>) {
                 Some(WorkerCommand::AbortGeneration { generation }) => worker.clock.abort_generation(generation),
                 Some(WorkerCommand::Drain { period }) => {
                     worker.set_drain(period);
-                    worker.parking.wake_due(&worker);
+                    worker.parking.wake_due(worker);
                 }
                 Some(WorkerCommand::Preconnect { pool }) => {
                     worker.preconnector.add(pool);
-                    worker.preconnector.replenish(&worker);
+                    worker.preconnector.replenish(worker);
                 }
                 Some(WorkerCommand::Stop) => {
                     worker.clock.wake_all();
-                    worker.parking.wake_due(&worker);
+                    worker.parking.wake_due(worker);
                 }
-                Some(WorkerCommand::AbortAll) => {
-                    worker.parking.wake_all(&worker);
-                    worker.clock.abort_all();
-                }
+                Some(WorkerCommand::AbortAll) => worker.abort_all(),
                 #[cfg(feature = "test-hooks")]
                 Some(WorkerCommand::InjectAcceptPanic { listener_id: listener }) => listeners.inject_failure(listener),
+                #[cfg(feature = "test-hooks")]
+                Some(WorkerCommand::ArmFailpoint { name, done }) => {
+                    crate::runtime::task::FAILPOINT.set(name);
+                    drop(done);
+                }
                 // The receiver is gone if the caller has timed out.
                 Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
                 Some(WorkerCommand::CountRequests { app, reply }) => {
@@ -184,6 +251,8 @@ async fn run_maintenance(worker: &Rc<Worker>) {
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
+        #[cfg(feature = "test-hooks")]
+        crate::runtime::task::failpoint("event loop");
         worker.maintain().await;
         worker.parking.wake_due(worker);
         worker.preconnector.replenish(worker);

@@ -8,4 +8,5 @@ pub(crate) mod mapping;
 pub(crate) mod pipe;
 pub(crate) mod read_buf;
 pub(crate) mod sweep;
+pub(crate) mod task;
 pub(crate) mod time_slice;

@@ -21,11 +21,7 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{
-    io::Interest,
-    net::TcpStream,
-    task::{AbortHandle, spawn_local},
-};
+use tokio::{io::Interest, net::TcpStream, task::AbortHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -50,6 +46,7 @@ use crate::{
         buffers::Buffer,
         clock::{Expiry, NEVER, Timer},
         pipe::Pipe,
+        task::spawn_with_cleanup,
     },
     upstream::{
         conn::UpstreamGuard,
@@ -253,11 +250,12 @@ struct HealthWatch(AbortHandle);
 impl HealthWatch {
     fn new(down_token: &Arc<CancellationToken>, timer: &Timer) -> HealthWatch {
         let (down_token, session) = (Arc::clone(down_token), timer.abort_handle());
-        let task = spawn_local(async move {
+        let task = async move {
             down_token.cancelled().await;
             session.abort();
-        });
-        HealthWatch(task.abort_handle())
+        };
+        // The session does not wait for this task.
+        HealthWatch(spawn_with_cleanup(task, || ()))
     }
 }
 

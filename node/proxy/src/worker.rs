@@ -38,7 +38,7 @@ use crate::{
     limit::admission::Admission,
     metrics::FilterMetrics,
     port::{KnownBindings, ListenerState, LocalPort, tls_client::TlsClient},
-    runtime::{clock::millis, sweep::SweepList},
+    runtime::{clock::millis, sweep::SweepList, task::EssentialTasks},
     secret::Secret,
     suspension::{LocalSuspensions, Suspensions},
     tls::failure::FailureLog,
@@ -136,6 +136,7 @@ pub(crate) struct Worker {
     pub(crate) suspensions: Rc<LocalSuspensions>,
     pub(crate) date: CachedDate,
     pub(crate) mirrors: MirrorLimiter,
+    pub(crate) essential_tasks: EssentialTasks,
     pub(crate) parking: ParkedConnections,
     pub(crate) preconnector: Preconnector,
     pub(crate) log: Rc<access_log::WorkerLog>,
@@ -196,6 +197,7 @@ impl Worker {
             buffered_body_bytes: Cell::new(0),
             date: CachedDate::default(),
             mirrors: MirrorLimiter::default(),
+            essential_tasks: EssentialTasks::default(),
             parking: ParkedConnections::default(),
             preconnector: Preconnector::default(),
             loop_log_at: Cell::new(0),
@@ -226,6 +228,18 @@ impl Worker {
         let since = self.clock.now();
         self.drain_window.set(period.map(|period| DrainWindow { since, period: millis(period) }));
         self.clock.wake_all();
+    }
+
+    /// Returns the rest of the drain period; `None` if the worker is not draining.
+    pub(crate) fn drain_time_left(&self) -> Option<Duration> {
+        let DrainWindow { since, period } = self.drain_window.get()?;
+        Some(Duration::from_millis(since.saturating_add(period).saturating_sub(self.clock.now())))
+    }
+
+    /// Aborts all client connections, including the parked ones.
+    pub(crate) fn abort_all(self: &Rc<Self>) {
+        self.parking.wake_all(self);
+        self.clock.abort_all();
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -10,7 +10,7 @@ use std::{
     io,
     net::SocketAddr,
     rc::Rc,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     task::{Poll, ready},
     time::Duration,
 };
@@ -19,7 +19,7 @@ use tokio::{
     io::{Interest, unix::AsyncFd},
     net::TcpStream,
     sync::oneshot,
-    task::{Id, JoinSet, spawn_local},
+    task::{Id, JoinSet},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +31,7 @@ use crate::{
     net::socket::PortSockets,
     port::{ListenerRef, ListenerState, LocalPort, PortBinding, admit, connection_info},
     quic::hot_restart::OldProcess,
+    runtime::task::spawn_detached,
     tcp::{self, hold::Selection, socket::LazySocket},
     worker::Worker,
 };
@@ -68,6 +69,15 @@ struct AcceptLoop {
     done: Option<oneshot::Sender<()>>,
     /// The listener's QUIC endpoint, if its port serves HTTP/3.
     quic: Option<Rc<quic::Endpoint>>,
+    /// The apps on the port whose WebAssembly filters were started.
+    with_filters: Vec<Weak<PortBinding>>,
+}
+
+/// What a worker needs to accept connections on a port again after its restart.
+pub(crate) struct OpenPort {
+    pub(crate) listener: Arc<ListenerState>,
+    pub(crate) sockets: Arc<PortSockets>,
+    pub(crate) with_filters: Vec<Arc<PortBinding>>,
 }
 
 impl AcceptLoop {
@@ -94,7 +104,18 @@ impl Listeners {
         let id = listener.id;
         let port = self.worker.port(listener);
         let (close, abort_sessions) = (CancellationToken::new(), CancellationToken::new());
-        self.ports.insert(id, AcceptLoop { port, sockets, close, abort_sessions, done: None, quic: None });
+        self.ports.insert(
+            id,
+            AcceptLoop {
+                port,
+                sockets,
+                close,
+                abort_sessions,
+                done: None,
+                quic: None,
+                with_filters: Vec::new(),
+            },
+        );
         self.spawn(id);
     }
 
@@ -107,8 +128,12 @@ impl Listeners {
         }
     }
 
-    pub(crate) fn start_filters(&self, listener_id: u64, binding: &Arc<PortBinding>) {
-        if let Some(accept_loop) = self.ports.get(&listener_id) {
+    pub(crate) fn start_filters(&mut self, listener_id: u64, binding: &Arc<PortBinding>) {
+        if let Some(accept_loop) = self.ports.get_mut(&listener_id) {
+            accept_loop
+                .with_filters
+                .retain(|old| old.strong_count() > 0 && old.as_ptr() != Arc::as_ptr(binding));
+            accept_loop.with_filters.push(Arc::downgrade(binding));
             accept_loop.port.start_filters(&self.worker, binding);
         }
     }
@@ -122,6 +147,17 @@ impl Listeners {
 
     pub(crate) fn listener_ids(&self) -> Vec<u64> {
         self.ports.keys().copied().collect()
+    }
+
+    /// Ends all accept loops, and returns the ports that are not closing.
+    pub(crate) fn into_open_ports(self) -> Vec<OpenPort> {
+        let open = self.ports.into_values().filter(|accept_loop| !accept_loop.close.is_cancelled());
+        open.map(|AcceptLoop { port, sockets, with_filters, .. }| OpenPort {
+            listener: Arc::clone(&port.listener),
+            sockets,
+            with_filters: with_filters.iter().filter_map(Weak::upgrade).collect(),
+        })
+        .collect()
     }
 
     #[cfg(feature = "test-hooks")]
@@ -372,7 +408,7 @@ fn spawn_connection(
     if is_shared || worker_config.shared.listener_filters.is_some() || admit::may_wait(&worker_config) {
         let Some(stream) = register(stream) else { return };
         let (worker, port) = (Rc::clone(worker), Rc::clone(port));
-        spawn_local(listener_filters::serve(worker, port, binding, worker_config, stream, peer));
+        spawn_detached(listener_filters::serve(worker, port, binding, worker_config, stream, peer));
         return;
     }
     let Some(guard) = admit::admit(worker, &binding, &worker_config, &stream, peer) else {
@@ -382,7 +418,7 @@ fn spawn_connection(
         Protocol::Tcp | Protocol::Udp => {
             let Some(stream) = register(stream) else { return };
             let selection = Selection { binding, split_key };
-            spawn_local(tcp::serve(Rc::clone(worker), worker_config, selection, stream, guard));
+            spawn_detached(tcp::serve(Rc::clone(worker), worker_config, selection, stream, guard));
         }
         Protocol::Http | Protocol::Http3 => {
             let client_info = ClientInfo::with_address_kind(peer, split_key.kind, port.listener.port, false);
@@ -392,7 +428,14 @@ fn spawn_connection(
             });
             let listener = ListenerRef { port: Rc::clone(port), binding, info, tls: None };
             let stream = LazySocket::new(stream, Rc::clone(worker));
-            spawn_local(http::serve(Rc::clone(worker), listener, worker_config, stream, client_info, guard));
+            spawn_detached(http::serve(
+                Rc::clone(worker),
+                listener,
+                worker_config,
+                stream,
+                client_info,
+                guard,
+            ));
         }
     }
 }

@@ -21,7 +21,7 @@ use quinn::{
 };
 use ring::{hmac, rand::SystemRandom};
 use rustls::pki_types::CertificateDer;
-use tokio::{sync::Notify, task::spawn_local, time::timeout};
+use tokio::{sync::Notify, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -40,7 +40,7 @@ use crate::{
         hot_restart::OldProcess,
         socket::{DatagramRouter, LocalRuntime, WorkerSocket},
     },
-    runtime::clock::Expiry,
+    runtime::{clock::Expiry, task::spawn_detached},
     tls::{
         self, Tls,
         failure::{FailureReason, HandshakeFailure},
@@ -276,7 +276,7 @@ fn spawn_connection(
     match admission {
         Ok(admission) => {
             let client_guard = ClientGuard::new(clients);
-            spawn_local(serve(
+            spawn_detached(serve(
                 Rc::clone(worker),
                 Rc::clone(port),
                 worker_config,

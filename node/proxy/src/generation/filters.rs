@@ -134,20 +134,38 @@ impl Filter {
         let mut spares = self.spares();
         let instance = spares.ready.pop();
         if spares.ready.is_empty() && !std::mem::replace(&mut spares.is_starting, true) {
-            let filter = Arc::clone(self);
-            tokio::task::spawn_blocking(move || filter.start_spare());
+            // A runtime that is shutting down drops the job at once, which takes this lock.
+            drop(spares);
+            let start = SpareStart { filter: Arc::clone(self), instance: None };
+            tokio::task::spawn_blocking(move || start.run());
         }
         instance
     }
+}
 
-    fn start_spare(&self) {
-        let instance = Instance::start(&self.program, &self.setup).inspect_err(|error| {
-            tracing::warn!(app = %self.setup.app, filter = %self.config.name, %error, "failed to start a filter");
+/// The start of a spare instance. Dropping it publishes the outcome, so that a start that panics or is cancelled by the
+/// restart of a worker counts as failed, and does not block all later ones.
+struct SpareStart {
+    filter: Arc<Filter>,
+    instance: Option<Instance>,
+}
+
+impl SpareStart {
+    fn run(mut self) {
+        let Filter { program, setup, config, .. } = &*self.filter;
+        let instance = Instance::start(program, setup).inspect_err(|error| {
+            tracing::warn!(app = %setup.app, filter = %config.name, %error, "failed to start a filter");
         });
-        let outcome = if instance.is_ok() { StartOutcome::Started } else { StartOutcome::Failed };
-        let mut spares = self.spares();
-        spares.ready.extend(instance);
+        self.instance = instance.ok();
+    }
+}
+
+impl Drop for SpareStart {
+    fn drop(&mut self) {
+        let outcome = if self.instance.is_some() { StartOutcome::Started } else { StartOutcome::Failed };
+        let mut spares = self.filter.spares();
+        spares.ready.extend(self.instance.take());
         spares.is_starting = false;
-        self.started.send_replace(outcome);
+        self.filter.started.send_replace(outcome);
     }
 }

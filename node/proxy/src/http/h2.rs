@@ -48,6 +48,7 @@ use crate::{
     runtime::{
         clock::{Expiry, NEVER, Timer},
         read_buf::ReadBuffer,
+        task::spawn_detached,
     },
     worker::Worker,
 };
@@ -419,7 +420,7 @@ impl Session {
             Ok(()) => {
                 streams.record_start(connection.io.stream_id(), worker.clock.now());
                 let stream_guard = StreamGuard::new(streams);
-                tokio::task::spawn_local(handle_request(connection, buffers, stream_guard));
+                spawn_detached(handle_request(connection, buffers, stream_guard));
             }
             Err(malformed) => {
                 worker.request_buffers.put(buffers);
@@ -474,6 +475,8 @@ fn handle_request(
     stream_guard: StreamGuard,
 ) -> impl Future<Output = ()> {
     async move {
+        #[cfg(feature = "test-hooks")]
+        crate::runtime::task::failpoint("h2 request");
         let keep_alive = serve_request(&mut connection, &mut buffers).await;
         connection.worker.request_buffers.put(buffers);
         let Connection { mut io, read_buf, worker, deadline, .. } = connection;
@@ -513,7 +516,7 @@ fn reject_request(
                 && io.is_receiving()
             {
                 let stream_guard = StreamGuard::new(streams);
-                tokio::task::spawn_local(async move {
+                spawn_detached(async move {
                     downstream::discard_request(&io, &worker, &deadline.timer).await;
                     stream_guard.0.recycle_deadline(deadline);
                 });

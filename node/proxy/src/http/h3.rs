@@ -31,7 +31,10 @@ use crate::{
     config::Http2Limits,
     net::close::CloseReason,
     port::ListenerRef,
-    runtime::clock::{Expiry, Timer},
+    runtime::{
+        clock::{Expiry, Timer},
+        task::spawn_detached,
+    },
     worker::Worker,
 };
 
@@ -137,7 +140,7 @@ impl Session {
                     Some(_) | None => {}
                 },
                 Event::UniStream(stream) => {
-                    tokio::task::spawn_local(control::read_uni_stream(
+                    spawn_detached(control::read_uni_stream(
                         stream,
                         self.quic.clone(),
                         Rc::clone(&control_streams),
@@ -242,7 +245,7 @@ impl Session {
         };
         let requests_max = connection.requests_max;
         // Boxed, because spawning a task moves its future, and this one is large.
-        tokio::task::spawn_local(Box::pin(handle_request(connection, tracker)));
+        spawn_detached(Box::pin(handle_request(connection, tracker)));
         self.state.count_request(requests_max)
     }
 }

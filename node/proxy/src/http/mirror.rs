@@ -11,7 +11,7 @@ use super::{
     body::{BodyEncoding, MessageWriter},
     subrequest::Subrequest,
 };
-use crate::{generation::state::WorkerConfig, worker::Worker};
+use crate::{generation::state::WorkerConfig, runtime::task::spawn_detached, worker::Worker};
 
 /// How many mirrored requests one worker may buffer or send at the same time. Further requests are not mirrored.
 const IN_FLIGHT_MAX: u32 = 64;
@@ -135,7 +135,7 @@ impl MirrorRequest {
         if self.is_too_large {
             metrics.mirrored_too_large.inc();
         } else if is_complete {
-            tokio::task::spawn_local(send_and_count(self));
+            spawn_detached(send_and_count(self));
         } else {
             metrics.mirrored_unfinished.inc();
         }

@@ -18,11 +18,7 @@ use std::{
 
 use mio::{Events, Interest, Poll, Registry, Token};
 use slab::Slab;
-use tokio::{
-    io::unix::AsyncFd,
-    net::TcpStream,
-    task::{spawn_local, yield_now},
-};
+use tokio::{io::unix::AsyncFd, net::TcpStream, task::yield_now};
 
 use super::{
     connection::{Connection, Downstream},
@@ -32,8 +28,12 @@ use super::{
     upstream::PrivateConnections,
 };
 use crate::{
-    generation::session::AdmittedConnection, metrics::AppMetrics, port::ListenerRef, runtime::epoll_set,
-    tcp::socket::LazySocket, worker::Worker,
+    generation::session::AdmittedConnection,
+    metrics::AppMetrics,
+    port::ListenerRef,
+    runtime::{epoll_set, task::spawn_detached},
+    tcp::socket::LazySocket,
+    worker::Worker,
 };
 
 /// How long a keep-alive connection is idle before it is parked, that is, kept open without a task. A short time makes
@@ -143,7 +143,7 @@ impl ParkedConnections {
             return Ok(epoll);
         }
         let (registry, poll) = epoll_set::create()?;
-        spawn_local(poll_parked(Rc::clone(worker), poll));
+        worker.essential_tasks.spawn(poll_parked(Rc::clone(worker), poll));
         Ok(self.epoll.get_or_init(|| registry))
     }
 
@@ -198,6 +198,8 @@ async fn poll_parked(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
     let mut events = Events::with_capacity(UNPARK_BATCH_SIZE);
     // Waiting fails only when the runtime shuts down.
     while let Ok(mut ready) = poll.readable_mut().await {
+        #[cfg(feature = "test-hooks")]
+        crate::runtime::task::failpoint("parking");
         let polled = ready.get_inner_mut().poll(&mut events, Some(Duration::ZERO));
         if let Err(error) = &polled {
             tracing::warn!(%error, "failed to poll parked connections");
@@ -230,5 +232,5 @@ fn unpark(worker: &Rc<Worker>, slot: Slot) {
     );
     connection.private_conns = private_conns;
     connection.resume(requests, drain_order, idle_deadline);
-    spawn_local(run_connection(connection, None, guard));
+    spawn_detached(run_connection(connection, None, guard));
 }

@@ -110,6 +110,8 @@ impl Batch {
             Some(Operation::new(socket.stream.as_fd(), *direction, buffer, socket))
         }));
         self.backoff.record_batch(operations.len());
+        #[cfg(feature = "test-hooks")]
+        crate::runtime::task::failpoint("io_uring");
         ring.perform(&mut operations);
         for Operation { direction, buffer, result, context: socket, .. } in operations {
             socket.finish_operation(direction, buffer, result.expect("every operation was performed"));

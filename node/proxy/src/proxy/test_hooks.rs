@@ -38,6 +38,14 @@ impl Proxy {
         }
     }
 
+    /// Makes a worker thread panic once, the next time that it reaches the failpoint `name`.
+    #[doc(hidden)]
+    pub async fn arm_failpoint(&self, worker: usize, name: &'static str) {
+        let (done, armed) = oneshot::channel();
+        self.0.command(worker, WorkerCommand::ArmFailpoint { name, done });
+        let _dropped_when_armed = armed.await;
+    }
+
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `inject_closed_listener`")]
     pub fn deafen(&self, address: IpAddr, port: u16, worker: usize) {

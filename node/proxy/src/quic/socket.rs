@@ -29,7 +29,7 @@ use super::{
     connection_id::CidKey,
     hot_restart::{ForwardResult, OldProcess},
 };
-use crate::metrics;
+use crate::{metrics, runtime::task::spawn_detached};
 
 /// Maximum number of datagrams queued for one worker. More are dropped, as on a congested network, and QUIC retransmits.
 const INBOX_CAPACITY: usize = 1024;
@@ -329,7 +329,7 @@ impl Runtime for LocalRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        tokio::task::spawn_local(future);
+        spawn_detached(future);
     }
 
     fn wrap_udp_socket(&self, _: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

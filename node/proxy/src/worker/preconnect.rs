@@ -47,6 +47,10 @@ impl Preconnector {
         self.pools.borrow_mut().push(PreconnectPool { running, set: Arc::default(), endpoints: Vec::new() });
     }
 
+    pub(crate) fn pools(&self) -> Vec<Weak<RunningPool>> {
+        self.pools.borrow().iter().map(|pool| Weak::clone(&pool.running)).collect()
+    }
+
     /// Opens upstream connections in advance for each endpoint that has fewer idle connections than configured.
     pub(crate) fn replenish(&self, worker: &Rc<Worker>) {
         let mut tasks = self.tasks.borrow_mut();

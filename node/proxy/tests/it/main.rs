@@ -53,6 +53,7 @@ mod linger;
 mod listener_filters;
 mod log;
 mod metrics;
+mod panics;
 mod pipeline;
 mod probes_and_drift;
 mod request_limit;

@@ -22,6 +22,7 @@ use crate::{
         state::WorkerConfig,
     },
     metrics::FilterMetrics,
+    runtime::task::{catch_panic, spawn_detached, spawn_with_cleanup},
     worker::Worker,
 };
 
@@ -89,11 +90,14 @@ impl LocalFilter {
         self.subscriptions.take();
         // Ends the task of the previous instance.
         self.changed.notify_waiters();
-        tokio::task::spawn_local(run_event_loop(
-            Rc::downgrade(self),
-            Rc::downgrade(&fresh),
-            Rc::downgrade(worker),
-        ));
+        let (local, instance) = (Rc::downgrade(self), Rc::downgrade(&fresh));
+        let event_loop = run_event_loop(Weak::clone(&local), Weak::clone(&instance), Rc::downgrade(worker));
+        // Without its task, the instance would get no more timer or queue events. The next request replaces it.
+        spawn_with_cleanup(event_loop, move || {
+            if let Some(local) = local.upgrade() {
+                local.instance.borrow_mut().take_if(|current| Rc::as_ptr(current) == instance.as_ptr());
+            }
+        });
         self.dispatch_pending(worker, worker_config, &fresh);
         Some(fresh)
     }
@@ -149,7 +153,7 @@ impl LocalFilter {
             (instance.take_calls(), (instance.period(), instance.queues().len()))
         };
         for call in calls {
-            tokio::task::spawn_local(run_http_call(
+            spawn_detached(run_http_call(
                 Rc::clone(self),
                 Rc::clone(worker),
                 Rc::clone(worker_config),
@@ -202,7 +206,9 @@ async fn run_http_call(
     call: Call,
 ) {
     let id = call.id;
-    let response = http_call::run(&worker, &worker_config, call).await.unwrap_or_default();
+    // A request may be paused until the filter gets a response.
+    let response =
+        catch_panic(http_call::run(&worker, &worker_config, call)).await.flatten().unwrap_or_default();
     invoke(&local, &worker, Some(&worker_config), &handle, |instance| {
         instance.on_call_response(id, response)
     });

@@ -9,16 +9,15 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use tokio::{
-    io::Interest,
-    net::TcpStream,
-    task::{AbortHandle, spawn_local},
-};
+use tokio::{io::Interest, net::TcpStream, task::AbortHandle};
 
 use super::{BUFFER_BYTES, Batch, ReadinessWaker, ring::Direction};
-use crate::net::{
-    close::reset_on_close,
-    raw_io::{self, clear_readiness},
+use crate::{
+    net::{
+        close::reset_on_close,
+        raw_io::{self, clear_readiness},
+    },
+    runtime::task::spawn_with_cleanup,
 };
 
 /// A socket read of at least this many bytes indicates a bulk transfer, so the next read is not batched. This is the
@@ -231,8 +230,10 @@ impl SocketState {
             Direction::Send => {
                 self.record_send(buffer, &result);
                 if self.unsent_bytes() > 0 && !self.is_blocked() {
-                    let task = spawn_local(Rc::clone(self).send_when_writable());
-                    self.retry_task.replace(Some(task.abort_handle()));
+                    let this = Rc::clone(self);
+                    let fail = move || this.record_error(&io::Error::from_raw_os_error(libc::ECONNABORTED));
+                    self.retry_task
+                        .replace(Some(spawn_with_cleanup(Rc::clone(self).send_when_writable(), fail)));
                 }
             }
         }

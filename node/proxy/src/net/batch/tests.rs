@@ -10,7 +10,7 @@ use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, Interest},
     net::{TcpListener, TcpStream},
-    task::{LocalSet, spawn_local, yield_now},
+    task::{LocalSet, yield_now},
     time::timeout,
 };
 
@@ -33,7 +33,7 @@ async fn check(connections: usize, case: impl AsyncFn(BatchedSocket, TcpStream, 
         cases.push(case(stream.into(), peer, number));
     }
     let all = async {
-        spawn_local(submitter);
+        crate::runtime::task::spawn_detached(submitter);
         timeout(Duration::from_secs(60), join_all(cases)).await.expect("a wake-up was lost");
     };
     LocalSet::new().run_until(all).await;

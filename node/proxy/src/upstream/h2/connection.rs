@@ -25,7 +25,7 @@ use super::ClientStreamIo;
 use crate::{
     metrics::AppMetrics,
     net::{body_io::poll_flush_frames, stream::Stream},
-    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer, task::spawn_detached},
     upstream::{conn::UpstreamGuard, conn_pool::PendingConnect},
     worker_services::Services,
 };
@@ -122,7 +122,7 @@ impl ClientConn {
             write_failed: false,
             _active: UpstreamGuard::new(metrics),
         };
-        tokio::task::spawn_local(task.run());
+        spawn_detached(task.run());
         ClientConn { state, is_used: true, last_used_at: 0 }
     }
 
@@ -278,6 +278,8 @@ impl ConnTask {
         let mut state = self.state.borrow_mut();
         // An HTTP/1 response parses as an oversized frame.
         while let Some((frame, length)) = Frame::parse(self.read_buf.bytes())? {
+            #[cfg(feature = "test-hooks")]
+            crate::runtime::task::failpoint("h2 upstream");
             state.streams.recv_frame(&frame)?;
             if frame.kind == SETTINGS && !frame.has_flag(ACK) {
                 state.set_speaks_h2(true);

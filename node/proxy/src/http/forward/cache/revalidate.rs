@@ -22,6 +22,7 @@ use crate::{
         subrequest::SubrequestBody,
         upstream::{UpstreamRequest, UpstreamResponse, send_upstream},
     },
+    runtime::task::spawn_detached,
     upstream::concurrency_limit::Permit,
 };
 
@@ -55,7 +56,7 @@ pub(super) fn start(
     fetch.replace_conditions(&mut request);
     let revalidation =
         Revalidation { request, client_info, pool: routed.pool, hash_key: routed.hash_key, permit: None };
-    tokio::task::spawn_local(revalidation.run(context, Arc::clone(lookup.policy), fetch));
+    spawn_detached(revalidation.run(context, Arc::clone(lookup.policy), fetch));
 }
 
 impl Revalidation {

@@ -30,7 +30,7 @@ use crate::{
         headers::{self, ResponseOptions},
         upstream::UpstreamResponse,
     },
-    runtime::clock::Expiry,
+    runtime::{clock::Expiry, task::spawn_detached},
     upstream::concurrency_limit::Permit,
     worker::Worker,
 };
@@ -195,7 +195,7 @@ impl OwnFetch {
         };
         let generation_guard = context.worker_config.local.users.acquire();
         let permit = permit.take();
-        tokio::task::spawn_local(async move {
+        spawn_detached(async move {
             download.run(context, upstream, (framing, keeps_alive)).await;
             drop((permit, generation_guard));
         });
@@ -284,6 +284,8 @@ impl Download {
         mut upstream: UpstreamResponse,
         (framing, keeps_alive): (Framing, bool),
     ) {
+        #[cfg(feature = "test-hooks")]
+        crate::runtime::task::failpoint("cache download");
         let (worker, local, mut deadline) =
             (&context.worker, &context.worker_config.local, context.deadline());
         let policy = local.generation.policies.of(context.route);
