@@ -686,6 +686,12 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          add nodes. `flotilla top nodes` shows how the traffic is spread.",
     ),
     explanation(
+        "W0726",
+        "a node has had a panic",
+        "A thread or task of the node has failed because of a bug, and its log has the details. Run `flotilla debug dump` \
+         for a bug report. The warning lasts until the node is reloaded or restarted.",
+    ),
+    explanation(
         "W0730",
         "the node's configuration file is invalid",
         "`flotilla check --pre -f FILE` shows every error in the file, with its location.",

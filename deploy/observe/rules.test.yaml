@@ -31,6 +31,7 @@ tests:
       - { series: 'process_open_fds{job="flotilla",instance="n1",region="fra"}', values: 500x400 }
       - { series: 'process_max_fds{job="flotilla",instance="n1",region="fra"}', values: 1000x400 }
       - { series: 'flotilla_overloaded{instance="n1",region="fra"}', values: 0x400 }
+      - { series: 'flotilla_panics_total{instance="n1",region="fra"}', values: 0x400 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 90m, exp_samples: [] }
       - expr: app:flotilla_http_requests:rate5m
@@ -210,6 +211,20 @@ tests:
             exp_annotations:
               summary: n1 is low on memory and is rejecting new connections
               runbook: docs/troubleshooting.md#a-node-is-unhealthy
+
+  - name: a panic is an alert until the node is restarted
+    interval: 1m
+    input_series:
+      - { series: 'flotilla_panics_total{instance="n1",region="fra"}', values: 0 1x60 0x5 }
+    alert_rule_test:
+      - eval_time: 1h
+        alertname: FlotillaPanic
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: n1, region: fra }
+            exp_annotations:
+              summary: "n1 has had a panic since it started: see its log"
+              runbook: docs/troubleshooting.md#a-node-has-had-a-panic
+      - { eval_time: 65m, alertname: FlotillaPanic, exp_alerts: [] }
 
   - name: an alarm on one node is an alert for its region
     interval: 15s

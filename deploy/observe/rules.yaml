@@ -161,3 +161,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is low on memory and is rejecting new connections"
           runbook: docs/troubleshooting.md#a-node-is-unhealthy
+      - alert: FlotillaPanic
+        expr: flotilla_panics_total > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has had a panic since it started: see its log"
+          runbook: docs/troubleshooting.md#a-node-has-had-a-panic

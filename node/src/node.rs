@@ -85,15 +85,23 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a node until SIGTERM or SIGINT. A second signal aborts the drain.
 pub fn run(config: Config) -> anyhow::Result<()> {
-    logging::init(&config)?;
+    init_logging(&config)?;
     run_node(config, None)
 }
 
 /// Runs a node like `run`, as the new process of a binary upgrade that a running node has started.
 pub fn take_over(config: Config) -> anyhow::Result<()> {
-    logging::init(&config)?;
+    init_logging(&config)?;
     let old_process = OldProcess::handshake()?;
     run_node(Config { workers: old_process.workers(), ..config }, Some(old_process))
+}
+
+fn init_logging(config: &Config) -> anyhow::Result<()> {
+    logging::init(config)?;
+    crate::telemetry::panics::install_hook();
+    #[cfg(feature = "test-hooks")]
+    crate::failpoints::wrap_panic_hook();
+    Ok(())
 }
 
 fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<()> {

@@ -115,8 +115,11 @@ pub fn allow(text: &'static str) {
     found.expect("`allow` is called on the thread of a test");
 }
 
-/// Fails the current test if the output of a child process has a panic message.
+/// Fails the current test if the output of a child process has a panic message, as Rust prints it or as a node logs it.
 pub fn check_output(output: &str) {
+    for line in output.lines().filter(|line| line.contains("ERROR") && line.contains("thread panicked")) {
+        running().report(&thread_name(), &format!("in a child process: {line}"));
+    }
     let mut lines = output.lines();
     while let Some(first) = lines.find(|line| line.contains("thread '") && line.contains(" panicked at ")) {
         let message = format!("in a child process: {first} {}", lines.next().unwrap_or_default());

@@ -20,6 +20,7 @@ fn a_panic_anywhere_fails_the_test_unless_it_is_declared() {
         ("in_a_thread", false),
         ("in_a_child_process", false),
         ("in_the_output_of_a_child_process", false),
+        ("in_the_log_of_a_node", false),
         ("declared", true),
         ("declared_with_another_message", false),
     ] {
@@ -71,6 +72,14 @@ mod samples {
     fn in_the_output_of_a_child_process() {
         let output = command("declared").arg("--nocapture").output().unwrap();
         flotilla_panics::check_output(&String::from_utf8(output.stderr).unwrap());
+    }
+
+    #[test]
+    #[ignore = "run by the test above"]
+    fn in_the_log_of_a_node() {
+        flotilla_panics::check_output(
+            r#"{"level":"ERROR","message":"thread panicked","error":"on purpose"}"#,
+        );
     }
 
     #[test]

@@ -15,9 +15,15 @@ fn inject_fault(failpoint: Failpoint, labels: &BTreeMap<String, String>, stall: 
         (Failpoint::Serve, Some("abort")) => std::process::abort(),
         (Failpoint::Serve, Some("stall")) => stall(),
         (Failpoint::Compile, Some("panic")) => panic!("asked to"),
+        (Failpoint::Compile, Some("background-panic")) => panic_in_a_thread(),
         (Failpoint::Compile, Some("slow")) => sleep_forever(),
         _ => {}
     }
+}
+
+fn panic_in_a_thread() {
+    let thread = std::thread::Builder::new().name("faulty".to_owned()).spawn(|| panic!("asked to"));
+    drop(thread.expect("failed to start a thread").join());
 }
 
 #[allow(clippy::disallowed_methods, reason = "simulates a compilation that hangs")]
@@ -27,6 +33,7 @@ fn sleep_forever() {
 
 fn main() -> ExitCode {
     flotilla_panics::report_to_parent();
+    flotilla_node::failpoints::set_panic_hook_wrapper(flotilla_panics::report_to_parent);
     // A test that is killed cannot stop its nodes, so the kernel kills them when their parent dies.
     if std::env::var_os("FLOTILLA_UNDER_TEST").is_some() {
         // After a hot restart the new process outlives the old one; it exits with the supervisor process instead.

@@ -51,6 +51,7 @@ pub struct NodeSettings {
     /// Extra lines for the `[admin]` section of the node's config file.
     pub extra_admin_config: String,
     pub log_level: String,
+    pub log_format: &'static str,
     /// Environment variables of the node's process.
     pub environment: Vec<(String, String)>,
     /// The binary that the test node runs, such as another Flotilla version; `None` = the test cluster's default
@@ -75,6 +76,7 @@ impl Default for NodeSettings {
             extra_config: String::new(),
             extra_admin_config: String::new(),
             log_level: "info".to_owned(),
+            log_format: "text",
             environment: Vec::new(),
             program: None,
         }
@@ -208,6 +210,7 @@ impl Node {
                     drain,
                     lost_after,
                     log_level,
+                    log_format,
                     extra_config,
                     extra_admin_config,
                     ..
@@ -244,7 +247,7 @@ election_min = "{}ms"
 election_max = "{}ms"
 [log]
 level = "{log_level}"
-format = "text"
+format = "{log_format}"
 {extra_config}
 "#,
             3 * heartbeat,

@@ -48,6 +48,7 @@ mod observability;
 mod oidc;
 mod operator_commands;
 mod otlp;
+mod panics;
 mod partitions;
 mod poison;
 mod policies;

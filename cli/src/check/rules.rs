@@ -200,6 +200,7 @@ fn check_node_problem(problem: &HealthProblem) -> Option<Check> {
             Some(Check::problem("W0720", message, &problem.hint))
         }
         ProblemKind::NodeOverloaded => Some(Check::problem("W0725", message, &problem.hint)),
+        ProblemKind::NodePanicked => Some(Check::warning("W0726", message, &problem.hint)),
         ProblemKind::QuorumAtRisk => Some(Check::warning("W0721", message, &problem.hint)),
         _ => None,
     }

@@ -91,6 +91,8 @@ problem_kinds! {
     BalancerError = "balancer_error" of "balancer",
     AppPaused = "app_paused" of "app",
     AppMaintenance = "app_maintenance" of "app",
+    /// A thread or task of a node has panicked since its process started.
+    NodePanicked = "node_panicked" of "node",
 }
 
 impl HealthProblem {

@@ -33,3 +33,16 @@ pub fn trigger(failpoint: Failpoint, labels: &BTreeMap<String, String>, stall: &
         hook(failpoint, labels, stall);
     }
 }
+
+static PANIC_HOOK_WRAPPER: OnceLock<fn()> = OnceLock::new();
+
+/// Sets a function that runs after the node has replaced the panic hook, so that a test binary can add its own again.
+pub fn set_panic_hook_wrapper(wrap: fn()) {
+    PANIC_HOOK_WRAPPER.get_or_init(|| wrap);
+}
+
+pub(crate) fn wrap_panic_hook() {
+    if let Some(wrap) = PANIC_HOOK_WRAPPER.get() {
+        wrap();
+    }
+}

@@ -75,6 +75,7 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
         Some(observed) => node::problems(input, observed, &apps),
         None => vec![no_leader(input)],
     };
+    problems.extend(node::panic_problems(fleet, observed));
     problems.extend(targets::problems(&apps));
     problems.extend(app_problems::problems(input, &apps));
     problems.extend(certificate_problems(input.certificates, fleet.wall_time(input.now)));

@@ -4,4 +4,5 @@ pub mod limit_usage;
 pub mod logging;
 pub mod metrics;
 pub mod otlp;
+pub mod panics;
 pub mod traffic_history;

@@ -85,6 +85,7 @@ impl LoadMeter {
             cpu_percent: self.cpu_percent,
             apps,
             overloaded: proxy.is_overloaded(),
+            panics: crate::telemetry::panics::count(),
         }
     }
 

@@ -105,6 +105,25 @@ pub(super) fn problems(
     problems
 }
 
+/// Returns a problem for each node whose process has had a panic. It lasts until the process is replaced, because the
+/// panic may have left its state inconsistent.
+pub(super) fn panic_problems(fleet: &Fleet, observed: Option<&ObservedState>) -> Vec<HealthProblem> {
+    let problem = |(node, Member { name, .. }): (NodeId, &Member)| {
+        let panics = match observed?.recent_report(node)?.load.panics {
+            0 => return None,
+            1 => "a panic".to_owned(),
+            count => format!("{count} panics"),
+        };
+        let message = format!("node {name} has logged {panics} since it started, which is a bug in Flotilla");
+        Some(HealthProblem {
+            hint: format!("run `flotilla debug dump` for a bug report, then reload or restart node {name}"),
+            nodes: vec![name.clone()],
+            ..HealthProblem::new(ProblemKind::NodePanicked, Severity::Warning, name, message)
+        })
+    };
+    fleet.current_members().filter_map(problem).collect()
+}
+
 /// Returns the names of the voters that are known to be unable to acknowledge a change, sorted.
 fn lost_voters(input: &HealthInput<'_>, observed: &ObservedState) -> Vec<String> {
     let is_lost = |node: &&NodeId| match status(input.fleet, Some(observed), **node) {

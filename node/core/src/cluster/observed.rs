@@ -147,6 +147,8 @@ pub struct NodeLoad {
     pub apps: BTreeMap<AppName, AppLoad>,
     /// Whether the node is low on memory and therefore rejects new connections.
     pub overloaded: bool,
+    /// Number of panics since the node's process started.
+    pub panics: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -31,6 +31,7 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         cpu_percent: load.cpu_percent,
         apps: apps.collect(),
         overloaded: load.overloaded,
+        panics: load.panics,
     }
 }
 
@@ -45,6 +46,7 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         cpu_percent: load.cpu_percent,
         apps: apps.collect::<Result<_, MalformedMessage>>()?,
         overloaded: load.overloaded,
+        panics: load.panics,
     })
 }
 
@@ -337,6 +339,7 @@ mod tests {
             cpu_percent: 6,
             apps: [(AppName::parse("web").unwrap(), app_load)].into(),
             overloaded: true,
+            panics: 7,
         };
         assert_eq!(load(load_to_pb(&original)).unwrap(), original);
     }

@@ -192,6 +192,11 @@ const FAMILIES: &[(&str, &[Family])] = &[
                 "Time that the worker threads were busy; its rate divided by the number of workers is their utilization",
             ),
             gauge("flotilla_runtime_queue_depth", &[RUNTIME], "Tasks waiting in the runtime's global queue"),
+            counter(
+                "flotilla_panics_total",
+                &[],
+                "Panics in any thread or task since the process started. Each is a bug, and is logged as an error",
+            ),
             gauge(
                 "flotilla_metrics_series",
                 &[],

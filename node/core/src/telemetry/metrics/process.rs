@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_proxy::Proxy;
-use metrics::{Key, gauge};
+use metrics::{Key, counter, gauge};
 use metrics_process::collector;
 use tokio::runtime::{Handle, RuntimeMetrics};
 
@@ -12,7 +12,7 @@ use super::Registry;
 const CPU: &str = "process_cpu_seconds_total";
 const BUSY: &str = "flotilla_runtime_busy_seconds_total";
 
-/// Sets the standard Prometheus `process_*` metrics, the runtime metrics and the series count.
+/// Sets the standard Prometheus `process_*` metrics, the runtime metrics, and the panic and series counts.
 pub(super) fn observe(registry: &Registry, proxy: &Proxy) {
     let process = collector::collect();
     if let Some(seconds) = process.cpu_seconds_total {
@@ -32,6 +32,7 @@ pub(super) fn observe(registry: &Registry, proxy: &Proxy) {
         )]
         value.into_iter().for_each(|value| gauge!(name).set(value as f64));
     }
+    counter!("flotilla_panics_total").absolute(crate::telemetry::panics::count());
     observe_runtimes(registry, "traffic", proxy.runtimes());
     observe_runtimes(registry, "control", &[Handle::current().metrics()]);
     #[allow(
