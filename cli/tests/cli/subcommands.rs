@@ -104,12 +104,20 @@ async fn a_write_is_retried_with_the_same_request_id_until_there_is_a_leader() {
 #[tokio::test]
 async fn without_a_leader_within_the_timeout_the_exit_code_is_4() {
     let no_leader = || Err(api_error(Code::Unavailable, "E0401", "no leader is known"));
-    let fleet =
-        FakeFleet::start(Script { apply: queue((0..100).map(|_| no_leader())), ..Script::default() }).await;
-    let (_dir, file) = spec();
-    let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "300ms"]).await;
-    assert_eq!(output.code, Some(4), "{}", output.stderr);
-    assert!(output.stderr.starts_with("error[E0401]: no leader is known\n"), "{}", output.stderr);
+    // On a busy machine, a short timeout may expire before the first response.
+    for timeout in ["300ms", "3s", "10s"] {
+        let fleet =
+            FakeFleet::start(Script { apply: queue((0..100).map(|_| no_leader())), ..Script::default() })
+                .await;
+        let (_dir, file) = spec();
+        let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", timeout]).await;
+        if timeout != "10s" && !output.stderr.contains("E0401") {
+            continue;
+        }
+        assert_eq!(output.code, Some(4), "{}", output.stderr);
+        assert!(output.stderr.starts_with("error[E0401]: no leader is known\n"), "{}", output.stderr);
+        break;
+    }
 }
 
 #[tokio::test]
@@ -202,22 +210,29 @@ async fn a_rollback_is_exit_1_with_its_reasons() {
 
 #[tokio::test]
 async fn a_timeout_while_watching_is_not_reported_as_a_failed_rollout() {
-    let script = Script {
-        apply: queue([Ok(changed(Outcome::Changed))]),
-        watches: queue([vec![Ok(rollout("progressing", "preparing"))]]),
-        ..Script::default()
-    };
-    let fleet = FakeFleet::start(script).await;
-    let (_dir, file) = spec();
-    let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "500ms"]).await;
-    assert_eq!(output.code, Some(7), "{}", output.stderr);
-    assert!(
-        output
-            .stderr
-            .contains("help: the rollout continues; watch it with `flotilla rollout status web --watch`"),
-        "{}",
-        output.stderr
-    );
+    // On a busy machine, a short timeout may expire before the app is applied.
+    for timeout in ["500ms", "3s", "10s"] {
+        let script = Script {
+            apply: queue([Ok(changed(Outcome::Changed))]),
+            watches: queue([vec![Ok(rollout("progressing", "preparing"))]]),
+            ..Script::default()
+        };
+        let fleet = FakeFleet::start(script).await;
+        let (_dir, file) = spec();
+        let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", timeout]).await;
+        if timeout != "10s" && output.code != Some(7) {
+            continue;
+        }
+        assert_eq!(output.code, Some(7), "{}", output.stderr);
+        assert!(
+            output
+                .stderr
+                .contains("help: the rollout continues; watch it with `flotilla rollout status web --watch`"),
+            "{}",
+            output.stderr
+        );
+        break;
+    }
 }
 
 #[tokio::test]

@@ -19,8 +19,6 @@ use tokio::{
 
 use crate::{h3, support::*, tls_support::tls};
 
-const HOUR: Duration = Duration::from_secs(3_600);
-
 fn key(app: Option<&str>, network: &str) -> BanKey {
     BanKey { app: app.map(Arc::from), network: network.parse().unwrap() }
 }

@@ -94,7 +94,7 @@ async fn allow_lists_and_limits_apply_to_the_client_address_from_a_trusted_proxy
     app.limits.max_connections_per_source = 1;
     let key = RateKey::ClientIp;
     app.limits.rate =
-        Some(RateConfig { key, per_second: 1, burst: 2, max_keys: 100, ..RateConfig::default() });
+        Some(RateConfig { key, per_second: 1, per: HOUR, burst: 2, max_keys: 100, ..RateConfig::default() });
     serve(&proxy, &app).await;
     let mut connections = Vec::new();
     for _ in 0..5 {

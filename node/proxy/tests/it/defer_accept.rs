@@ -33,8 +33,15 @@ async fn an_idle_client_is_served_although_its_port_closes_while_its_accept_is_d
     let Some(_) = program("ss") else { return };
     let origin = Origin::http("hello").await;
     let (proxy, _, listen) = serve_with_deferred_accept(&origin).await;
-    let mut silent = connect(listen).await;
-    assert!(is_deferred(&silent));
+    // The kernel defers a connection for a second, which may be over before `ss` has run.
+    let mut silent = (0..10)
+        .map(|_| std::net::TcpStream::connect(listen).unwrap())
+        .map(|stream| {
+            stream.set_nonblocking(true).unwrap();
+            TcpStream::from_std(stream).unwrap()
+        })
+        .find(is_deferred)
+        .expect("the accept is deferred");
     let late_request = async move {
         eventually("the kernel completes the handshake", || !is_deferred(&silent)).await;
         get(&mut silent, "/").await

@@ -81,8 +81,13 @@ async fn the_rate_limit_applies_to_every_kind_of_response() {
             app.pools = [("own".to_owned(), app.pools["default"].clone())].into();
             app.routes = routes();
             app.routes[2].to = RouteTo::Pool("own".into());
-            let rate =
-                RateConfig { key: RateKey::ClientIp, per_second: 1, burst: 2, ..RateConfig::default() };
+            let rate = RateConfig {
+                key: RateKey::ClientIp,
+                per_second: 1,
+                per: HOUR,
+                burst: 2,
+                ..RateConfig::default()
+            };
             app.limits = Limits { rate: Some(rate), ..Limits::default() };
         })
         .await;

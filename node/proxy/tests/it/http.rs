@@ -579,9 +579,9 @@ async fn a_parked_connection_closes_like_any_other() {
         tokio::time::sleep(IDLE).await;
         (proxy, client)
     };
-    let never = Duration::from_secs(3_600);
+
     let by_client = async {
-        let (proxy, client) = parked(never).await;
+        let (proxy, client) = parked(HOUR).await;
         assert_eq!(proxy.connections(), 1);
         drop(client);
         eventually("the connection is closed", || proxy.connections() == 0).await;
@@ -594,14 +594,14 @@ async fn a_parked_connection_closes_like_any_other() {
         eventually("the connection is closed", || proxy.connections() == 0).await;
     };
     let by_force = async {
-        let (proxy, mut client) = parked(never).await;
+        let (proxy, mut client) = parked(HOUR).await;
         proxy.cut();
         assert!(read_to_end(&mut client).await.is_err(), "expected a reset");
         eventually("the connection is closed", || proxy.connections() == 0).await;
     };
     // A shutdown closes idle connections after half of its deadline, and resets the others at the end.
     let by_shutdown = async {
-        let (proxy, mut client) = parked(never).await;
+        let (proxy, mut client) = parked(HOUR).await;
         let (ended, ()) = tokio::join!(read_to_end(&mut client), proxy.shutdown(Duration::from_secs(5)));
         assert_eq!(ended.unwrap(), b"");
     };

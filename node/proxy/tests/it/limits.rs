@@ -249,8 +249,9 @@ async fn each_client_has_its_own_rate_limit() {
     let origin = Origin::http("fine").await;
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
-    let rate =
-        |key| Some(RateConfig { key, per_second: 1, burst: 3, max_keys: 1000, ..RateConfig::default() });
+    let rate = |key| {
+        Some(RateConfig { key, per_second: 1, per: HOUR, burst: 3, max_keys: 1000, ..RateConfig::default() })
+    };
     config.limits.rate = rate(RateKey::Header("x-key".to_owned()));
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;

@@ -27,6 +27,8 @@ use tokio::{
 };
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// A period that never ends during a test.
+pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 
 pub(crate) fn proxy_with(change: impl FnOnce(&mut ProxyConfig)) -> Proxy {
     let mut config =

@@ -19,8 +19,6 @@ use crate::{
     support::*,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
-
 fn suspend(proxy: &Proxy, suspension: Suspension) {
     proxy.set_suspensions(&BTreeMap::from([("web".into(), suspension)]));
 }
