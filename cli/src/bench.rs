@@ -243,6 +243,7 @@ async fn run_and_report(
     load: Load,
     globals: &GlobalArgs,
 ) -> Result<(Exit, LoadStats), Failure> {
+    globals.output.note_debug_build();
     let stop = CancellationToken::new();
     let running = LoadStats::measure(&load, &stop);
     tokio::pin!(running);

@@ -155,6 +155,7 @@ async fn serve(
         persistent_dir: data_dir.persistent_path(),
     };
     globals.output.emit("Dev", || banner.json(), |style| banner.render(style))?;
+    globals.output.note_debug_build();
 
     let dashboard = layout.dashboard_url();
     if args.open

@@ -178,6 +178,15 @@ impl Output {
         }
     }
 
+    /// Notes that this binary is not optimised, if so, before a user draws conclusions about its speed.
+    pub(crate) fn note_debug_build(&self) {
+        if cfg!(debug_assertions) {
+            self.note(
+                "note: this is a debug build, which is many times slower; for production and measurements, run `cargo build --release`",
+            );
+        }
+    }
+
     /// Prints a warning, error or prompt to stderr, even with `--quiet`.
     pub(crate) fn eprint(&self, text: &str) {
         to_stderr(&sanitize::text(text, self.stderr));
