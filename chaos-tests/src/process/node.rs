@@ -71,7 +71,7 @@ impl Default for NodeSettings {
             data_dir: None,
             drain: "5s".to_owned(),
             lost_after: "1m".to_owned(),
-            heartbeat_ms: 100,
+            heartbeat_ms: 200,
             clock: None,
             extra_config: String::new(),
             extra_admin_config: String::new(),
@@ -221,7 +221,8 @@ impl Node {
         let join: Vec<_> = join.iter().map(SocketAddr::to_string).collect();
         let token = token_file_setting(&self.settings);
         let data_dir = self.data_dir();
-        // By default the Raft timings are a fifth of the production ones, so that elections are fast.
+        // The default is shorter than in production, so that elections are fast. An idle node's CPU time is
+        // proportional to the rate of heartbeats, and a busy machine must not miss three of them.
         let heartbeat = self.settings.heartbeat_ms;
         format!(
             r#"

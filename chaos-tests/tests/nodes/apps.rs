@@ -101,7 +101,7 @@ async fn rollback_returns_to_the_last_version_that_served() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let blue = origin::Echo::start("blue");
     let quick = |spec: String| spec.replace("healthy_deadline = \"10s\"", "healthy_deadline = \"500ms\"");
-    fleet.apply(&quick(spec::app("web", "8080", &[blue.address()], ""))).await.assert_exit(0);
+    fleet.apply(&spec::app("web", "8080", &[blue.address()], "")).await.assert_exit(0);
     // Nothing listens on these ports.
     for port in [1, 2] {
         fleet

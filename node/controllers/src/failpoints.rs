@@ -41,7 +41,7 @@ pub fn set_panic_hook_wrapper(wrap: fn()) {
     PANIC_HOOK_WRAPPER.get_or_init(|| wrap);
 }
 
-pub(crate) fn wrap_panic_hook() {
+pub fn wrap_panic_hook() {
     if let Some(wrap) = PANIC_HOOK_WRAPPER.get() {
         wrap();
     }
