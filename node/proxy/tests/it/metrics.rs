@@ -118,6 +118,14 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     let _queued = black_hole(&v6, 1).await;
     assert_eq!(read_to_end(&mut connect(dual_listen).await).await.unwrap(), b"four");
 
+    // A scrape is expensive, because it includes the series of all other tests in this process.
+    let wait_for_line = async |line: &str| {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        while !exporter.render().lines().any(|actual| actual == line) {
+            assert!(tokio::time::Instant::now() < deadline, "timed out waiting for: {line}");
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    };
     let port = listen.port();
     for want in [
         format!(
@@ -147,16 +155,15 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
         // The size before compression, of the compressed responses only.
         format!("flotilla_http_compressed_bytes_total{{app=\"counted-gzip\"}} {}", 2 * page.len()),
     ] {
-        eventually(&want, || exporter.render().lines().any(|line| line == want)).await;
+        wait_for_line(&want).await;
     }
     // An idle connection is parked, and again after its next request.
-    let wait_for_line =
-        async |line: &str| eventually(line, || exporter.render().lines().any(|actual| actual == line)).await;
+
     wait_for_line("flotilla_connections_parked{app=\"counted\"} 1").await;
     let unparked = async {
         while !exporter.render().contains("\nflotilla_connections_parked{app=\"counted\"} 0\n") {
             assert_eq!(get(&mut client, "/").await.0, 200);
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(Duration::from_millis(250)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, unparked).await.expect("a connection in use is not parked");
@@ -165,7 +172,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     wait_for_line("flotilla_connections_parked{app=\"counted\"} 0").await;
     drop(session);
     let gone = format!("flotilla_connections_active{{app=\"counted-tcp\",port=\"{}\"}} 0", tcp_listen.port());
-    eventually(&gone, || exporter.render().lines().any(|line| line == gone)).await;
+    wait_for_line(&gone).await;
 
     let text = exporter.render();
     let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
