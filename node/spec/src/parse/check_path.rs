@@ -5,16 +5,21 @@
 //! top-level `check`, an explicit `/` has no effect and the check stays a TCP check. This exception is for
 //! compatibility with versions 0.1 and 0.2, which accepted `/`, and no other path, on a check without `type = "http"`.
 
-use crate::{AppSpec, Check, CheckKind, document::Node};
+use crate::{
+    AppSpec, Check, CheckKind,
+    document::{Node, Value},
+};
 
 const APP_WARNING: &str = "`check.path = \"/\"` has no effect, because without a type this is a TCP check: add `type = \"http\"`, or remove the path";
 
 /// Sets the type of each pool's health check to HTTP if the spec gives it a path but no type. `source` is the app's
 /// table in the parsed spec file.
 pub(super) fn infer_http_in_pools(spec: &mut AppSpec, source: &Node) {
-    for (name, pool) in &mut spec.pool {
-        let table = source.get("pool").and_then(|pools| pools.get(name));
-        if let Some(check) = pool.check.as_mut().filter(|check| has_untyped_path(check, table)) {
+    let Some(Value::Table(pools)) = source.get("pool").map(|pools| &pools.value) else { return };
+    // Looking up each pool in the source instead would take quadratic time.
+    for entry in pools {
+        let check = spec.pool.get_mut(&entry.key).and_then(|pool| pool.check.as_mut());
+        if let Some(check) = check.filter(|check| has_untyped_path(check, &entry.value)) {
             check.kind = CheckKind::Http;
         }
     }
@@ -23,14 +28,14 @@ pub(super) fn infer_http_in_pools(spec: &mut AppSpec, source: &Node) {
 /// Returns a warning if the spec text sets a path for the app-level health check but no type, which makes it a TCP
 /// check that ignores the path.
 pub(super) fn warning(spec: &AppSpec, source: &Node) -> Option<String> {
-    (has_untyped_path(&spec.check, Some(source)) && !spec.is_udp()).then(|| APP_WARNING.to_owned())
+    (has_untyped_path(&spec.check, source) && !spec.is_udp()).then(|| APP_WARNING.to_owned())
 }
 
 /// Whether the spec's source text sets a `path` but no `type` for a health check, and no type has been inferred for
 /// that check yet.
-fn has_untyped_path(check: &Check, table: Option<&Node>) -> bool {
+fn has_untyped_path(check: &Check, table: &Node) -> bool {
     let is_set =
-        |key| table.and_then(|table| table.get("check")?.get(key)).is_some_and(|value| !value.is_null());
+        |key| table.get("check").and_then(|check| check.get(key)).is_some_and(|value| !value.is_null());
     check.kind == CheckKind::Auto && is_set("path") && !is_set("type")
 }
 
