@@ -97,6 +97,7 @@ async fn an_app_has_versions_and_a_history_and_can_be_rolled_back() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn rollback_returns_to_the_last_version_that_served() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let blue = origin::Echo::start("blue");
@@ -125,6 +126,7 @@ async fn rollback_returns_to_the_last_version_that_served() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_without_a_healthy_target_is_not_reported_as_serving() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = origin::Http::start("origin");
@@ -173,6 +175,7 @@ async fn ports_can_be_added_or_allocated_by_the_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_port_in_use_by_another_process_fails_a_fixed_listener_and_is_skipped_by_allocation() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -208,6 +211,7 @@ async fn a_port_in_use_by_another_process_fails_a_fixed_listener_and_is_skipped_
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn updating_rolling_back_and_deleting_an_app_does_not_affect_another_on_the_same_port() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let [one, two, other] = ["one", "two", "other"].map(origin::Http::start);
@@ -270,6 +274,7 @@ async fn updating_rolling_back_and_deleting_an_app_does_not_affect_another_on_th
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_host_moves_between_two_apps_in_one_apply_without_a_failed_request() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let [a, b] = ["a", "b"].map(origin::Http::start);
@@ -375,6 +380,7 @@ async fn a_converted_fproxy_config_forwards_traffic_to_all_its_targets() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_file_tree_fetched_through_a_node_equals_its_source() {
     let Some(wget) = peers::program("wget") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;

@@ -52,6 +52,7 @@ fn https_app(name: &str, port: u16, tls: &str, target: &origin::Http) -> String 
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_balancers() {
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let Some(acme) = AcmeServer::start(&fleet, 0).await else { return };
@@ -195,6 +196,7 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     if !setup_machines() {
         return;

@@ -83,6 +83,7 @@ async fn an_invalid_spec_is_rejected_with_its_location_and_the_reason() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_change_that_conflicts_with_the_fleet_is_rejected() {
     let fixture = Fixture::start(1).await;
     let before = fixture.state().await;
@@ -117,6 +118,7 @@ async fn a_change_that_conflicts_with_the_fleet_is_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_port_in_use_by_another_process_stops_the_rollout_before_traffic_shifts() {
     let fixture = Fixture::start(3).await;
     let other = origin::Echo::start("other");
@@ -135,6 +137,7 @@ async fn a_port_in_use_by_another_process_stops_the_rollout_before_traffic_shift
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_unreachable_target_fails_the_rollout_at_its_deadline() {
     let fixture = Fixture::start(3).await;
     let dead = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -219,6 +222,7 @@ async fn send_random_rpcs(address: SocketAddr, rng: &mut Xorshift) -> Result<(),
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_keeps_running_after_garbage_on_the_cluster_port() {
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()) << 20 | 1);

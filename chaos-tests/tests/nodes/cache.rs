@@ -69,6 +69,7 @@ async fn no_node_serves_a_purged_response_once_the_purge_has_returned() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_without_a_quorum_validates_its_responses_until_it_has_one_again() {
     let (fleet, target) = start().await;
     [1, 2].into_iter().for_each(|node| fleet.node(node).pause());

@@ -111,6 +111,7 @@ async fn a_generation_that_rejects_its_clients_is_rolled_back() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_generation_that_fails_one_request_in_ten_is_rolled_back_at_the_canary_step() {
     let (good, bad) = (origin(false).await, origin(true).await);
     let fleet = TestFleet::start(PROGRAM, 3).await;

@@ -25,6 +25,7 @@ fn run(fleet: &TestFleet, environment: &[(&str, &str)], arguments: &str) -> (Opt
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_only_context_is_the_default_unless_the_user_chooses_the_local_node() {
     if !setup_machines() {
         return;
@@ -39,6 +40,7 @@ async fn the_only_context_is_the_default_unless_the_user_chooses_the_local_node(
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_token_may_be_a_variable_or_utf_16_and_is_not_spent_without_a_writable_home() {
     if !setup_machines() {
         return;
@@ -156,6 +158,7 @@ async fn an_edit_is_applied_unless_it_is_invalid_or_the_app_has_changed_meanwhil
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn tables_list_nodes_by_name_and_show_versions_instead_of_generations() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for name in ["zulu", "alfa"] {

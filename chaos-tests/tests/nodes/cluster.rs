@@ -64,6 +64,7 @@ async fn three_nodes_form_a_cluster_that_tolerates_one_failure() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_that_bootstrap_a_cluster_log_a_few_short_lines_and_no_error() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origin = Http::start("origin");
@@ -83,6 +84,7 @@ async fn nodes_that_bootstrap_a_cluster_log_a_few_short_lines_and_no_error() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn learners_are_promoted_in_pairs_until_five_nodes_vote_in_all_zones() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let mut grow = async |number: usize, voters: usize| {
@@ -107,6 +109,7 @@ async fn learners_are_promoted_in_pairs_until_five_nodes_vote_in_all_zones() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn operators_can_change_the_voters_and_transfer_leadership() {
     let fleet = TestFleet::start(PROGRAM, 4).await;
     let wait_for_voters = async |expected: [&str; 3]| {
@@ -138,6 +141,7 @@ async fn operators_can_change_the_voters_and_transfer_leadership() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_with_join_addresses_join_automatically() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let first = fleet.add(zone(1)).await;
@@ -151,6 +155,7 @@ async fn nodes_with_join_addresses_join_automatically() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_member_rejects_init_and_joining_another_cluster() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     fleet.cli_at(0, ["cluster", "init"]).await.assert_exit(1).assert_contains("E0501");
@@ -172,6 +177,7 @@ async fn a_member_rejects_init_and_joining_another_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_without_a_cluster_reports_it_and_is_not_ready() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(zone(1)).await;
@@ -207,6 +213,7 @@ async fn a_new_leader_is_elected_after_the_leader_is_killed() {
 /// Tests that running `cluster init` on three nodes at once, as an automation playbook would, creates a single cluster.
 /// A fourth node starts later.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn concurrent_inits_create_a_single_cluster() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=4 {

@@ -120,6 +120,7 @@ fn container(address: SocketAddr, protocol: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_stopped_container_gets_no_traffic_whatever_is_wrong_with_the_others() {
     let fixture = Fixture::start().await;
     // The origins keep running, like other containers that get the addresses of stopped ones.
@@ -138,6 +139,7 @@ async fn a_stopped_container_gets_no_traffic_whatever_is_wrong_with_the_others()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_container_that_shares_a_network_stack_has_the_address_of_its_owner() {
     let fixture = Fixture::start().await;
     let origin = origin::Http::start("web");

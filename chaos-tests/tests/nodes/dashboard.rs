@@ -51,6 +51,7 @@ async fn fetch(browser: &mut Browser, path: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_is_down_is_reported_once_and_a_lost_connection_is_shown_as_unknown() {
     let Some(mut browser) = Browser::start("").await else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
@@ -128,6 +129,7 @@ async fn an_app_whose_only_target_refuses_connections_is_critical() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn each_action_needs_one_confirmation() {
     let Some(mut browser) = Browser::start("").await else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
@@ -212,6 +214,7 @@ async fn each_action_needs_one_confirmation() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_thousand_apps_can_be_searched_with_the_keyboard() {
     const APPS: usize = 1_000;
     let Some(mut browser) = Browser::start("").await else { return };
@@ -249,6 +252,7 @@ async fn a_thousand_apps_can_be_searched_with_the_keyboard() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_deep_link_survives_signing_in_and_cross_origin_requests_are_refused() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let node = fleet.node(0).admin_address();
@@ -307,6 +311,7 @@ async fn a_deep_link_survives_signing_in_and_cross_origin_requests_are_refused()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn regions_are_listed_whether_they_are_healthy_unresponsive_or_not_a_fleet() {
     let Some(mut browser) = Browser::start("").await else { return };
     let (ams, web, other_service) =

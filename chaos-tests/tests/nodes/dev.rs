@@ -169,6 +169,7 @@ async fn the_commands_that_dev_prints_work_and_ctrl_c_cleans_up() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn dev_with_the_open_flag_opens_the_dashboard_in_a_browser() {
     let mut dev = DevProcess::start(&["--open"]);
     dev.banner().await;
@@ -182,6 +183,7 @@ async fn dev_with_the_open_flag_opens_the_dashboard_in_a_browser() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_do_not_outlive_a_dev_that_is_killed() {
     let mut dev = DevProcess::start(&["--no-demo"]);
     dev.banner().await;

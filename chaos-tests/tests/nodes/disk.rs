@@ -29,6 +29,7 @@ fn snapshots(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_with_a_truncated_log_keeps_serving_and_rejoins_as_a_new_member() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -56,6 +57,7 @@ async fn a_node_with_a_truncated_log_keeps_serving_and_rejoins_as_a_new_member()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_data_directory_belongs_to_one_process() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let data_dir = Some(fleet.node(0).data_dir());

@@ -93,6 +93,7 @@ async fn wait_for_alarms(fleet: &TestFleet, count: usize) -> Vec<Value> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_quorum_of_restored_disks_wins_and_lost_changes_can_be_reapplied() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let [old, lost, new] = ["old", "lost", "new"].map(origin::Echo::start);
@@ -145,6 +146,7 @@ async fn a_quorum_of_restored_disks_wins_and_lost_changes_can_be_reapplied() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_with_outdated_disks_wait_for_the_newest_and_lose_nothing() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -168,6 +170,7 @@ async fn nodes_with_outdated_disks_wait_for_the_newest_and_lose_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -229,6 +232,7 @@ fn partition(node: usize) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_quorum_that_made_no_change_joins_the_recovered_node_without_an_alarm() {
     if peers::program("nft").is_none() || !setup_machines() {
         return;
@@ -248,6 +252,7 @@ async fn a_quorum_that_made_no_change_joins_the_recovered_node_without_an_alarm(
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_of_the_discarded_side_of_a_split_brain_rejoin_the_other_side() {
     if peers::program("nft").is_none() || !setup_machines() {
         return;
@@ -286,6 +291,7 @@ async fn nodes_of_the_discarded_side_of_a_split_brain_rejoin_the_other_side() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_was_recovered_during_a_partition_yields_to_the_quorum() {
     if peers::program("nft").is_none() || !setup_machines() {
         return;
@@ -311,6 +317,7 @@ async fn a_node_that_was_recovered_during_a_partition_yields_to_the_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn after_a_recovery_nodes_join_with_empty_and_older_disks_and_keep_their_settings() {
     if !setup_machines() {
         return;

@@ -171,6 +171,7 @@ async fn drain_nodes_under_load(fleet: &TestFleet, balancer: &Balancer, mark_dow
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_are_drained_behind_haproxy_without_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let Some(balancer) = start_haproxy(&fleet) else { return };
@@ -178,6 +179,7 @@ async fn nodes_are_drained_behind_haproxy_without_client_errors() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_are_drained_behind_nginx_without_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let Some(balancer) = start_nginx(&fleet) else { return };
@@ -189,6 +191,7 @@ async fn nodes_are_drained_behind_nginx_without_client_errors() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_are_drained_behind_envoy_without_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let Some(balancer) = start_envoy(&fleet) else { return };
@@ -196,6 +199,7 @@ async fn nodes_are_drained_behind_envoy_without_client_errors() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_member_leaves_and_a_dead_voter_is_replaced_by_the_fourth_node() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=4 {
@@ -304,6 +308,7 @@ async fn a_drain_reports_its_phases_and_can_be_cancelled_in_any_of_them() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn draining_the_last_node_of_an_app_warns_that_the_app_goes_down() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Echo::start("echo");

@@ -185,6 +185,7 @@ async fn accepted_connections(fleet: &TestFleet, node: usize) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_behind_an_ecmp_router_is_drained_without_client_errors() {
     let Some(network) = Network::build() else { return };
     let fleet = start_fleet(&network).await;

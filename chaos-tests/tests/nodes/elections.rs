@@ -87,6 +87,7 @@ async fn write(address: &str, action: Action) -> bool {
 /// Tests that the leader is not disrupted when followers are in turn stopped, killed, or paused for longer than the
 /// election timeout.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn twenty_follower_restarts_and_pauses_do_not_disrupt_the_leader() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;
@@ -114,6 +115,7 @@ async fn twenty_follower_restarts_and_pauses_do_not_disrupt_the_leader() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_stopped_leader_transfers_leadership_and_a_killed_one_is_replaced() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     for how in ["stopped", "killed"] {
@@ -150,6 +152,7 @@ async fn a_stopped_leader_transfers_leadership_and_a_killed_one_is_replaced() {
 /// Tests that a leader that is low on disk space transfers leadership to a healthy node. Such a node still replicates
 /// the log, but would reject new writes as the leader.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_leader_low_on_disk_space_transfers_leadership_to_a_healthy_node() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;

@@ -25,6 +25,7 @@ async fn wait_for_origin(address: SocketAddr, name: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_rollout_survives_a_leader_crash_without_client_errors_on_other_nodes() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let origins = [
@@ -80,6 +81,7 @@ async fn a_rollout_survives_a_leader_crash_without_client_errors_on_other_nodes(
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn without_a_quorum_traffic_continues_and_writes_are_rejected() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (old, new) = (origin::Echo::start("old"), origin::Echo::start("new"));
@@ -143,6 +145,7 @@ async fn a_restarted_node_serves_its_last_state_before_it_reaches_any_peer() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_lost_its_disk_cannot_join_under_its_old_name() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -175,6 +178,7 @@ async fn a_node_that_lost_its_disk_cannot_join_under_its_old_name() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_restarts_with_a_new_address_is_reachable_again() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -204,6 +208,7 @@ async fn a_node_that_restarts_with_a_new_address_is_reachable_again() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_with_the_data_of_another_cluster_is_rejected() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let mut other = TestFleet::start(PROGRAM, 1).await;
@@ -253,6 +258,7 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_paused_leader_is_replaced_and_becomes_a_follower_when_resumed() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let (old, new) = (origin::Echo::start("old"), origin::Echo::start("new"));
@@ -276,6 +282,7 @@ async fn a_paused_leader_is_replaced_and_becomes_a_follower_when_resumed() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_was_down_for_many_changes_serves_the_last_one() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let origins: Vec<_> = (0..2).map(|number| origin::Echo::start(&format!("o{number}"))).collect();
@@ -295,6 +302,7 @@ async fn a_node_that_was_down_for_many_changes_serves_the_last_one() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_whose_port_is_already_in_use_does_not_count_as_serving() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");

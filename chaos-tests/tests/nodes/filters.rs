@@ -27,6 +27,7 @@ async fn headers_and_paths_are_rewritten() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn bodies_are_rewritten_in_both_directions() {
     check_scenario("rewrite", &[("rewrite", "")], async |harness| {
         harness.record_request(post("/echo", &["hello"])).await;
@@ -38,6 +39,7 @@ async fn bodies_are_rewritten_in_both_directions() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_buffers_the_request_body_and_may_send_a_local_response() {
     check_scenario("guard", &[("guard", "")], async |harness| {
         harness.record_request(post("/echo", &["all ", "is well"])).await;
@@ -51,6 +53,7 @@ async fn a_filter_buffers_the_request_body_and_may_send_a_local_response() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_request_waits_for_the_response_to_a_filters_http_call() {
     check_scenario("auth", &[("auth", "")], async |harness| {
         harness
@@ -74,6 +77,7 @@ async fn a_request_waits_for_the_response_to_a_filters_http_call() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_sets_content_length_and_reads_a_missing_response() {
     check_scenario("framing", &[("framing", "")], async |harness| {
         harness.record_request(post("/length", &["hello"])).await;
@@ -85,6 +89,7 @@ async fn a_filter_sets_content_length_and_reads_a_missing_response() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_makes_grpc_calls_and_rejects_them() {
     check_scenario("grpc", &[("grpc", "")], async |harness| {
         harness.record_request(get("/").with_headers(&[("x-pool", "calls")])).await;
@@ -96,6 +101,7 @@ async fn a_filter_makes_grpc_calls_and_rejects_them() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_receives_its_configuration() {
     check_scenario("greeting", &[("greeting", "greeting = hello")], async |harness| {
         harness.record_request(get("/echo")).await;
@@ -104,6 +110,7 @@ async fn a_filter_receives_its_configuration() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn responses_pass_through_filters_in_reverse_order() {
     check_scenario(
         "order",
@@ -116,6 +123,7 @@ async fn responses_pass_through_filters_in_reverse_order() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn workers_share_data_and_metrics() {
     check_scenario("counts", &[("counts", "")], async |harness| {
         harness.record_request(get("/")).await;
@@ -125,6 +133,7 @@ async fn workers_share_data_and_metrics() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_runs_periodically_on_a_timer() {
     check_scenario("refresh", &[("refresh", "")], async |harness| {
         harness.wait_for_status(SOON, get("/echo"), 200).await;
@@ -134,6 +143,7 @@ async fn a_filter_runs_periodically_on_a_timer() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn messages_in_a_shared_queue_are_delivered() {
     check_scenario("queue", &[("queue", "")], async |harness| {
         harness.record_request(get("/one")).await;
@@ -144,6 +154,7 @@ async fn messages_in_a_shared_queue_are_delivered() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_reads_request_properties() {
     check_scenario("properties", &[("properties", "")], async |harness| {
         let headers =
@@ -154,6 +165,7 @@ async fn a_filter_reads_request_properties() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_logs_and_is_notified_at_the_end_of_each_request() {
     check_scenario("logs", &[("logs", "")], async |harness| {
         harness.record_request(get("/status/404")).await;
@@ -163,6 +175,7 @@ async fn a_filter_logs_and_is_notified_at_the_end_of_each_request() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_wasi_calls_of_standard_libraries_are_supported() {
     check_scenario("system", &[("system", "")], async |harness| {
         harness.record_request(get("/")).await;
@@ -172,6 +185,7 @@ async fn the_wasi_calls_of_standard_libraries_are_supported() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn grpc_trailers_are_rewritten() {
     check_scenario("trailers", &[("trailers", "")], async |harness| {
         harness.record_grpc_call("/test.Echo/Say").await;
@@ -181,6 +195,7 @@ async fn grpc_trailers_are_rewritten() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_filter_failure_affects_only_its_own_request() {
     let Some(harness) = Harness::start(ProxyKind::Flotilla, &[("faults", "")]).await else { return };
     for path in ["/panic", "/loop", "/memory", "/fail-later/panic"] {
@@ -192,6 +207,7 @@ async fn a_filter_failure_affects_only_its_own_request() {
 /// Shows that Envoy rejects all requests once a WebAssembly filter has failed, which is why the test of filter failure
 /// isolation runs only Flotilla. Envoy would also hang in a filter's infinite loop.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn envoy_rejects_all_requests_once_a_filter_has_failed() {
     if flotilla_chaos_tests::peers::program("envoy").is_none() {
         return;
@@ -204,6 +220,7 @@ async fn envoy_rejects_all_requests_once_a_filter_has_failed() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_whose_filter_rejects_its_configuration_does_not_serve() {
     let Some(output) = startup_error(&[("greeting", "nonsense")]).await else { return };
     assert!(output.contains("greeting-1") && output.contains("`config`"), "{output}");

@@ -86,6 +86,7 @@ async fn wait_until_new_users_get(fleet: &TestFleet, expected: usize) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_fleet_wide_rate_limit_is_exact_and_outlasts_rollouts_restarts_and_the_quorum() {
     let (mut fleet, origin) = (start_fleet().await, Http::start("a"));
     let rate = "limits.rate = { key = 'header:x-user', per_second = 10, per = '1h', scope = 'fleet', headers = true }";
@@ -134,6 +135,7 @@ async fn a_fleet_wide_rate_limit_is_exact_and_outlasts_rollouts_restarts_and_the
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_small_limit_stays_exact_while_the_nodes_allow_new_users_from_their_escrows() {
     let (fleet, origin) = (start_fleet().await, Http::start("a"));
     let rate = "limits.rate = { key = 'header:x-user', per_second = 10, per = '1h', scope = 'fleet', headers = true }";
@@ -222,6 +224,7 @@ impl CountingTarget {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_target_gets_at_most_its_fleet_wide_limit_and_every_node_is_served() {
     let (fleet, target) = (start_fleet().await, CountingTarget::start().await);
     for (listen, port, limit) in [
@@ -242,6 +245,7 @@ async fn a_target_gets_at_most_its_fleet_wide_limit_and_every_node_is_served() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_client_has_at_most_its_fleet_wide_connections_and_regains_those_of_a_dead_node() {
     let (mut fleet, origin) = (start_fleet().await, Http::start("a"));
     apply(&fleet, "http:8080", origin.address(), "limits = { scope = 'fleet', max_connections_per_ip = 2 }")
@@ -264,6 +268,7 @@ async fn a_client_has_at_most_its_fleet_wide_connections_and_regains_those_of_a_
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn sessions_that_are_open_when_a_limit_becomes_fleet_wide_count_towards_it() {
     let (fleet, origin) = (start_fleet().await, Http::start("a"));
     apply(&fleet, "tcp:8080", origin.address(), "limits = { target_hard = 1 }").await;
@@ -277,6 +282,7 @@ async fn sessions_that_are_open_when_a_limit_becomes_fleet_wide_count_towards_it
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_burst_within_the_limit_keeps_its_hashed_target_and_is_not_shed() {
     let (fleet, origins) = (start_fleet().await, ["a", "b", "c"].map(Http::start));
     let targets = origins.each_ref().map(|origin| origin.address().to_string());

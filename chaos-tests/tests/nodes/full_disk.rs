@@ -83,6 +83,7 @@ async fn assert_disk_failure_reported(fleet: &TestFleet) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when_space_is_freed() {
     if !network::enter_namespace(MOUNT) {
         return;
@@ -113,6 +114,7 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
 /// disables the node's check for minimum free disk space, so the log grows until a write fails in the middle of an
 /// append.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
     if !network::enter_namespace(MOUNT) {
         return;
@@ -156,6 +158,7 @@ async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_starts_on_a_read_only_disk_and_serves() {
     if !network::enter_namespace(MOUNT) {
         return;

@@ -46,6 +46,7 @@ fn row(output: &Output, name: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn all_views_agree_as_a_node_a_shared_target_and_then_the_quorum_fail() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (shared, own) = (Echo::start("shared"), Echo::start("own"));
@@ -117,6 +118,7 @@ async fn all_views_agree_as_a_node_a_shared_target_and_then_the_quorum_fail() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_leader_has_no_quorum_with_a_voter_that_was_down_before_its_election() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let first = fleet.leader().await;
@@ -148,6 +150,7 @@ async fn a_target_without_checks_is_down_while_its_connections_fail() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_reports_to_the_leader_but_blocks_its_cluster_port_is_a_problem() {
     if peers::program("nft").is_none() || !network::enter_namespace("ip link set lo up") {
         return;
@@ -169,6 +172,7 @@ async fn a_node_that_reports_to_the_leader_but_blocks_its_cluster_port_is_a_prob
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_is_down_while_the_circuit_of_its_only_target_is_open() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = Echo::start("origin");

@@ -183,6 +183,7 @@ async fn api_clients_change_and_watch_a_fleet_through_any_node() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn api_clients_set_the_acme_issuer_and_renew_certificates() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
@@ -223,6 +224,7 @@ async fn api_clients_set_the_acme_issuer_and_renew_certificates() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_log_stream_delivers_each_request_once_across_reconnects() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 2).await;
@@ -258,6 +260,7 @@ async fn the_log_stream_delivers_each_request_once_across_reconnects() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn cross_site_requests_cannot_use_the_permissions_of_the_browsers_user() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;

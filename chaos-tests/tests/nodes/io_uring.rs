@@ -18,6 +18,7 @@ async fn a_node_falls_back_if_it_may_not_create_a_ring() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_failed_submission_loses_no_request() {
     let fleet = check_traffic("io_uring_enter", RETURN_EPERM, "").await;
     // On a host without io_uring, the node never gets as far as a submission.
@@ -27,6 +28,7 @@ async fn a_failed_submission_loses_no_request() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_with_io_uring_turned_off_survives_a_filter_that_kills() {
     check_traffic("io_uring_setup", "SECCOMP_RET_KILL_PROCESS", "[limits]\nio_uring = false").await;
 }

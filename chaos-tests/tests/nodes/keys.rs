@@ -226,6 +226,7 @@ async fn certificates_and_keys_are_accepted_in_common_formats() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn unusable_files_are_reported_without_leaking_a_key() {
     if peers::program("openssl").is_none() {
         return;
@@ -305,6 +306,7 @@ async fn unusable_files_are_reported_without_leaking_a_key() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_client_gets_the_most_specific_certificate_that_it_supports() {
     if peers::program("openssl").is_none() {
         return;
@@ -339,6 +341,7 @@ async fn a_client_gets_the_most_specific_certificate_that_it_supports() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_fleet_neither_stores_nor_outputs_secrets() {
     let Some(_) = peers::program("curl") else { return };
     if peers::program("openssl").is_none() {

@@ -204,6 +204,7 @@ async fn kill_leader_in_each_phase(times: usize) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_rollout_ends_whatever_phase_its_leader_dies_in() {
     kill_leader_in_each_phase(1).await;
 }
@@ -212,13 +213,14 @@ async fn a_rollout_ends_whatever_phase_its_leader_dies_in() {
 /// --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "minutes"]
-async fn ten_leaders_lost_at_each_phase() {
+async fn manual_ten_leaders_lost_at_each_phase() {
     kill_leader_in_each_phase(10).await;
 }
 
 /// Tests that the timers of rollouts and node drains are unaffected by leader changes and clock errors. The nodes'
 /// clocks are at least an hour apart, and the leader's clock jumps.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps() {
     const HOUR: i64 = 3_600;
     let mut fleet = TestFleet::empty(PROGRAM);

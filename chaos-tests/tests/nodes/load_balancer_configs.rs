@@ -133,6 +133,7 @@ async fn start_fleet() -> TestFleet {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
     if !network::enter_namespace(NETWORK) {
         return;

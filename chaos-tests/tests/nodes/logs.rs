@@ -80,6 +80,7 @@ const PRIVATE_RUN_SCRIPT: &str = "
     mkdir -p /run/systemd/journal /run/log/journal";
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
     if !network::enter_namespace(PRIVATE_RUN_SCRIPT) {
         return;
@@ -129,6 +130,7 @@ async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_without_an_access_log_is_recorded_while_its_logs_are_followed() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let origin = Http::start("origin");

@@ -105,6 +105,7 @@ fn env_number(name: &str, default: u64) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_short_run_resumes_from_previous_totals_and_saves_them() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("totals");
@@ -119,7 +120,7 @@ async fn a_short_run_resumes_from_previous_totals_and_saves_them() {
 /// test --release --workspace --test nodes -- long_run:: --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "hours"]
-async fn ten_million_connections_over_a_thousand_shifts() {
+async fn manual_ten_million_connections_over_a_thousand_shifts() {
     let file = env::var_os("TOTALS").map(PathBuf::from);
     let text = file.as_ref().and_then(|file| fs::read_to_string(file).ok());
     let before = text.map_or(Totals::default(), |text| Totals::parse(&text).expect("totals"));

@@ -28,6 +28,7 @@ async fn wait_for_series(fleet: &TestFleet, node: usize, label: &str, expected: 
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn series_of_deleted_apps_targets_routes_and_balancers_are_removed() {
     // Without SYN-ACK retries, half-open connections expire quickly, so ports close sooner.
     let commands = "ip link set lo up; echo 0 > /proc/sys/net/ipv4/tcp_synack_retries";
@@ -69,6 +70,7 @@ async fn series_of_deleted_apps_targets_routes_and_balancers_are_removed() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_former_leader_exports_no_balancer_or_peer_series() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     fleet.cli(["balancer", "add", "agent-check", "agents", "--port", "7402"]).await.assert_exit(0);

@@ -35,6 +35,7 @@ async fn a_token_file_is_found_beside_the_config_file_and_may_have_a_bom() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn load_balancers_get_the_address_of_an_advertised_name_that_appears_late_and_then_changes() {
     // The test has its own hosts file, and no name server.
     let setup =

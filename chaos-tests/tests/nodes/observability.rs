@@ -209,6 +209,7 @@ fn queries() -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_dashboard_and_the_alerts_work_in_a_real_prometheus() {
     let Some(program) = peers::program("prometheus") else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;

@@ -348,6 +348,7 @@ fn complete_in_shell(shell: &str, fleet: &TestFleet, line: &str) -> Option<Strin
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn shells_complete_the_names_of_apps_and_nodes() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = Echo::start("origin");

@@ -215,6 +215,7 @@ async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_expor
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn traces_are_exported_over_https() {
     let collector = Collector::start(Transport::Https).await;
     let ca = collector.ca_file();
@@ -236,6 +237,7 @@ async fn traces_are_exported_over_https() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_unreachable_or_unresponsive_collector_loses_traces_but_delays_no_request() {
     // The kernel accepts connections to this listener, but nothing ever responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -275,6 +277,7 @@ async fn an_unreachable_or_unresponsive_collector_loses_traces_but_delays_no_req
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn without_a_configured_ca_the_system_roots_are_used() {
     let collector = Collector::start(Transport::Https).await;
     let port = collector.address().port();
@@ -292,6 +295,7 @@ async fn without_a_configured_ca_the_system_roots_are_used() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_standard_environment_variables_configure_the_export() {
     let collector = Collector::start(Transport::Grpc).await;
     let environment = [
@@ -322,6 +326,7 @@ async fn the_standard_environment_variables_configure_the_export() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn no_export_request_is_sent_before_the_delay_in_retry_after() {
     // Longer than the first retry delay and the export interval.
     const DELAY: std::time::Duration = std::time::Duration::from_secs(3);

@@ -132,6 +132,7 @@ impl Writes {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn no_leader_fault_loses_an_acknowledged_write_or_fails_a_request() {
     if peers::program("nft").is_none() || !setup_machines() {
         return;

@@ -112,26 +112,31 @@ async fn assert_rollout_waits(fleet: &TestFleet, victim: &str, time: Duration) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_crashing_generation_takes_down_only_one_node_once() {
     check_only_one_node_crashes("abort", 5, Supervisor::Prompt).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_rollout_waits_for_a_crashed_node_that_is_restarted_late() {
     check_only_one_node_crashes("abort", 1, Supervisor::Slow).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_crashed_node_that_stays_down_fails_the_rollout() {
     check_only_one_node_crashes("abort", 1, Supervisor::Absent).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_stalling_generation_takes_down_only_one_node_once() {
     check_only_one_node_crashes("stall", 20, Supervisor::Prompt).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_generation_whose_compilation_panics_or_times_out_is_rejected_with_the_reason() {
     flotilla_panics::allow("asked to");
     let mut fleet = TestFleet::start(PROGRAM, 1).await;

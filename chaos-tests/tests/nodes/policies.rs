@@ -124,6 +124,7 @@ fn token(group: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn access_on_a_route_adds_to_that_of_the_app_unless_it_opts_out() {
     let Some(site) = Site::start().await else { return };
     site.fleet
@@ -172,6 +173,7 @@ async fn access_on_a_route_adds_to_that_of_the_app_unless_it_opts_out() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn each_target_gets_its_own_host_also_in_a_retry_and_all_rate_limits_of_the_app_apply() {
     let Some(site) = Site::start().await else { return };
     site.apply(
@@ -194,6 +196,7 @@ async fn each_target_gets_its_own_host_also_in_a_retry_and_all_rate_limits_of_th
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn limits_and_timeouts_apply_to_their_route_and_rate_limits_survive_a_rollout() {
     let Some(site) = Site::start().await else { return };
     // The target behind `/slow` accepts connections, and never responds.
@@ -257,6 +260,7 @@ async fn preflights_need_no_credentials_and_errors_have_cors_headers() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_pool_has_its_own_host_protocol_and_check_and_responses_are_mapped_back() {
     let Some(site) = Site::start().await else { return };
     site.apply(
@@ -292,6 +296,7 @@ fn field<'a>(response: &'a str, start: &str, end: &[char]) -> Option<&'a str> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_sticky_cookie_works_on_every_node_through_a_rollout_a_restart_and_a_drain() {
     let Some(mut site) = Site::with_nodes(2).await else { return };
     let settings = |ports: &[u16]| {
@@ -353,6 +358,7 @@ async fn a_sticky_cookie_works_on_every_node_through_a_rollout_a_restart_and_a_d
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_sticky_session_stays_in_its_pool_of_a_split_whatever_other_sessions_the_client_has() {
     let Some(site) = Site::start().await else { return };
     let settings = |default: u32, next: u32| {
@@ -393,6 +399,7 @@ async fn a_sticky_session_stays_in_its_pool_of_a_split_whatever_other_sessions_t
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_paths_of_an_app_that_is_missing_on_a_node_do_not_go_to_the_app_with_the_whole_host() {
     let Some(mut site) = Site::with_nodes(2).await else { return };
     let base =
@@ -455,6 +462,7 @@ async fn the_paths_of_an_app_that_is_missing_on_a_node_do_not_go_to_the_app_with
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_timeout_of_a_route_gives_408_only_while_the_proxy_waits_for_the_client() {
     let Some(site) = Site::start().await else { return };
     let _silent = std::net::TcpListener::bind((site.target.ip(), 3002)).unwrap();
@@ -496,6 +504,7 @@ async fn apps_share_a_host_by_path_prefix_and_change_independently() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_buffered_request_occupies_no_target_until_its_body_has_arrived() {
     let Some(site) = Site::start().await else { return };
     site.apply(
@@ -546,6 +555,7 @@ async fn a_buffered_request_occupies_no_target_until_its_body_has_arrived() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn same_port_targets_get_the_port_that_the_client_connected_to() {
     let Some(site) = Site::start().await else { return };
     let ip = site.target.ip();
@@ -600,6 +610,7 @@ async fn same_port_targets_get_the_port_that_the_client_connected_to() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_client_cannot_send_the_headers_of_forward_auth_on_a_route_without_it() {
     let Some(site) = Site::start().await else { return };
     site.apply(
@@ -706,6 +717,7 @@ Request   GET /%61dmin?x=1 HTTP/1.1
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn explain_lists_client_authentication_and_removes_a_forged_certificate() {
     let fleet = TestFleet::empty(PROGRAM);
     let spec = "[[app]]\nname = 'web'\nlisten = ['https:443']\ntargets = ['a:1']\ntls.client_ca = 'staff'";
@@ -721,6 +733,7 @@ async fn explain_lists_client_authentication_and_removes_a_forged_certificate() 
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_update_fails_if_it_sends_traffic_to_a_pool_that_has_no_healthy_target() {
     let Some(site) = Site::start().await else { return };
     let settings = |api: u16, standby_weight: u32| {
@@ -745,6 +758,7 @@ async fn an_update_fails_if_it_sends_traffic_to_a_pool_that_has_no_healthy_targe
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn explain_shows_a_buffered_request_and_the_pool_that_a_sticky_key_selects() {
     let fleet = TestFleet::empty(PROGRAM);
     let spec = "[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:1']

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use self::{deployment::Deployment, site::Site, steps::Step};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long scenario"]
 async fn the_reference_deployment_survives_the_runbook() {
     let Some(site) = Site::create().await else { return };
     let steps = selected_steps();

@@ -84,7 +84,7 @@ async fn add_idle_apps(
 /// --release --workspace --test nodes -- propagation:: --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn from_committed_to_serving_on_three_nodes() {
+async fn manual_from_committed_to_serving_on_three_nodes() {
     let sizes = std::env::var("APPS").unwrap_or_else(|_| "1,100".to_owned());
     let changes: usize = std::env::var("CHANGES").map_or(60, |text| text.parse().unwrap());
     let fleet = TestFleet::start(PROGRAM, 3).await;
@@ -126,7 +126,7 @@ async fn from_committed_to_serving_on_three_nodes() {
 /// --workspace --test nodes -- many_apps --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn many_apps_changed_by_one_apply_roll_out_concurrently() {
+async fn manual_many_apps_changed_by_one_apply_roll_out_concurrently() {
     let count: usize = std::env::var("APPS").map_or(1_000, |text| text.parse().unwrap());
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origins = [Echo::start("even"), Echo::start("odd")];

@@ -136,6 +136,7 @@ pub(crate) async fn wait_until_served(fleet: &TestFleet, port: u16, name: &str) 
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_runbook_recovers_from_each_kind_of_loss() {
     if !network::enter_namespace(NETWORK) {
         return;
@@ -197,6 +198,7 @@ async fn the_runbook_recovers_from_each_kind_of_loss() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn with_two_of_five_nodes_left_one_recovers_the_cluster_and_the_other_rejoins_without_client_errors() {
     let mut fleet = TestFleet::start(PROGRAM, 5).await;
     let [old, new] = ["old", "new"].map(origin::Echo::start);
@@ -229,6 +231,7 @@ async fn with_two_of_five_nodes_left_one_recovers_the_cluster_and_the_other_rejo
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn apply_with_prune_deletes_apps_that_are_not_in_the_directory() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Echo::start("echo");
@@ -316,6 +319,7 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
 
 /// Tests that a rollout is not rolled back when all nodes lose power while they activate the new version of an app.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_power_failure_does_not_roll_back_the_generation_being_activated() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let [old, new] = ["old", "new"].map(origin::Echo::start);

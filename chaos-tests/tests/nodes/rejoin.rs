@@ -41,6 +41,7 @@ async fn app_counts(fleet: &TestFleet) -> Vec<usize> {
 /// Tests that restoring an old copy of a node's data directory loses no acknowledged write. The copy is restored on the
 /// former leader, which is the worst node to lose log entries on.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn restoring_an_old_copy_of_a_data_directory_loses_no_acknowledged_write() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -74,6 +75,7 @@ async fn restoring_an_old_copy_of_a_data_directory_loses_no_acknowledged_write()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_was_removed_while_it_was_down_exits_when_it_restarts() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let removed = (0..3).find(|&index| index != 0).unwrap();
@@ -86,6 +88,7 @@ async fn a_node_that_was_removed_while_it_was_down_exits_when_it_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_with_a_duplicate_name_does_not_flood_the_raft_log() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let duplicate = fleet.node(1).name().to_owned();
@@ -102,6 +105,7 @@ async fn a_node_with_a_duplicate_name_does_not_flood_the_raft_log() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_second_node_with_the_same_identity_exits() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (data, clone) = (fleet.node(2).data_dir(), fleet.directory().join("clone"));
@@ -119,6 +123,7 @@ async fn the_second_node_with_the_same_identity_exits() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_leader_that_has_lost_its_quorum_reports_it() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;

@@ -49,6 +49,7 @@ async fn wait_until_served(fleet: &TestFleet, nodes: &[usize], origin: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_join_and_drain_during_a_canary_and_rollbacks_need_no_promotion() {
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
@@ -92,6 +93,7 @@ async fn nodes_join_and_drain_during_a_canary_and_rollbacks_need_no_promotion() 
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_canary_waits_for_its_promotion_when_no_other_node_is_left() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
@@ -105,6 +107,7 @@ async fn a_canary_waits_for_its_promotion_when_no_other_node_is_left() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn after_a_failed_apply_every_view_shows_the_serving_version() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let blue = origin::Echo::start("blue");

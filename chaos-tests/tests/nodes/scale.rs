@@ -75,6 +75,7 @@ async fn open_sessions(address: SocketAddr, count: usize) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_scales_up_with_connections_recommends_a_node_and_scales_down_when_they_close() {
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let echo = origin::Echo::start("echo");
@@ -114,6 +115,7 @@ async fn an_app_scales_up_with_connections_recommends_a_node_and_scales_down_whe
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_scales_up_and_down_with_its_request_rate() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origin = origin::Http::start("origin");
@@ -162,6 +164,7 @@ async fn manual_scaling_overrides_autoscaling() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_scales_up_with_the_cpu_usage_of_its_nodes() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let origin = origin::Http::start("origin");

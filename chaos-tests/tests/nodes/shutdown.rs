@@ -49,6 +49,7 @@ async fn sigterm_and_sigint_stop_a_node_after_in_flight_requests_finish() {
 /// Tests that a node with health probes stops without an error, although the listener for an app's probes is dropped
 /// after the worker threads have exited.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_with_probes_stops_without_an_error() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = origin::Http::start("web");
@@ -68,6 +69,7 @@ async fn wait_until_serving(address: std::net::SocketAddr) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_session_that_stays_open_is_aborted_at_the_drain_deadline() {
     use tokio::{io::AsyncReadExt as _, io::AsyncWriteExt as _, net::TcpStream, time::Instant};
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -94,6 +96,7 @@ async fn a_session_that_stays_open_is_aborted_at_the_drain_deadline() {
 /// updated. If an update opened a new port after shutdown had closed the existing ones, that port would keep the node
 /// running until the deadline.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_without_sessions_exits_long_before_its_deadline_while_apps_change() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {

@@ -53,6 +53,7 @@ fn large_app(echo: &origin::Echo) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_entry_that_takes_many_heartbeats_to_transfer_arrives_without_an_election() {
     if !setup_machines() {
         return;
@@ -70,6 +71,7 @@ async fn an_entry_that_takes_many_heartbeats_to_transfer_arrives_without_an_elec
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_new_leader_behind_a_slow_link_receives_reports_on_thousands_of_targets() {
     if !setup_machines() {
         return;
@@ -89,6 +91,7 @@ async fn a_new_leader_behind_a_slow_link_receives_reports_on_thousands_of_target
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
     if !setup_machines() {
         return;
@@ -110,6 +113,7 @@ async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn hundreds_of_watches_through_a_follower_block_neither_its_reports_nor_other_calls() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let follower = (fleet.leader().await + 1) % 3;

@@ -58,6 +58,7 @@ async fn wait_for_event(fleet: &TestFleet, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn sync_watches_a_directory_and_prunes_only_its_own_apps() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     fleet.apply(&app("own", 9010, "by hand")).await.assert_exit(0);
@@ -148,6 +149,7 @@ async fn sync_can_run_once_or_as_a_dry_run() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_rollout_that_fails_before_pruning_is_a_failure_of_the_sync() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let folder = fleet.directory().join("apps");
@@ -238,6 +240,7 @@ impl Drop for Podman {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn containers_are_targets_while_their_engine_reports_them_healthy() {
     let needed = ["podman", "runc", "socat"].map(peers::program);
     if needed.iter().any(Option::is_none) || !peers::is_root() {

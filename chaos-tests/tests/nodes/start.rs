@@ -249,6 +249,7 @@ async fn sh(script: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_files() {
     if flotilla_chaos_tests::peers::program("curl").is_none() {
         return;
@@ -281,6 +282,7 @@ async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_fil
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_disk() {
     if !network::enter_namespace(MOUNT) {
         return;
@@ -340,7 +342,7 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
 
 #[tokio::test]
 #[ignore = "needs the binary of version 0.2 in FLOTILLA_RELEASED_0_2"]
-async fn every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
+async fn manual_every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
     let released =
         PathBuf::from(env::var_os("FLOTILLA_RELEASED_0_2").expect("FLOTILLA_RELEASED_0_2 is not set"));
     let links = tempfile::tempdir().unwrap();
@@ -374,6 +376,7 @@ async fn every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_is_not_ready_while_a_previously_served_port_is_closed() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Echo::start("echo");
@@ -408,6 +411,7 @@ async fn a_node_is_not_ready_while_a_previously_served_port_is_closed() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_shared_port_accepts_only_when_all_of_its_apps_serve() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = origin::Http::start("origin");
@@ -450,6 +454,7 @@ async fn a_shared_port_accepts_only_when_all_of_its_apps_serve() {
 /// started through that symlink by an absolute path, a relative path or `PATH`. The node logs to a full disk, and is
 /// finally stopped while the process that the upgrade replaced is still exiting.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_upgrade_starts_the_current_target_of_the_link_however_the_node_was_started() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let root = fleet.directory().to_owned();
@@ -497,6 +502,7 @@ async fn an_upgrade_starts_the_current_target_of_the_link_however_the_node_was_s
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = origin::Http::start("origin");

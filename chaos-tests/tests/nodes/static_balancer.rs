@@ -80,24 +80,28 @@ async fn behind_nginx() -> Option<(TestFleet, Balancer, SocketAddr)> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_behind_haproxy_are_restarted_without_a_lost_connection() {
     let Some((mut fleet, _balancer, frontend)) = behind_haproxy().await else { return };
     restart_every_node_under_load(&mut fleet, frontend).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_behind_nginx_are_restarted_without_a_lost_connection() {
     let Some((mut fleet, _balancer, frontend)) = behind_nginx().await else { return };
     restart_every_node_under_load(&mut fleet, frontend).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn haproxy_balances_connections_over_the_nodes_and_skips_a_stopped_one() {
     let Some((mut fleet, _balancer, frontend)) = behind_haproxy().await else { return };
     assert_forwards_with_one_node_stopped(&mut fleet, frontend).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nginx_balances_connections_over_the_nodes_and_skips_a_stopped_one() {
     let Some((mut fleet, _balancer, frontend)) = behind_nginx().await else { return };
     assert_forwards_with_one_node_stopped(&mut fleet, frontend).await;

@@ -152,6 +152,7 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_enforce_the_target_networks_and_connection_quota_of_a_team() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = Echo::start("echo");
@@ -205,6 +206,7 @@ async fn nodes_enforce_the_target_networks_and_connection_quota_of_a_team() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_limited_deployer_can_neither_prune_other_apps_nor_use_the_key_of_an_admin() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = Echo::start("echo");

@@ -25,6 +25,7 @@ const MIB: u64 = 1 << 20;
 const MEMORY_GROWTH_MAX: u64 = 16 * MIB;
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_thousand_concurrent_requests_all_succeed() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origin = origin::Http::start("slow");
@@ -39,6 +40,7 @@ async fn a_thousand_concurrent_requests_all_succeed() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn half_a_gibibyte_passes_through_a_node_whose_memory_stays_flat() {
     check_memory_while_streaming(512 * MIB).await;
 }
@@ -47,7 +49,7 @@ async fn half_a_gibibyte_passes_through_a_node_whose_memory_stays_flat() {
 /// -- five_gibibytes --ignored`.
 #[tokio::test]
 #[ignore = "moves 15 GiB, which takes half a minute"]
-async fn five_gibibytes_pass_through_a_node_whose_memory_stays_flat() {
+async fn manual_five_gibibytes_pass_through_a_node_whose_memory_stays_flat() {
     check_memory_while_streaming(5 * 1024 * MIB).await;
 }
 
@@ -164,6 +166,7 @@ impl<'a> PeakMemory<'a> {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn thirty_applies_lose_no_connection() {
     // The minimum rate is low because it depends on the machine's load; what matters is that no connection is lost.
     applies_under_load(30, 100).await;
@@ -173,7 +176,7 @@ async fn thirty_applies_lose_no_connection() {
 /// --workspace --test nodes -- two_hundred --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "takes minutes"]
-async fn two_hundred_applies_lose_no_connection() {
+async fn manual_two_hundred_applies_lose_no_connection() {
     applies_under_load(200, 2_000).await;
 }
 

@@ -111,6 +111,7 @@ async fn a_module_is_distributed_with_its_app_and_persists_on_every_node() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_module_outlives_the_leader_that_received_it() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (first, second) = (large_module(2), large_module(3));
@@ -139,6 +140,7 @@ async fn a_module_outlives_the_leader_that_received_it() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_invalid_or_missing_module_changes_nothing() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let module = noop_filter(b"one");

@@ -77,6 +77,7 @@ async fn nodes_report_app_health_through_agent_checks_check_ports_and_readyz() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn haproxy_drains_a_node_whose_agent_check_reports_drain() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let (fleet, _echo) = fleet_with_web().await;

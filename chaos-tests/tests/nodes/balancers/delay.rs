@@ -60,7 +60,7 @@ async fn measure(fleet: &TestFleet, echo: std::net::SocketAddr, balancer: &str) 
 /// --test nodes -- follow_within --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn haproxy_and_envoy_follow_within() {
+async fn manual_haproxy_and_envoy_follow_within() {
     if peers::program("haproxy").is_none() || peers::program("envoy").is_none() {
         return;
     }

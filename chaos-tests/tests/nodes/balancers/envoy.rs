@@ -135,6 +135,7 @@ async fn check_endpoint_updates(delta: bool) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn envoy_tracks_the_nodes_with_state_of_the_world_xds() {
     check_endpoint_updates(false).await;
 }
@@ -169,16 +170,19 @@ async fn check_drain(delta: bool, with_admin: bool) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_drain_proceeds_once_envoy_has_acknowledged() {
     check_drain(false, false).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_drain_proceeds_once_the_envoy_admin_api_confirms_it() {
     check_drain(true, true).await;
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn envoy_keeps_its_endpoints_during_a_leader_change_and_syncs_with_the_new_leader() {
     if peers::program("envoy").is_none() {
         return;
@@ -200,6 +204,7 @@ async fn envoy_keeps_its_endpoints_during_a_leader_change_and_syncs_with_the_new
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_follower_forwards_xds_to_the_leader_in_a_cluster_with_mtls() {
     if peers::program("envoy").is_none() {
         return;
@@ -214,6 +219,7 @@ async fn a_follower_forwards_xds_to_the_leader_in_a_cluster_with_mtls() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_envoy_balancer_is_waiting_until_an_envoy_connects() {
     let (fleet, _echo) = fleet_with_web().await;
     fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
@@ -227,6 +233,7 @@ async fn an_envoy_balancer_is_waiting_until_an_envoy_connects() {
 /// Tests that Envoy sends no traffic to draining nodes even if they are the majority. By default, Envoy enters panic
 /// mode and sends to all endpoints once fewer than half are healthy.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn envoy_sends_nothing_to_draining_nodes_even_if_they_are_the_majority() {
     if peers::program("envoy").is_none() {
         return;

@@ -59,6 +59,7 @@ async fn exported_configs_are_accepted_by_their_load_balancers() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
     const PORT: u16 = 5300;
     let echo = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -144,6 +145,7 @@ fn watch(fleet: &TestFleet, file: &Path, command: &str) -> Process {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_watched_export_tracks_drains_and_crashes_and_runs_its_command_after_each() {
     let (mut fleet, _echo) = fleet_with_web().await;
     let path = |name: &str| -> PathBuf { fleet.directory().join(name) };
@@ -169,6 +171,7 @@ async fn a_watched_export_tracks_drains_and_crashes_and_runs_its_command_after_e
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_command_that_fails_after_an_export_is_reported() {
     let (fleet, _echo) = fleet_with_web().await;
     let file = fleet.directory().join("services.json").to_str().unwrap().to_owned();

@@ -150,6 +150,7 @@ async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
 /// ones. HAProxy runs without health checks or retries, so it depends entirely on the cluster's delayed updates to its
 /// server list.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -188,6 +189,7 @@ async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() 
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn haproxy_is_synced_again_after_a_reload() {
     if peers::program("haproxy").is_none() {
         return;
@@ -219,6 +221,7 @@ async fn haproxy_is_synced_again_after_a_reload() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn haproxy_sync_errors_are_reported() {
     if peers::program("haproxy").is_none() {
         return;
@@ -263,6 +266,7 @@ async fn haproxy_sync_errors_are_reported() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_uses_its_local_haproxy_socket_on_behalf_of_the_leader() {
     if peers::program("haproxy").is_none() {
         return;
@@ -282,6 +286,7 @@ async fn a_node_uses_its_local_haproxy_socket_on_behalf_of_the_leader() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it() {
     if peers::program("haproxy").is_none() {
         return;
@@ -340,6 +345,7 @@ async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it(
 /// added at run time. The cluster must still update the backend's servers, and must report a problem if the backend has
 /// fewer server slots than there are nodes.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_backend_with_a_static_algorithm_syncs_and_reports_too_few_slots() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let (fleet, _echo) = fleet_with_web().await;

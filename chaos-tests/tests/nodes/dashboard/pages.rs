@@ -20,6 +20,7 @@ async fn run(fleet: &TestFleet, command: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_app_page_shows_the_configuration_and_the_changes_between_any_two_versions() {
     let Some(mut browser) = Browser::start("").await else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
@@ -116,6 +117,7 @@ route = [
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn certificates_and_balancers_are_listed_with_their_errors() {
     let Some(mut browser) = Browser::start("").await else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
@@ -160,6 +162,7 @@ async fn total_requests(browser: &mut Browser, query: &str) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_traffic_history_predates_the_page_and_is_limited_to_the_team() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let Some(mut browser) =

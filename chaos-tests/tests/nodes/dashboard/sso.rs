@@ -98,6 +98,7 @@ async fn save_screenshots(browser: &mut Browser, name: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn users_sign_in_behind_a_tls_proxy_and_get_the_role_and_team_of_their_groups() {
     const URL: &str = "https://fleet.example:7443";
     let Some((fleet, _provider)) = start(URL, 2).await else { return };
@@ -182,6 +183,7 @@ async fn assert_stream_ends(user: &UserAgent, node: SocketAddr, action: impl Fut
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn sessions_and_their_streams_follow_refreshes_logouts_teams_and_the_client_secret() {
     const URL: &str = "http://fleet.example:7401";
     let Some((fleet, provider)) = start(URL, 3).await else { return };

@@ -42,6 +42,7 @@ systemd-nspawn --quiet --directory "$1/root" --volatile=overlay --private-networ
 "#;
 
 #[test]
+#[ignore = "long scenario"]
 fn the_debian_package_installs_starts_upgrades_with_its_ports_open_and_purges() {
     let (Some(_), Some(unshare)) = (peers::program("systemd-nspawn"), peers::program("unshare")) else {
         return;
@@ -88,6 +89,7 @@ impl Drop for Container {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_container_image_runs_a_node_that_serves_below_port_1024() {
     let (Some(_), Some(_)) = (peers::program("podman"), peers::program("runc")) else { return };
     if !network::enter_namespace("ip link set lo up") {

@@ -37,6 +37,7 @@ macro_rules! transcripts {
     ($($name:ident),*) => {
         const ALL: &[&str] = &[$(stringify!($name)),*];
         $(#[tokio::test]
+        #[ignore = "long scenario"]
         async fn $name() {
             follow(stringify!($name)).await;
         })*

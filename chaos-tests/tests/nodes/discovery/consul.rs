@@ -115,6 +115,7 @@ async fn start_fleet() -> TestFleet {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn no_request_fails_while_the_agent_of_all_instances_restarts() {
     if ["consul", "curl"].map(peers::program).contains(&None) || !network::enter_namespace(NETWORK) {
         return;
@@ -159,6 +160,7 @@ async fn no_request_fails_while_the_agent_of_all_instances_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn more_targets_than_the_agent_accepts_connections_follow_their_services() {
     const APPS: u16 = 210;
     if ["consul", "curl"].map(peers::program).contains(&None) || !network::enter_namespace(NETWORK) {
@@ -200,6 +202,7 @@ async fn more_targets_than_the_agent_accepts_connections_follow_their_services()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_invalid_target_or_a_node_without_settings_for_its_source_is_a_clear_error() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let unset = ["KUBECONFIG", "KUBERNETES_SERVICE_HOST", "CONSUL_HTTP_ADDR"];

@@ -83,6 +83,7 @@ async fn exec(arguments: &str, text: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_fourth_pod_joins_by_itself_and_reaches_the_load_balancer_although_its_dns_record_is_late() {
     if !setup_machines() {
         return;

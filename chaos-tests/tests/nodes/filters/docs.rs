@@ -15,6 +15,7 @@ fn code_block<'a>(page: &'a str, language: &str, prefix: &str) -> &'a str {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_example_filter_in_the_docs_responds_to_a_request() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(root.join("../docs/filters.md")).unwrap();

@@ -58,6 +58,7 @@ fn start_haproxy(fleet: &TestFleet, program: &Path, proxies: &str) -> Process {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_managed_haproxy_forwards_the_first_http_challenge() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
@@ -75,6 +76,7 @@ async fn a_managed_haproxy_forwards_the_first_http_challenge() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_balancer_that_polls_readyz_forwards_the_first_challenge() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
@@ -91,6 +93,7 @@ async fn a_balancer_that_polls_readyz_forwards_the_first_challenge() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_managed_nginx_forwards_the_first_tls_challenge() {
     let Some(nginx) = peers::program("nginx") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -120,6 +123,7 @@ async fn a_managed_nginx_forwards_the_first_tls_challenge() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_shipped_envoy_forwards_the_first_tls_challenge() {
     let Some(envoy) = peers::program("envoy") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;

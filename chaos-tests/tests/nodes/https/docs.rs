@@ -35,6 +35,7 @@ async fn run(fleet: &TestFleet, commands: &[String]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_first_example_in_the_docs_enables_https_on_all_nodes() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let Some(acme) = AcmeServer::start(&fleet, 1).await else { return };
@@ -57,6 +58,7 @@ async fn the_first_example_in_the_docs_enables_https_on_all_nodes() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_internal_ca_example_needs_only_one_apply() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
@@ -68,6 +70,7 @@ async fn the_internal_ca_example_needs_only_one_apply() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_dashboard_served_as_an_app_requires_a_token() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 2).await;

@@ -32,6 +32,7 @@ async fn import(fleet: &TestFleet, name: &str, host: &str) -> flotilla_chaos_tes
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_failing_host_and_the_certificates_of_other_apps_do_not_block_a_host() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let command = fleet.file("dns", "#!/bin/sh\necho 'no such zone' >&2\nexit 1\n");
@@ -100,6 +101,7 @@ async fn a_failing_host_and_the_certificates_of_other_apps_do_not_block_a_host()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn apps_that_share_a_port_must_change_its_settings_together() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let origin = origin::Http::start("in");
@@ -131,6 +133,7 @@ async fn apps_that_share_a_port_must_change_its_settings_together() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn one_app_serves_more_hosts_than_fit_into_one_log_entry() {
     let Some(_) = peers::program("curl") else { return };
     let count = 1_100;

@@ -94,6 +94,7 @@ async fn one_spec_setting_enables_http3_on_all_nodes() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn clients_of_a_killed_proxy_get_a_stateless_reset() {
     let directory = tempfile::tempdir().unwrap();
     let [certificate, key, file] = ["web.pem", "web.key", "web.toml"].map(|name| directory.path().join(name));

@@ -66,6 +66,7 @@ async fn the_internal_ca_issues_certificates_for_private_hosts() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_proxy_presents_a_client_certificate_to_a_target() {
     let Some(_) = peers::program("curl") else { return };
     let Some(_) = peers::program("openssl") else { return };

@@ -96,6 +96,7 @@ pub(crate) async fn serial(fleet: &TestFleet) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn certificates_are_issued_with_tls_alpn_01_and_dns_01() {
     let mut fleet = TestFleet::empty(PROGRAM);
     // The hook is written later, once the addresses are known.
@@ -124,6 +125,7 @@ async fn certificates_are_issued_with_tls_alpn_01_and_dns_01() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn many_orders_complete_despite_an_acme_outage_and_a_leader_change() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;
@@ -173,6 +175,7 @@ async fn many_orders_complete_despite_an_acme_outage_and_a_leader_change() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_restored_backup_serves_https_with_external_account_binding() {
     let (old, new) = (TestFleet::start(PROGRAM, 1).await, TestFleet::start(PROGRAM, 1).await);
     let Some(mut acme) = AcmeServer::start(&new, 0).await else { return };

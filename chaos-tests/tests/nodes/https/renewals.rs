@@ -107,6 +107,7 @@ async fn respond(
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_certificate_is_renewed_immediately_when_its_ari_window_has_passed() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let Some(acme) = AcmeServer::start(&fleet, 0).await else { return };

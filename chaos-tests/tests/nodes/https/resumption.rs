@@ -192,6 +192,7 @@ async fn wait_for_resumed_handshakes(node: &Node, count: u32) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn sessions_resume_on_every_node_after_upgrades_and_restarts_and_without_a_quorum() {
     let Some(mut site) = Site::start().await else { return };
     let sessions = site.new_sessions(0).await;
@@ -218,6 +219,7 @@ async fn sessions_resume_on_every_node_after_upgrades_and_restarts_and_without_a
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_restarted_node_gets_the_keys_without_a_leader_but_not_from_its_disk() {
     let Some(mut site) = Site::new(TestFleet::start(PROGRAM, 5).await) else { return };
     site.apply_admin("", "").await;
@@ -280,6 +282,7 @@ async fn a_ticket_does_not_bypass_another_app_or_a_changed_client_policy() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_keys_that_a_removed_member_knows_are_replaced() {
     let Some(site) = Site::start().await else { return };
     let before = site.new_sessions(2).await;
@@ -306,6 +309,7 @@ async fn request_keys(fleet: &TestFleet) -> tonic::Code {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn keys_are_shared_only_once_the_cluster_has_mtls_and_only_with_members() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings::default()).await;
@@ -338,7 +342,7 @@ async fn wait_until_shared(site: &Site, from: usize, to: usize) {
 
 #[tokio::test]
 #[ignore = "needs the binary of version 0.2 in FLOTILLA_RELEASED_0_2"]
-async fn a_node_of_version_0_2_shares_no_sessions_until_it_is_upgraded() {
+async fn manual_a_node_of_version_0_2_shares_no_sessions_until_it_is_upgraded() {
     let released = env::var_os("FLOTILLA_RELEASED_0_2").expect("FLOTILLA_RELEASED_0_2 is not set");
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings { program: Some(released.into()), ..NodeSettings::default() }).await;
@@ -412,6 +416,7 @@ async fn get_over_http3(endpoint: &quinn::Endpoint, address: SocketAddr) -> Stri
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn quic_sessions_resume_on_every_node_until_the_client_policy_changes() {
     let Some(site) = Site::start().await else { return };
     site.apply_admin(&format!("{STAFF_ONLY}, http3 = true"), "").await;

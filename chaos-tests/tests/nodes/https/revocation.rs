@@ -101,6 +101,7 @@ pub(super) async fn put_secret(fleet: &TestFleet, name: &str, content: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn processes_that_drain_after_an_upgrade_or_stop_close_sessions_of_revoked_clients() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings { drain: "10m".to_owned(), ..NodeSettings::default() }).await;

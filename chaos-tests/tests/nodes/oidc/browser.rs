@@ -18,6 +18,7 @@ const FETCH_ALL: &str = "Promise.all(Array.from({ length: 12 }, (_, index) => fe
     .then((responses) => [...new Set(responses.map((response) => response.status))])";
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_browser_signs_in_with_a_large_token_while_its_node_is_killed() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let client = Client {

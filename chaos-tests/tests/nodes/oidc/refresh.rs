@@ -11,6 +11,7 @@ use super::{
 };
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn each_refresh_token_is_used_once_and_an_outage_ends_no_session() {
     flotilla_panics::counts_failures();
     let Some(mut site) = Site::start(&[]).await else { return };
@@ -35,6 +36,7 @@ async fn each_refresh_token_is_used_once_and_an_outage_ends_no_session() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_refresh_applies_the_changes_of_an_account() {
     let Some(site) = Site::start(&[]).await else { return };
     site.fleet.apply(&site.wiki("[[app.route]]")).await.assert_exit(0);

@@ -16,6 +16,7 @@ use super::{
 const LOGOUT: &str = "http://wiki.example:8080/oauth2/logout";
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn sessions_and_logouts_apply_on_all_nodes_and_survive_restarts() {
     let Some(mut site) = Site::start(&[]).await else { return };
     site.fleet.apply(&site.wiki("[[app.route]]")).await.assert_exit(0);

@@ -184,7 +184,7 @@ async fn assert_nodes_agree(fleet: &TestFleet, program: &Path) {
 
 #[tokio::test]
 #[ignore = "needs a released binary in FLOTILLA_RELEASED"]
-async fn a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_changes() {
+async fn manual_a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_changes() {
     let old = released_binary();
     if !network::enter_namespace("ip link set lo up") {
         return;
@@ -232,7 +232,7 @@ async fn check_commands(fleet: &TestFleet, cases: &[CommandCase<'_>]) {
 
 #[tokio::test]
 #[ignore = "needs a released binary in FLOTILLA_RELEASED"]
-async fn a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
+async fn manual_a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
     let old = released_binary();
     if !network::enter_namespace("ip link set lo up") {
         return;
@@ -316,7 +316,7 @@ async fn a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
 
 #[tokio::test]
 #[ignore = "needs a released binary in FLOTILLA_RELEASED"]
-async fn a_new_node_rejects_new_features_itself_while_an_old_node_leads() {
+async fn manual_a_new_node_rejects_new_features_itself_while_an_old_node_leads() {
     let mut fleet = start_released_fleet(&released_binary()).await;
     let new = (fleet.leader().await + 1) % 3;
     restart(&mut fleet, new, None).await;

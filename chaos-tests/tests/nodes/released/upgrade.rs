@@ -37,6 +37,7 @@ fn env_number(name: &str, fallback: u64) -> u64 {
 
 /// Tests that repeated hot restarts cause no client errors. Set `UPGRADES=100 PER_SECOND=1000` for the full run.
 #[tokio::test]
+#[ignore = "long scenario"]
 #[allow(clippy::print_stderr, reason = "the test prints its counts")]
 async fn repeated_hot_restarts_cause_no_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
@@ -75,6 +76,7 @@ async fn repeated_hot_restarts_cause_no_client_errors() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let web = Http::start("web");

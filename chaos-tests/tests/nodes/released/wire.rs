@@ -157,6 +157,7 @@ fn fleet_of_0_1(received: &[Command]) -> Fleet {
 /// leader sends them only log entries that version 0.1 supports. The new leader starts on a data directory written by
 /// version 0.1.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries() {
     if !network::enter_namespace("ip link set lo up") {
         return;
@@ -201,6 +202,7 @@ async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries(
 /// Tests that a current node can follow a Raft leader of version 0.1. Each line of the fixture has a request from a 0.1
 /// leader and the reply of a 0.1 follower.
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_current_node_follows_a_leader_of_0_1() {
     if !network::enter_namespace("ip link set lo up") {
         return;

@@ -25,6 +25,7 @@ async fn user(fleet: &TestFleet, name: &str, flags: &str) -> Cli {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn deployers_and_teams_restrict_only_their_own_apps() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let web = Http::start("web");
@@ -82,6 +83,7 @@ async fn deployers_and_teams_restrict_only_their_own_apps() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn deployers_cannot_use_up_the_bans_of_the_fleet() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let web = Http::start("web");
@@ -143,7 +145,7 @@ async fn the_http_api_bans_pauses_and_turns_on_maintenance() {
 
 #[tokio::test]
 #[ignore = "needs the binary of version 0.2 in FLOTILLA_RELEASED_0_2"]
-async fn restrictions_are_rejected_while_a_member_runs_version_0_2() {
+async fn manual_restrictions_are_rejected_while_a_member_runs_version_0_2() {
     let released =
         PathBuf::from(env::var_os("FLOTILLA_RELEASED_0_2").expect("FLOTILLA_RELEASED_0_2 is not set"));
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -12,6 +12,7 @@ use super::*;
 use crate::PROGRAM;
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_ban_applies_on_all_nodes_without_a_quorum_and_survives_restarts() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for (number, seconds) in [(1, 1_200), (2, 0), (3, -1_200)] {
@@ -82,6 +83,7 @@ async fn a_ban_applies_on_all_nodes_without_a_quorum_and_survives_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_hundred_thousand_bans_from_a_file_reach_a_node_that_joins_later() {
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let web = Http::start("web");
@@ -112,6 +114,7 @@ async fn a_hundred_thousand_bans_from_a_file_reach_a_node_that_joins_later() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_and_trusted_proxies_are_not_banned_by_accident_and_bad_input_changes_nothing() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let web = Http::start("web");
@@ -147,6 +150,7 @@ async fn nodes_and_trusted_proxies_are_not_banned_by_accident_and_bad_input_chan
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_ban_of_a_rate_limit_reaches_all_nodes_and_can_be_removed() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let web = Http::start("web");
@@ -184,6 +188,7 @@ async fn the_ban_of_a_rate_limit_reaches_all_nodes_and_can_be_removed() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_fleet_wide_limit_that_is_lowered_for_a_dead_node_bans_nobody() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let web = Http::start("web");
@@ -209,6 +214,7 @@ async fn a_fleet_wide_limit_that_is_lowered_for_a_dead_node_bans_nobody() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_app_that_trusts_every_address_does_not_block_bans_from_all_apps() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let web = Http::start("web");

@@ -13,6 +13,7 @@ use super::*;
 use crate::PROGRAM;
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn no_request_fails_while_the_only_target_of_a_paused_app_is_replaced() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let (old, new) = (Http::start("old"), Http::start("new"));
@@ -47,6 +48,7 @@ async fn no_request_fails_while_the_only_target_of_a_paused_app_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_resume_waits_until_the_restarted_target_has_passed_its_health_checks() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let address = SocketAddr::from((fleet.spare_address(0), 3000));
@@ -72,6 +74,7 @@ async fn a_resume_waits_until_the_restarted_target_has_passed_its_health_checks(
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_pause_reports_open_sessions_and_nodes_that_are_frozen_or_down() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = Echo::start("echo");
@@ -121,6 +124,7 @@ async fn a_pause_reports_open_sessions_and_nodes_that_are_frozen_or_down() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_old_process_of_an_upgrade_follows_later_bans_and_the_resume() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings { drain: "2m".to_owned(), ..NodeSettings::default() }).await;
@@ -145,6 +149,7 @@ async fn the_old_process_of_an_upgrade_follows_later_bans_and_the_resume() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn requests_held_by_upgraded_and_stopping_processes_go_to_the_new_target() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for _ in 0..3 {
@@ -179,6 +184,7 @@ async fn requests_held_by_upgraded_and_stopping_processes_go_to_the_new_target()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn requests_held_by_a_drained_node_go_to_the_new_target() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let (old, new) = (Http::start("old"), Http::start("new"));
@@ -198,6 +204,7 @@ async fn requests_held_by_a_drained_node_go_to_the_new_target() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn maintenance_survives_restarts_and_ends_with_its_app() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let web = Http::start("web");
@@ -238,6 +245,7 @@ async fn maintenance_survives_restarts_and_ends_with_its_app() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_rollout_is_not_rolled_back_because_maintenance_stops_its_traffic() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let (old, new) = (Http::start("old"), Http::start("new"));
@@ -254,6 +262,7 @@ async fn a_rollout_is_not_rolled_back_because_maintenance_stops_its_traffic() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_resume_waits_for_a_stopped_target_that_is_not_yet_marked_down() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let address = SocketAddr::from((fleet.spare_address(0), 3000));
@@ -272,6 +281,7 @@ async fn a_resume_waits_for_a_stopped_target_that_is_not_yet_marked_down() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_pause_counts_and_aborts_what_the_old_process_of_an_upgrade_drains() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings { drain: "2m".to_owned(), ..NodeSettings::default() }).await;
@@ -289,6 +299,7 @@ async fn a_pause_counts_and_aborts_what_the_old_process_of_an_upgrade_drains() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_that_starts_during_a_pause_forwards_nothing() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let web = Http::start("web");
@@ -315,6 +326,7 @@ async fn a_node_that_starts_during_a_pause_forwards_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_rollout_that_begins_during_a_pause_does_not_bake() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let (old, new) = (Http::start("old"), Http::start("new"));
@@ -327,6 +339,7 @@ async fn a_rollout_that_begins_during_a_pause_does_not_bake() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn held_requests_outlast_the_queue_limits_unless_their_client_has_closed() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let web = Http::start("web");
@@ -353,6 +366,7 @@ async fn held_requests_outlast_the_queue_limits_unless_their_client_has_closed()
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_pause_stops_waiting_when_the_app_is_resumed() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = Echo::start("echo");

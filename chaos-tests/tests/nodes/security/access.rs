@@ -67,6 +67,7 @@ async fn assert_ends(stream: Child) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn connections_from_apps_and_probes_never_get_the_privileges_of_the_local_user() {
     let Some(program) = peers::program("curl") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -146,6 +147,7 @@ async fn connections_from_apps_and_probes_never_get_the_privileges_of_the_local_
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn streams_are_closed_when_their_credentials_are_revoked() {
     let Some(_) = peers::program("curl") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -189,6 +191,7 @@ async fn streams_are_closed_when_their_credentials_are_revoked() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_node_serves_tls_on_its_admin_port_and_does_not_leak_header_secrets() {
     let Some(_) = peers::program("curl") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -8,6 +8,7 @@ use crate::machines::{
 };
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn the_ca_is_rotated_under_load_without_failed_requests() {
     if !setup_machines() {
         return;

@@ -79,6 +79,7 @@ fn key_marker(key: &str) -> &str {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
     let Some(_) = peers::program("openssl") else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
@@ -143,6 +144,7 @@ async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_insecure_cluster_rejects_certificates_and_explains_how_to_enable_mtls() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings::default()).await;

@@ -19,6 +19,7 @@ async fn wait_for_status(fleet: &TestFleet, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn mtls_is_enabled_under_load_without_failed_requests() {
     if !setup_machines() {
         return;

@@ -59,6 +59,7 @@ async fn wait_until_ready(fleet: &TestFleet, clock: &SkewedClock, count: usize) 
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn certificates_are_renewed_while_nodes_run_and_after_a_month_of_downtime() {
     if !setup_machines() {
         return;
@@ -132,6 +133,7 @@ async fn certificates_are_renewed_while_nodes_run_and_after_a_month_of_downtime(
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_clock_skew_of_one_day_does_not_break_authentication() {
     if !setup_machines() {
         return;

@@ -31,6 +31,7 @@ fn send_request(method: &str, path: &str, token: &str, body: &str) -> (String, V
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_bearer_token_has_the_permissions_of_its_user() {
     let Some(_) = peers::program("curl") else { return };
     if !setup_machines() {

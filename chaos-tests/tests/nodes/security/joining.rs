@@ -18,6 +18,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn one_command_creates_a_secured_cluster_of_three_machines() {
     if !setup_machines() {
         return;
@@ -100,6 +101,7 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn an_insecure_cluster_requires_no_credentials_and_reports_it() {
     if !setup_machines() {
         return;
@@ -114,6 +116,7 @@ async fn an_insecure_cluster_requires_no_credentials_and_reports_it() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn no_node_joins_uninvited_after_the_join_window() {
     if !setup_machines() {
         return;
@@ -180,6 +183,7 @@ async fn a_join_token_has_a_use_limit_and_is_sent_only_to_its_own_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_rejoin_by_their_keys_with_an_old_disk_and_after_a_recovery() {
     if !setup_machines() {
         return;

@@ -25,7 +25,7 @@ async fn changes_per_second(fleet: &TestFleet, callers: usize) -> f64 {
 
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn what_a_change_costs_with_mtls() {
+async fn manual_what_a_change_costs_with_mtls() {
     let secured = TestFleet::start(PROGRAM, 3).await;
     let mut insecure = TestFleet::empty(PROGRAM);
     for _ in 0..3 {

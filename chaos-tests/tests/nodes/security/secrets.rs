@@ -79,6 +79,7 @@ async fn a_secret_serves_on_every_node_and_is_on_no_disk() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_secret_with_a_chain_and_its_key_is_the_certificate_of_a_port() {
     let Some(curl) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;

@@ -37,6 +37,7 @@ fn is_open(stream: &TcpStream) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn unauthenticated_clients_are_limited_and_cannot_lock_out_users() {
     if !setup_machines() {
         return;
@@ -82,6 +83,7 @@ async fn unauthenticated_clients_are_limited_and_cannot_lock_out_users() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn clients_with_wrong_credentials_get_an_error_that_explains_the_fix() {
     if !setup_machines() {
         return;

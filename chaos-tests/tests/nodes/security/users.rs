@@ -101,6 +101,7 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_context_is_exported_to_another_machine_and_removed_there() {
     if !setup_machines() {
         return;
