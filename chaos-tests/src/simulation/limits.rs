@@ -1,12 +1,17 @@
 //! A fleet that exchanges the state of its fleet-wide limits over a simulated network, on tokio's paused clock.
 //!
 //! The limiters of the data plane, the aggregator and the tasks that connect them are the production code. The exchange
-//! does not depend on Raft, so these nodes have no store.
+//! does not depend on Raft, so these nodes have no store. On a new runtime, one seed always gives the same run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::pending,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    hash::{DefaultHasher, Hash as _},
+    net::{IpAddr, Ipv4Addr},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -21,7 +26,10 @@ use flotilla_node::{
     simulated::limits::{Body, Membership, Participant, Process, Request, Response},
 };
 use flotilla_raft_store::NodeId;
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
 use super::random::Random;
 
@@ -34,10 +42,22 @@ pub const AGGREGATOR_TIMEOUT: Duration = Duration::from_millis(5);
 /// Simulated nodes that share one rate limit and one concurrency limit. Node ids start at 1.
 pub struct LimitFleet {
     pub network: Arc<Network>,
+    pub clients: Clients,
+    incarnations: Random,
     size: u64,
     rate: RateConfig,
     max_in_flight: usize,
     nodes: BTreeMap<u64, (Arc<LimitNode>, JoinSet<()>)>,
+}
+
+/// A source of client addresses that a simulation has not used yet. Clones share their state.
+#[derive(Clone, Default)]
+pub struct Clients(Arc<AtomicU32>);
+
+impl Clients {
+    pub fn next(&self) -> IpAddr {
+        Ipv4Addr::from(self.0.fetch_add(1, Relaxed) + 1).into()
+    }
 }
 
 /// One simulated node's state for enforcing cluster-wide rate and concurrency limits.
@@ -50,7 +70,8 @@ pub struct LimitNode {
 
 /// The network between the nodes in the simulation of fleet-wide limits.
 pub struct Network {
-    random: Random,
+    seed: u64,
+    started: Instant,
     state: Mutex<NetworkState>,
 }
 
@@ -58,6 +79,9 @@ pub struct Network {
 #[derive(Default)]
 pub struct NetworkState {
     listening: BTreeMap<NodeId, Arc<Participant>>,
+    /// The random numbers of the requests from one node to another and of their responses. Each link has its own, so
+    /// that one more message changes the delays and losses of no other link.
+    links: BTreeMap<[u64; 2], Random>,
     /// The nodes on one side of a simulated network partition; empty = no partition. Messages between the sides are
     /// dropped silently.
     pub isolated: BTreeSet<u64>,
@@ -69,15 +93,19 @@ pub struct NetworkState {
     pub messages: u64,
     /// Number of rate limit keys in the requests that nodes have sent over the simulated network.
     pub keys: u64,
+    /// A hash of the time, the link and the reported keys of every request, by which two runs are compared.
+    pub trace: DefaultHasher,
 }
 
 impl LimitFleet {
     /// Starts `size` simulated nodes, and waits until they have selected the node that aggregates their usage of
     /// fleet-wide limits.
     pub async fn start(seed: u64, size: u64, rate: RateConfig, max_in_flight: usize) -> Self {
-        let network = Arc::new(Network { random: Random::new(seed), state: Mutex::default() });
+        let network = Arc::new(Network { seed, started: Instant::now(), state: Mutex::default() });
         let rate = RateConfig { scope: LimitScope::Fleet, ..rate };
-        let mut fleet = Self { network, size, rate, max_in_flight, nodes: BTreeMap::new() };
+        let (clients, incarnations) = (Clients::default(), Random::new(seed));
+        let mut fleet =
+            Self { network, clients, incarnations, size, rate, max_in_flight, nodes: BTreeMap::new() };
         (1..=size).for_each(|id| fleet.start_node(id));
         sleep(Duration::from_secs(2)).await;
         fleet
@@ -87,7 +115,7 @@ impl LimitFleet {
     pub fn start_node(&mut self, id: u64) {
         let shared = Arc::new(SharedLimits::default());
         shared.enable(AGGREGATOR_TIMEOUT);
-        let me = Process { node: NodeId(id), incarnation: self.network.random.next() };
+        let me = Process { node: NodeId(id), incarnation: self.incarnations.next() };
         let participant = Arc::new(Participant::new(me, shared.clone()));
         let members: BTreeSet<NodeId> = (1..=self.size).map(NodeId).collect();
         let apps = [(APP.to_owned(), members.clone())].into();
@@ -142,13 +170,13 @@ impl Network {
 
     async fn deliver(&self, to: NodeId, request: Request) -> Option<Response> {
         let ends = [request.from.node.0, to.0];
-        self.state().record(&request.body);
+        self.state().record(self.started.elapsed(), ends, &request.body);
         self.transmit(ends).await;
         let receiver = self.state().listening.get(&to).cloned();
         let mut response = None;
         if let Some(receiver) = receiver {
             response = Some(receiver.handle(request.clone()).await);
-            let is_duplicated = self.random.chance(self.state().unreliable_percent);
+            let is_duplicated = self.link(ends).chance(self.state().unreliable_percent);
             if is_duplicated {
                 receiver.handle(request).await;
             }
@@ -157,16 +185,22 @@ impl Network {
         response
     }
 
+    fn link(&self, ends: [u64; 2]) -> Random {
+        let random = || Random::new(Random::new(self.seed).next() ^ (ends[0] << 32) ^ ends[1]);
+        self.state().links.entry(ends).or_insert_with(random).clone()
+    }
+
     /// Simulates the network delay of a message between two nodes: waits 0 or 1 ms without faults, and forever if the
     /// message is lost.
     async fn transmit(&self, ends: [u64; 2]) {
+        let random = self.link(ends);
         let (is_lost, delay) = {
             let state = self.state();
             let is_cut = state.isolated.contains(&ends[0]) != state.isolated.contains(&ends[1]);
             let delay: Duration = ends.iter().filter_map(|end| state.delays.get(end)).sum();
             (
-                is_cut || self.random.chance(state.unreliable_percent),
-                delay + Duration::from_millis(self.random.below(2)),
+                is_cut || random.chance(state.unreliable_percent),
+                delay + Duration::from_millis(random.below(2)),
             )
         };
         if is_lost {
@@ -177,7 +211,12 @@ impl Network {
 }
 
 impl NetworkState {
-    fn record(&mut self, body: &Body) {
+    fn record(&mut self, time: Duration, ends: [u64; 2], body: &Body) {
+        (time, ends, std::mem::discriminant(body)).hash(&mut self.trace);
+        if let Body::Report(report) = body {
+            let keys = report.usage.rates.iter().flat_map(|rate| &rate.keys);
+            keys.for_each(|key| (key.key, key.allowed).hash(&mut self.trace));
+        }
         self.messages += 1;
         self.keys += match body {
             Body::Report(report) => report.usage.rates.iter().map(|rate| rate.keys.len() as u64).sum(),

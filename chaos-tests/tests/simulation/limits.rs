@@ -2,6 +2,7 @@
 //! `docs/rate-limiting.md` states.
 
 use std::{
+    hash::Hasher as _,
     net::{IpAddr, Ipv4Addr},
     sync::{
         Arc,
@@ -23,6 +24,10 @@ use tokio::{
 
 #[path = "limits/escrow.rs"]
 mod escrow;
+#[path = "limits/faults.rs"]
+mod faults;
+
+use faults::Faults;
 
 const SIZES: [u64; 2] = [3, 9];
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
@@ -35,6 +40,13 @@ const SETTLE: Duration = Duration::from_secs(3);
 
 /// Maps the number of a simulated request and the elapsed time to the id of the node that receives it.
 type Route<'a> = &'a dyn Fn(u64, Duration) -> u64;
+
+/// Runs one seed on a runtime of its own, because the order of simultaneous timers depends on the runtime's age.
+fn simulate<T>(seed: u64, run: impl AsyncFnOnce(u64) -> T) -> T {
+    println!("SEEDS={seed}..{}", seed + 1);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.unwrap().block_on(run(seed))
+}
 
 fn per_second(requests: u32, burst: u32) -> RateConfig {
     RateConfig { per_second: requests, burst, ..RateConfig::default() }
@@ -391,38 +403,37 @@ async fn a_client_has_exactly_its_connections_on_all_nodes_and_can_move_one() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn all_bounds_hold_again_after_random_faults() {
+#[test]
+fn all_bounds_hold_again_after_random_faults() {
     for seed in super::seeds_or(0..6) {
-        println!("SEEDS={seed}..{}", seed + 1);
-        let random = Random::new(seed);
-        let size = random.pick(&SIZES);
-        let mut fleet = LimitFleet::start(seed, size, per_second(90, 90), 12).await;
-        let mut during_faults = 0;
-        for _ in 0..12 {
-            let id = random.below(size) + 1;
-            match random.below(5) {
-                0 => fleet.start_node(id),
-                1 => fleet.network.state().isolated = (1..=size).filter(|_| random.chance(40)).collect(),
-                2 => _ = fleet.network.state().delays.insert(id, random.duration_up_to(600)),
-                3 => fleet.network.state().unreliable_percent = random.below(10),
-                _ => fleet.network.state().delays.clear(),
-            }
-            let mut workload = Workload::start(&fleet, &fleet.running(), 3);
-            during_faults += send(&fleet, 200, 2, |number, _| number % size + 1).await.allowed;
-            workload.clients.shutdown().await;
-        }
-        assert!(during_faults <= 2 * 90 * 24, "{during_faults} requests were allowed in 24 s");
-        {
-            let mut network = fleet.network.state();
-            (network.isolated, network.delays, network.unreliable_percent) = Default::default();
-        }
-        let workload = Workload::start(&fleet, &fleet.running(), 5);
-        send(&fleet, 200, 14, |number, _| number % size + 1).await;
-        let aggregator = fleet.aggregator();
-        let (traffic, peak) =
-            tokio::join!(send(&fleet, 200, 10, |_, _| size), workload.peak_during(SECOND * 10));
-        assert_within_5_percent(traffic.allowed, 900, "after the faults");
-        assert_eq!((peak, fleet.aggregator()), (12, aggregator));
+        simulate(seed, check_random_faults);
     }
+}
+
+#[test]
+fn the_same_seed_produces_the_same_run() {
+    assert_eq!(simulate(1, check_random_faults), simulate(1, check_random_faults));
+}
+
+/// Checks a rate and a concurrency limit during and after random faults. Returns a hash of all messages.
+async fn check_random_faults(seed: u64) -> u64 {
+    let random = Random::new(seed);
+    let (size, rate) = (random.pick(&SIZES), per_second(90, 90));
+    let mut fleet = LimitFleet::start(seed, size, rate.clone(), 12).await;
+    let (mut faults, mut during_faults) = (Faults::default(), 0);
+    for _ in 0..12 {
+        faults.inject(&mut fleet, &random);
+        let mut workload = Workload::start(&fleet, &fleet.running(), 3);
+        during_faults += send(&fleet, 200, 2, |number, _| number % size + 1).await.allowed;
+        workload.clients.shutdown().await;
+    }
+    faults.assert_within_bound(&fleet, during_faults, &rate, 24);
+    Faults::heal(&fleet);
+    let workload = Workload::start(&fleet, &fleet.running(), 5);
+    send(&fleet, 200, 14, |number, _| number % size + 1).await;
+    let aggregator = fleet.aggregator();
+    let (traffic, peak) = tokio::join!(send(&fleet, 200, 10, |_, _| size), workload.peak_during(SECOND * 10));
+    assert_within_5_percent(traffic.allowed, 900, "after the faults");
+    assert_eq!((peak, fleet.aggregator()), (12, aggregator));
+    fleet.network.state().trace.finish()
 }

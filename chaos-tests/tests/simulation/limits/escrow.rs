@@ -3,15 +3,16 @@
 //! that coordinates the limit.
 
 use std::{
-    net::{IpAddr, Ipv4Addr},
+    hash::Hasher as _,
+    net::IpAddr,
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
 use flotilla_chaos_tests::simulation::{
-    limits::{AGGREGATOR_TIMEOUT, LimitFleet, LimitNode},
+    limits::{AGGREGATOR_TIMEOUT, LimitFleet},
     random::Random,
 };
 use flotilla_node::proxy::config::RateConfig;
@@ -22,8 +23,8 @@ use tokio::{
 };
 
 use super::{
-    CLIENT, MILLISECOND, Route, SECOND, SETTLE, SIZES, assert_within_5_percent, per_hour, per_second, send,
-    send_in_turn,
+    CLIENT, MILLISECOND, Route, SECOND, SETTLE, SIZES, assert_within_5_percent, faults::Faults, per_hour,
+    per_second, send, send_in_turn, simulate,
 };
 use crate::seeds_or;
 
@@ -40,25 +41,20 @@ impl NewClients {
     /// reserve tokens of the fleet-wide rate limit, which it may then use without contacting another node.
     async fn start(fleet: &LimitFleet) -> Self {
         let mut clients = Self::default();
-        fleet.running().into_iter().for_each(|id| clients.add(fleet.node(id)));
+        fleet.running().into_iter().for_each(|id| clients.add(fleet, id));
         sleep(SECOND).await;
         clients
     }
 
-    fn add(&mut self, node: Arc<LimitNode>) {
-        let rejected = self.rejected.clone();
+    fn add(&mut self, fleet: &LimitFleet, id: u64) {
+        let (node, clients, rejected) = (fleet.node(id), fleet.clients.clone(), self.rejected.clone());
         self.tasks.spawn(async move {
             loop {
-                rejected.fetch_add(u64::from(!node.rate.allows(new_client()).await), Relaxed);
+                rejected.fetch_add(u64::from(!node.rate.allows(clients.next()).await), Relaxed);
                 sleep(MILLISECOND * 10).await;
             }
         });
     }
-}
-
-fn new_client() -> IpAddr {
-    static NEXT: AtomicU32 = AtomicU32::new(1);
-    Ipv4Addr::from(NEXT.fetch_add(1, Relaxed)).into()
 }
 
 fn per_minute(requests: u32) -> RateConfig {
@@ -68,7 +64,7 @@ fn per_minute(requests: u32) -> RateConfig {
 /// Returns the number of simulated nodes that hold reserved tokens of the fleet-wide rate limit (an escrow). Such a
 /// node allows a new client's request without a round trip to the node that tracks the limit.
 fn holders(fleet: &LimitFleet) -> u64 {
-    let is_holder = |id: &u64| fleet.node(*id).rate.allows(new_client()).now_or_never() == Some(true);
+    let is_holder = |id: &u64| fleet.node(*id).rate.allows(fleet.clients.next()).now_or_never() == Some(true);
     fleet.running().into_iter().filter(is_holder).count() as u64
 }
 
@@ -106,40 +102,43 @@ async fn new_keys_need_no_round_trip_and_messages_grow_only_linearly_with_the_no
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_small_limit_is_exact_wherever_the_requests_go() {
+#[test]
+fn a_small_limit_is_exact_wherever_the_requests_go() {
     for seed in seeds_or(0..4) {
-        println!("SEEDS={seed}..{}", seed + 1);
-        let random = Random::new(seed);
-        for (size, limit) in SIZES.into_iter().flat_map(|size| [1, 2, 5, 10, 25].map(|limit| (size, limit))) {
-            let fleet = LimitFleet::start(seed, size, per_minute(limit), 1).await;
-            let (clients, limit) = (NewClients::start(&fleet).await, u64::from(limit));
-            assert_eq!(holders(&fleet), size.min(limit - 1), "{size} nodes, limit {limit}");
-            let shapes: [(&str, &dyn Fn(u64) -> u64); 4] = [
-                ("in turn", &|number| number % size + 1),
-                ("one node first", &|number| if number < 30 { size } else { number % size + 1 }),
-                ("moving", &|number| number / 4 % size + 1),
-                ("random", &|_| random.below(size) + 1),
-            ];
-            for (shape, route) in shapes {
-                let case = format!("{size} nodes, limit {limit}, {shape}");
-                for pause in [0, 25] {
-                    let (client, mut allowed) = (new_client(), 0);
-                    for number in 0..60 {
-                        allowed += request(&fleet, route(number), client).await;
-                        if pause > 0 {
-                            sleep(MILLISECOND * pause).await;
-                        }
+        simulate(seed, check_exactness);
+    }
+}
+
+async fn check_exactness(seed: u64) {
+    let random = Random::new(seed);
+    for (size, limit) in SIZES.into_iter().flat_map(|size| [1, 2, 5, 10, 25].map(|limit| (size, limit))) {
+        let fleet = LimitFleet::start(seed, size, per_minute(limit), 1).await;
+        let (clients, limit) = (NewClients::start(&fleet).await, u64::from(limit));
+        assert_eq!(holders(&fleet), size.min(limit - 1), "{size} nodes, limit {limit}");
+        let shapes: [(&str, &dyn Fn(u64) -> u64); 4] = [
+            ("in turn", &|number| number % size + 1),
+            ("one node first", &|number| if number < 30 { size } else { number % size + 1 }),
+            ("moving", &|number| number / 4 % size + 1),
+            ("random", &|_| random.below(size) + 1),
+        ];
+        for (shape, route) in shapes {
+            let case = format!("{size} nodes, limit {limit}, {shape}");
+            for pause in [0, 25] {
+                let (client, mut allowed) = (fleet.clients.next(), 0);
+                for number in 0..60 {
+                    allowed += request(&fleet, route(number), client).await;
+                    if pause > 0 {
+                        sleep(MILLISECOND * pause).await;
                     }
-                    assert_eq!(allowed, limit, "{case}, every {pause} ms");
                 }
-                let client = new_client();
-                let at_once = join_all((0..60).map(|number| request(&fleet, route(number), client))).await;
-                assert_eq!(at_once.into_iter().sum::<u64>(), limit, "{case}, at once");
-                sleep(MILLISECOND * 10).await;
+                assert_eq!(allowed, limit, "{case}, every {pause} ms");
             }
-            assert_eq!(clients.rejected.load(Relaxed), 0);
+            let client = fleet.clients.next();
+            let at_once = join_all((0..60).map(|number| request(&fleet, route(number), client))).await;
+            assert_eq!(at_once.into_iter().sum::<u64>(), limit, "{case}, at once");
+            sleep(MILLISECOND * 10).await;
         }
+        assert_eq!(clients.rejected.load(Relaxed), 0);
     }
 }
 
@@ -186,7 +185,7 @@ async fn a_new_holder_does_not_use_its_escrow_for_a_key_that_has_no_token_left()
         let mut clients = NewClients::start(&fleet).await;
         for id in [size, fleet.aggregator()] {
             fleet.start_node(id);
-            clients.add(fleet.node(id));
+            clients.add(&fleet, id);
             sleep(SETTLE * 2).await;
             assert_eq!(holders(&fleet), size);
         }
@@ -226,7 +225,7 @@ async fn escrows_end_during_a_partition_and_without_demand() {
 #[tokio::test(start_paused = true)]
 async fn no_escrow_is_granted_while_too_many_keys_are_near_their_limit() {
     let fleet = LimitFleet::start(3, 3, per_hour(2), 1).await;
-    let (node, exhausted) = (fleet.node(1), Vec::from_iter((0..9000).map(|_| new_client())));
+    let (node, exhausted) = (fleet.node(1), Vec::from_iter((0..9000).map(|_| fleet.clients.next())));
     join_all(exhausted.iter().chain(&exhausted).map(|client| node.rate.allows(*client))).await;
     let _clients = NewClients::start(&fleet).await;
     assert_eq!(holders(&fleet), 0);
@@ -244,39 +243,42 @@ async fn requests_beyond_those_that_wait_for_the_last_tokens_are_rejected_withou
     assert_eq!(fleet.network.state().keys - before, 3, "two requests, and one copy for the standby");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_small_limit_is_exact_again_after_random_faults() {
+#[test]
+fn a_small_limit_is_exact_again_after_random_faults() {
     for seed in seeds_or(0..4) {
-        println!("SEEDS={seed}..{}", seed + 1);
-        let random = Random::new(seed);
-        let size = random.pick(&SIZES);
-        let mut fleet = LimitFleet::start(seed, size, per_second(10, 10), 1).await;
-        let mut during_faults = 0;
-        for _ in 0..8 {
-            let id = random.below(size) + 1;
-            match random.below(5) {
-                0 => fleet.start_node(id),
-                1 => fleet.network.state().isolated = (1..=size).filter(|_| random.chance(40)).collect(),
-                2 => _ = fleet.network.state().delays.insert(id, random.duration_up_to(600)),
-                3 => fleet.network.state().unreliable_percent = random.below(10),
-                _ => fleet.network.state().delays.clear(),
-            }
-            let (_clients, traffic) =
-                tokio::join!(NewClients::start(&fleet), send(&fleet, 50, 2, |number, _| number % size + 1));
-            during_faults += traffic.allowed;
-        }
-        assert!(during_faults <= 2 * 10 * 16, "{during_faults} requests were allowed in 16 s");
-        {
-            let mut network = fleet.network.state();
-            (network.isolated, network.delays, network.unreliable_percent) = Default::default();
-        }
-        let _clients = NewClients::start(&fleet).await;
-        sleep(SECOND * 12).await;
-        assert_eq!(holders(&fleet), size);
-        let client = new_client();
-        let at_once = join_all((0..60).map(|number| request(&fleet, number % size + 1, client))).await;
-        assert_eq!(at_once.into_iter().sum::<u64>(), 10);
+        simulate(seed, check_random_faults);
     }
+}
+
+#[test]
+fn the_same_seed_produces_the_same_run() {
+    let [first, other, again] = [3, 1, 3].map(|seed| simulate(seed, check_random_faults));
+    assert_eq!(first, again);
+    assert_ne!(first, other);
+}
+
+/// Checks a small limit during and after random faults. Returns the number of requests that were allowed during the
+/// faults, and a hash of all messages.
+async fn check_random_faults(seed: u64) -> (u64, u64) {
+    let random = Random::new(seed);
+    let (size, rate) = (random.pick(&SIZES), per_second(10, 10));
+    let mut fleet = LimitFleet::start(seed, size, rate.clone(), 1).await;
+    let (mut faults, mut during_faults) = (Faults::default(), 0);
+    for _ in 0..8 {
+        faults.inject(&mut fleet, &random);
+        let (_clients, traffic) =
+            tokio::join!(NewClients::start(&fleet), send(&fleet, 50, 2, |number, _| number % size + 1));
+        during_faults += traffic.allowed;
+    }
+    faults.assert_within_bound(&fleet, during_faults, &rate, 16);
+    Faults::heal(&fleet);
+    let _clients = NewClients::start(&fleet).await;
+    sleep(SECOND * 12).await;
+    assert_eq!(holders(&fleet), size);
+    let client = fleet.clients.next();
+    let at_once = join_all((0..60).map(|number| request(&fleet, number % size + 1, client))).await;
+    assert_eq!(at_once.into_iter().sum::<u64>(), 10);
+    (during_faults, fleet.network.state().trace.finish())
 }
 
 #[tokio::test(start_paused = true)]
@@ -290,7 +292,7 @@ async fn messages_grow_only_linearly_with_the_nodes_if_every_key_needs_a_recall(
         let clients = async |node| {
             sleep(MILLISECOND * u32::try_from(node).unwrap()).await;
             for _ in 0..200 {
-                let client = new_client();
+                let client = fleet.clients.next();
                 for _ in 0..4 {
                     assert_eq!(request(fleet, node, client).await, 1);
                 }
@@ -308,12 +310,13 @@ async fn messages_grow_only_linearly_with_the_nodes_if_every_key_needs_a_recall(
 #[tokio::test(start_paused = true)]
 async fn a_holder_does_not_use_its_escrow_for_a_key_that_it_has_evicted() {
     let fleet = LimitFleet::start(3, 3, RateConfig { max_keys: 128, ..per_hour(2) }, 1).await;
-    let (mut clients, exhausted) = (NewClients::default(), Vec::from_iter((0..200).map(|_| new_client())));
+    let (mut clients, exhausted) =
+        (NewClients::default(), Vec::from_iter((0..200).map(|_| fleet.clients.next())));
     for client in &exhausted {
         request(&fleet, 3, *client).await;
         request(&fleet, 3, *client).await;
     }
-    clients.add(fleet.node(3));
+    clients.add(&fleet, 3);
     sleep(SECOND * 5).await;
     for client in exhausted {
         assert_ne!(fleet.node(3).rate.allows(client).now_or_never(), Some(true));

@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeSet,
+    pin::pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -78,7 +79,9 @@ pub struct Participant {
     /// Wakes the pending decisions on rate-limited requests whenever a recall that they wait for may have completed. In
     /// a recall, this process, as the coordinator (aggregator) of fleet-wide rate limits, takes back tokens that it had
     /// reserved for other proxies.
-    recall_progress: watch::Sender<()>,
+    ///
+    /// Unlike a `watch` channel, it wakes them in the order of their arrival, and not at random.
+    recall_progress: Notify,
 }
 
 #[derive(Clone, Debug)]
@@ -105,7 +108,7 @@ impl Participant {
             has_urgent: Notify::new(),
             has_copies: Notify::new(),
             has_recalls: Notify::new(),
-            recall_progress: watch::Sender::default(),
+            recall_progress: Notify::new(),
         }
     }
 
@@ -193,13 +196,14 @@ impl Participant {
         // The rest of a request's waiting time is for the report and the reply to travel.
         let recall_timeout = (self.shared.wait() * 3 / 5).min(REPLY_TIMEOUT / 2);
         let (deadline, membership) = (Instant::now() + recall_timeout, self.membership.borrow().clone());
-        let mut progress = self.recall_progress.subscribe();
+        let mut progress = pin!(self.recall_progress.notified());
         let mut draft =
             self.update(|state, now| state.handle(from, report, &membership, recall_timeout, now))?;
-        self.recall_progress.send_replace(());
+        self.recall_progress.notify_waiters();
         while !draft.is_complete() {
-            let is_late =
-                timeout_at(deadline, progress.changed()).await.is_err() || Instant::now() > deadline;
+            let is_late = timeout_at(deadline, progress.as_mut()).await.is_err() || Instant::now() > deadline;
+            // Renewed before the state is read, so that no progress is missed.
+            progress.set(self.recall_progress.notified());
             let recall_timeout = if is_late { Duration::ZERO } else { recall_timeout };
             self.update(|state, now| state.decide_deferred(&mut draft, recall_timeout, now));
         }
@@ -421,7 +425,7 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
                     let response = response.and_then(|response| response.recall);
                     let membership = node.membership.borrow().clone();
                     node.update(|state, now| state.finish_recall(id, response, &membership, now));
-                    node.recall_progress.send_replace(());
+                    node.recall_progress.notify_waiters();
                 }
                 () = node.has_recalls.notified() => {}
             }
