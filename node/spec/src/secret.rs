@@ -16,9 +16,10 @@ pub use references::{header_secrets, secrets};
 
 /// Matches a private key in PEM (RFC 7468), complete or truncated, or as bare base64. A bare key is recognised by its
 /// first bytes: keys, unlike certificates, are an ASN.1 sequence that begins with a version (PKCS #1, PKCS #8, SEC 1).
-const PRIVATE_KEY: &str = r"(?s:BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:END [A-Z0-9 ]*PRIVATE KEY|\z))|M(?:II[\w+/]{2}[AQgw]IBA[A-D]|I[E-H][\w+/]AgE[AB]|[A-H][\w+/]CAQ[AE])(?:[\w+/=]|\s|\\[nr]){16,}";
+/// Repeating the Unicode class `\w` would make the pattern slow to compile, which every command does.
+const PRIVATE_KEY: &str = r"(?s:BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:END [A-Z0-9 ]*PRIVATE KEY|\z))|M(?:II[[:word:]+/]{2}[AQgw]IBA[A-D]|I[E-H][[:word:]+/]AgE[AB]|[A-H][[:word:]+/]CAQ[AE])(?:[[:word:]+/=]|\s|\\[nr]){16,}";
 /// Matches a password hash as crypt(3), `htpasswd` and LDAP write it.
-const HASH: &str = r#"\$(?:2[abxy]|apr1|[1567y]|argon2\w*)\$[^\s"',:]{8,}|\{S?SHA\}[\w+/=]{20,}"#;
+const HASH: &str = r#"\$(?:2[abxy]|apr1|[1567y]|argon2\w*)\$[^\s"',:]{8,}|\{S?SHA\}[[:word:]+/=]{20,}"#;
 /// Names of the free-text fields of an app spec, in which PEM certificates and signatures are allowed.
 const FREE_TEXT_FIELDS: [&str; 3] = ["body", "description", "labels"];
 
