@@ -120,6 +120,27 @@ fn crates_have_only_their_allowed_dependencies() {
 }
 
 #[test]
+fn the_tests_reuse_every_crate_that_the_quick_start_builds() {
+    let crates = |selection: &str| {
+        let tree = Command::new(env!("CARGO"))
+            .args(["tree", "--offline", "--prefix=none", "--format={p} {f}"])
+            .args(selection.split(' '))
+            .current_dir(root())
+            .output()
+            .unwrap();
+        assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
+        let lines = String::from_utf8(tree.stdout).unwrap();
+        lines.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()
+    };
+    let (quick_start, tests) = (crates("--features=test-build --edges=no-dev"), crates("--workspace"));
+    let rebuilt: Vec<_> = quick_start.difference(&tests).collect();
+    assert!(
+        rebuilt.is_empty(),
+        "the tests enable other features in {rebuilt:?}: add them to `test-build` in cli/Cargo.toml"
+    );
+}
+
+#[test]
 fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
     for package in ["raft-store", "node", "node/core", "node/controllers", "node/proxy", "cli", "chaos-tests"]
         .map(|name| root().join(name))

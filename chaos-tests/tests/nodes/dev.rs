@@ -150,6 +150,7 @@ async fn the_commands_that_dev_prints_work_and_ctrl_c_cleans_up() {
     let pasted = format!("set -ex\n{}", commands.join("\n"));
     let output = tokio::process::Command::new("sh").args(["-c", &pasted]).output().await.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(dev.output().contains("this is a debug build"), cfg!(debug_assertions), "{}", dev.output());
     // The last command killed the leader, which dev restarts.
     eventually("the first command works again", START_TIMEOUT, async || {
         let curl = tokio::process::Command::new("sh").args(["-c", &commands[0]]).output().await.unwrap();

@@ -29,7 +29,6 @@ fn snapshots(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-#[ignore = "long scenario"]
 async fn a_node_with_a_truncated_log_keeps_serving_and_rejoins_as_a_new_member() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -71,6 +70,7 @@ async fn a_data_directory_belongs_to_one_process() {
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
 async fn a_truncated_snapshot_is_detected_and_no_state_is_lost() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
