@@ -56,7 +56,10 @@ async fn metrics_pass_promtool_and_detailed_series_are_limited() {
         assert_eq!(get(node.port(8080), "/").await.unwrap().0, 200);
         let metrics = eventually("the detailed series are exported", SOON, async || {
             let (_, metrics) = get(node.admin_address(), "/metrics").await?;
+            // A worker may add series between the count and the end of a scrape.
+            let series = metrics.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).count();
             let expected = [
+                format!("\nflotilla_metrics_series {series}\n"),
                 format!("flotilla_route_request_duration_seconds_count{{app=\"web\",route=\"{route}\"}}"),
                 format!(
                     "flotilla_target_requests_total{{app=\"web\",target=\"{target}\",result=\"served\"}} 1"
@@ -71,11 +74,6 @@ async fn metrics_pass_promtool_and_detailed_series_are_limited() {
             }
         })
         .await;
-        let series = metrics.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).count();
-        assert!(
-            metrics.contains(&format!("\nflotilla_metrics_series {series}\n")),
-            "{series} series:\n{metrics}"
-        );
         let value = |name: &str| {
             let line =
                 metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("{name}"));
