@@ -205,14 +205,16 @@ impl Client {
     async fn write_erased(&self, limit: Duration, call: &ErasedCall<'_>) -> Result<(), Failure> {
         let deadline = Instant::now() + limit;
         let (mut backoff, mut attempt_timeout) = (RETRY_FIRST, ATTEMPT_TIMEOUT);
-        let mut reached = false;
+        let (mut reached, mut errors) = (false, Vec::new());
         loop {
             let started = Instant::now();
             let remaining = deadline.saturating_duration_since(started);
-            let errors = match self.try_each_node(remaining.min(attempt_timeout), deadline, call).await? {
+            match self.try_each_node(remaining.min(attempt_timeout), deadline, call).await? {
                 Ok(()) => return Ok(()),
-                Err(errors) => errors,
-            };
+                // The deadline has cut this attempt short, so the previous one says more about the cause.
+                Err(_) if reached && Instant::now() >= deadline => {}
+                Err(latest) => errors = latest,
+            }
             if started.elapsed() >= attempt_timeout {
                 attempt_timeout *= 2;
             }

@@ -21,6 +21,8 @@ type Reply<T> = Result<Response<T>, Status>;
 #[derive(Default)]
 pub(crate) struct Script {
     pub(crate) apply: ResponseQueue<ApplyAppsReply>,
+    /// Whether an apply without a scripted response hangs instead of failing.
+    pub(crate) apply_hangs: bool,
     pub(crate) plan: ResponseQueue<PlanAppsReply>,
     pub(crate) list: ResponseQueue<ListAppsReply>,
     pub(crate) describe: ResponseQueue<AppDescription>,
@@ -128,6 +130,9 @@ impl fleet_server::Fleet for Service {
         let specs = request.apps.into_iter().map(|app| String::from_utf8(app.spec).unwrap());
         self.0.applied.lock().unwrap().push(specs.collect());
         self.record_write(request.request);
+        if self.0.apply_hangs && self.0.apply.lock().unwrap().is_empty() {
+            return std::future::pending().await;
+        }
         next_response(&self.0.apply)
     }
 

@@ -121,6 +121,17 @@ async fn without_a_leader_within_the_timeout_the_exit_code_is_4() {
 }
 
 #[tokio::test]
+async fn a_retry_that_the_timeout_cuts_short_does_not_hide_the_cause() {
+    let apply = queue([Err(api_error(Code::Unavailable, "E0401", "no leader is known"))]);
+    let fleet = FakeFleet::start(Script { apply, apply_hangs: true, ..Script::default() }).await;
+    let (_dir, file) = spec();
+    let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "5s"]).await;
+    assert_eq!(output.code, Some(4), "{}", output.stderr);
+    assert!(output.stderr.starts_with("error[E0401]: no leader is known\n"), "{}", output.stderr);
+    assert!(output.stderr.contains("may or may not have been applied"), "{}", output.stderr);
+}
+
+#[tokio::test]
 async fn the_next_address_is_tried_when_the_first_is_unavailable() {
     let unavailable =
         FakeFleet::start(Script { list: queue([Err(Status::unavailable("stopping"))]), ..Script::default() });
