@@ -47,8 +47,8 @@ impl HttpContext for Auth {
             (":authority", "auth.test"),
             ("x-key", &key),
         ];
-        let call =
-            self.dispatch_http_call(&service, fields, Some(b"who?"), vec![], Duration::from_millis(300));
+        let timeout = Duration::from_millis(if key == "slow" { 1_000 } else { 20_000 });
+        let call = self.dispatch_http_call(&service, fields, Some(b"who?"), vec![], timeout);
         if let Err(status) = call {
             self.send_http_response(500, vec![], Some(format!("{status:?}\n").as_bytes()));
         }
