@@ -15,7 +15,7 @@ use crate::{
 /// Explains how a node that serves `app` would route and rewrite a request, without sending it. A secret's value
 /// appears as `secret:NAME`. Route indexes refer to the spec's route list, `app.route`.
 pub fn explain(app: &AppSpec, request: &Request) -> Result<Explanation, ExplainError> {
-    let staging = StagingDir::new();
+    let staging = StagingDir::create();
     for name in flotilla_spec::secrets(app) {
         staging.write(&name, format!("{PREFIX}{name}").into_bytes());
     }

@@ -79,7 +79,7 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
             .map_err(|reason| format!("`[acme]` cannot use the new content of secret `{name}` {reason}"))?;
     }
     let specs: Vec<_> = specs_using(fleet, name).collect();
-    let staging = StagingDir::new();
+    let staging = StagingDir::create();
     // A certificate and its key may be separate secrets.
     for other in specs.iter().flat_map(|spec| secrets(spec)).collect::<BTreeSet<_>>() {
         let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(&other));

@@ -57,7 +57,7 @@ struct Node {
 }
 
 impl Node {
-    async fn start() -> Self {
+    fn start() -> Self {
         let proxy = Proxy::start(ProxyConfig { workers: 2, ..ProxyConfig::default() }).unwrap();
         let listen = flotilla_panics::free_addr();
         let published = watch::Sender::new(desired_state(Fleet::default()));
@@ -151,7 +151,7 @@ const PROBES: &str = r#","probe":[
 
 #[tokio::test]
 async fn readiness_and_liveness_follow_the_probes_that_run_through_a_generation() {
-    let (mut node, origin) = (Node::start().await, Origin::start().await);
+    let (mut node, origin) = (Node::start(), Origin::start().await);
     origin.set_status(503);
     let key = node.app(&origin, PROBES);
     let has_detail = |detail: &'static str| move |report: &GenerationReport| report.detail == detail;
@@ -187,7 +187,7 @@ async fn readiness_and_liveness_follow_the_probes_that_run_through_a_generation(
 
 #[tokio::test]
 async fn the_serving_digest_is_reported_and_drift_is_repaired_and_counted() {
-    let (mut node, one, two) = (Node::start().await, Origin::start().await, Origin::start().await);
+    let (mut node, one, two) = (Node::start(), Origin::start().await, Origin::start().await);
     let first = node.app(&one, "");
     node.wait_until("ready", &first, |report| report.readiness == Readiness::Ready).await;
     node.assign_serve(&first);

@@ -181,7 +181,7 @@ fn update_store(
 /// Checks that the data plane can load a certificate chain and its private key from one combined file, which is how
 /// nodes provide them.
 pub fn check_certificate(chain: &str, key: &[u8]) -> Result<(), String> {
-    let staging = StagingDir::new();
+    let staging = StagingDir::create();
     let file = staging.write("certificate", [chain.as_bytes(), key].concat());
     files::validate_certificate(&file)
         .map_err(|reason| reason.replace(&*file.to_string_lossy(), "the certificate"))
@@ -248,7 +248,7 @@ impl Directory {
 }
 
 impl StagingDir {
-    pub fn new() -> Self {
+    pub fn create() -> Self {
         let path = format!("{PREFIX}staging-{:032x}", rand::random::<u128>());
         Self(MemoryDirectory::create(path).expect("the path is random"))
     }

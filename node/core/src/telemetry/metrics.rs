@@ -230,7 +230,7 @@ pub fn record_dashboard_oidc_event(event: &'static str) {
 pub struct TapSessionGuard(());
 
 impl TapSessionGuard {
-    pub fn new() -> Self {
+    pub fn start() -> Self {
         gauge!(TAP_SESSIONS).increment(1.0);
         Self(())
     }

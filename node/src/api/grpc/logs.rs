@@ -63,7 +63,7 @@ pub(super) fn local(
         live_sent: false,
         deadline: None,
         limiter,
-        _reader: TapSessionGuard::new(),
+        _reader: TapSessionGuard::start(),
     };
     futures_util::stream::unfold(Some(stream), LocalLogStream::next)
 }

@@ -122,7 +122,7 @@ impl TestFleet {
         Self(log)
     }
 
-    pub fn new() -> Self {
+    pub fn with_teams() -> Self {
         let mut fixture = Self::without_teams();
         for owner in ["shop", "bank"] {
             let (port, net) = (8000 + net(owner), net(owner));

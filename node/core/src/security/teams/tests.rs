@@ -31,7 +31,7 @@ impl TestFleet {
 
 #[test]
 fn a_team_may_use_its_own_resources_of_every_kind_and_no_others() {
-    let fixture = TestFleet::new();
+    let fixture = TestFleet::with_teams();
     for (kind, fields) in USES {
         for owner in ["shop", "bank", "nobody"] {
             let result = team("shop").check_specs(&fixture.0.fleet, &[&spec("shop-new", fields(owner))]);
@@ -48,7 +48,7 @@ fn a_team_may_use_its_own_resources_of_every_kind_and_no_others() {
 #[test]
 fn the_grant_that_a_denial_names_allows_the_spec() {
     for (kind, fields) in USES.iter().filter(|(kind, _)| *kind != "nodes") {
-        let (mut fixture, spec) = (TestFleet::new(), spec("shop-new", fields("nobody")));
+        let (mut fixture, spec) = (TestFleet::with_teams(), spec("shop-new", fields("nobody")));
         let grants =
             missing_grants(&fixture.0.fleet, "shop", &spec).into_iter().filter_map(|missing| missing.grant);
         fixture.update("shop", grants.collect(), BTreeMap::new());
@@ -58,7 +58,7 @@ fn the_grant_that_a_denial_names_allows_the_spec() {
 
 #[test]
 fn the_grants_of_a_team_apply_regardless_of_who_applies_its_app() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.check(&Scope::default(), http_listener(81, &[]), "");
     fixture.deploy(Some("shop"), spec("shop-new", json!({})));
     fixture.check(&Scope::default(), http_listener(81, &[]), "flotilla team grant shop --port 81");
@@ -68,7 +68,7 @@ fn the_grants_of_a_team_apply_regardless_of_who_applies_its_app() {
 
 #[test]
 fn wide_grants_exclude_local_addresses_and_what_other_teams_own() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.grant("shop", "target-net=0.0.0.0/0 target-net=::/0 secret=* cert=*");
     for (target, grant) in [
         ("127.0.0.1:7401", "127.0.0.1/32"),
@@ -87,7 +87,7 @@ fn wide_grants_exclude_local_addresses_and_what_other_teams_own() {
 
 #[test]
 fn the_narrowest_claim_to_a_host_wins() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.grant("wide", "host=*.test port=80 target-net=10.1.0.0/16");
     fixture.deploy(None, spec("fallback", http_listener(80, &["*.other.test", "pay.shop.test"])));
     fixture.check(&team("wide"), http_listener(80, &["free.test"]), "");
@@ -104,7 +104,7 @@ fn the_narrowest_claim_to_a_host_wins() {
 
 #[test]
 fn a_path_prefix_of_a_host_can_be_granted_to_another_team() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     let at = |host: &str| http_listener(80, &[host]);
     fixture.grant("site", "host=both.example port=80 target-net=10.1.0.0/16");
     fixture.deploy(Some("site"), spec("home", at("both.example")));
@@ -120,7 +120,7 @@ fn a_path_prefix_of_a_host_can_be_granted_to_another_team() {
 
 #[test]
 fn no_app_gets_the_identity_of_another() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.grant("shop", "host=* cert=*");
     fixture.deploy(None, spec("ledger", json!({})));
     fixture
@@ -197,7 +197,7 @@ fn a_limited_deployer_may_use_local_resources_but_not_those_of_other_apps() {
 
 #[test]
 fn a_team_imports_certificates_only_for_its_own_hosts_and_names() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.deploy(None, spec("pay", json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": ["pay.eu.shop.test"], "tls": { "certificate": ["on-disk"] } }] })));
     let import = |name, host: &str| team("shop").check_import(&fixture.0.fleet, name, &[host.to_owned()]);
     check(import("new", "a.shop.test"), "");
@@ -216,7 +216,7 @@ fn a_team_imports_certificates_only_for_its_own_hosts_and_names() {
 
 #[test]
 fn an_identity_is_not_shared_between_apps_of_one_team() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     let presents = json!({ "upstream": { "tls": { "certificate": "shop-pay.app.internal" } } });
     fixture
         .write(None, put_certificate("shop-pay.app.internal", "shop-pay.app.internal", Origin::Internal))
@@ -231,7 +231,7 @@ fn an_identity_is_not_shared_between_apps_of_one_team() {
 
 #[test]
 fn no_team_is_served_with_the_certificate_of_another() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     let chooses =
         |host: &str| json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": [host], "tls": {} }] });
     fixture.check(&team("shop"), chooses("a.shop.test"), "");
@@ -242,7 +242,7 @@ fn no_team_is_served_with_the_certificate_of_another() {
 
 #[test]
 fn team_objects_are_checked_again_when_grants_change() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.deploy(Some("shop"), spec("web", http_listener(8001, &[])));
     assert_eq!(violations(&fixture.0.fleet), BTreeMap::new());
     fixture.grant("bank", "port=8001");
@@ -269,12 +269,12 @@ fn team_objects_are_checked_again_when_grants_change() {
 #[test]
 fn a_member_who_is_limited_to_apps_cannot_change_secrets() {
     let scope = Scope { apps: vec!["web".to_owned()], ..team("shop") };
-    check(scope.check_put_secret(&TestFleet::new().0.fleet, "shop"), "cannot change secrets");
+    check(scope.check_put_secret(&TestFleet::with_teams().0.fleet, "shop"), "cannot change secrets");
 }
 
 #[test]
 fn the_log_enforces_ownership_when_two_teams_race_for_a_name() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.deploy(Some("bank"), spec("web", json!({})));
     for change in [apply(spec("web", json!({}))), put_secret("bank"), put_secret("nobody")] {
         assert!(matches!(fixture.write(Some("shop"), change), Err(Rejection::Team { .. })));
@@ -286,7 +286,7 @@ fn an_apply_and_a_removal_authorized_concurrently_do_not_both_succeed() {
     let remove = || Change::Trust(TrustChange::RemoveSecret { name: "shop".to_owned() });
     let uses = || apply(spec("web", json!({ "access": { "basic": { "file": "secret:shop" } } })));
     for [first, second] in [[remove(), uses()], [uses(), remove()]] {
-        let mut fixture = TestFleet::new();
+        let mut fixture = TestFleet::with_teams();
         let authorized_at = fixture.0.fleet.index;
         fixture.write(None, first.in_team(Some("shop"), authorized_at)).unwrap();
         let result = fixture.write(None, second.in_team(Some("shop"), authorized_at));
@@ -296,7 +296,7 @@ fn an_apply_and_a_removal_authorized_concurrently_do_not_both_succeed() {
 
 #[test]
 fn quotas_reject_only_changes_that_increase_usage() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     let exceeds = |result: ApplyResult, text: &str| {
         assert!(result.clone().is_err_and(|error| error.to_string().contains(text)), "{result:?}")
     };
@@ -323,7 +323,7 @@ fn quotas_reject_only_changes_that_increase_usage() {
 
 #[test]
 fn a_node_without_its_store_still_confines_the_apps_of_teams() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.deploy(Some("shop"), spec("web", json!({})));
     fixture.update("shop", BTreeSet::new(), [(Quota::Connections, 7)].into());
     let shop = groups(&fixture.0.fleet.node_view(NodeId(1))).remove("shop").unwrap();
@@ -333,7 +333,7 @@ fn a_node_without_its_store_still_confines_the_apps_of_teams() {
 
 #[test]
 fn a_team_does_not_see_the_history_of_a_deleted_app_of_the_same_name() {
-    let mut fixture = TestFleet::new();
+    let mut fixture = TestFleet::with_teams();
     fixture.deploy(Some("bank"), spec("web", json!({})));
     let (old, generation) = (fixture.0.fleet.index, fixture.0.fleet.apps[&app("web")].wanted);
     fixture.write(None, Change::DeleteApp { app: app("web"), if_version: None }).unwrap();

@@ -309,9 +309,9 @@ fn a_restore_recreates_teams_and_enforces_their_grants() {
     use crate::security::teams::fixture::{TestFleet as Teams, USES, spec};
     for (kind, fields) in USES {
         for owner in ["shop", "bank", "nobody"] {
-            let mut saved = Teams::new();
+            let mut saved = Teams::with_teams();
             saved.deploy(Some("shop"), spec("web", fields(owner)));
-            let mut cluster = TestCluster(Teams::new().0);
+            let mut cluster = TestCluster(Teams::with_teams().0);
             cluster.0.take_control(LOCAL_NODE);
             let plan = cluster.restore(&saved.0.fleet);
             let expected = (owner == "shop").then_some("shop");
@@ -324,7 +324,7 @@ fn a_restore_recreates_teams_and_enforces_their_grants() {
             assert_eq!(cluster.0.fleet.apps.len(), usize::from(owner == "shop"), "{kind} of {owner}");
         }
     }
-    let (saved, mut cluster) = (Teams::new().0.fleet, TestCluster(Teams::without_teams().0));
+    let (saved, mut cluster) = (Teams::with_teams().0.fleet, TestCluster(Teams::without_teams().0));
     cluster.restore(&saved);
     assert!(cluster.0.fleet.teams.iter().eq(saved.teams.iter()));
 }
@@ -334,6 +334,6 @@ fn a_restored_app_does_not_get_the_secret_that_a_team_has_created_under_its_name
     use crate::security::teams::fixture::{TestFleet as Teams, spec};
     let mut saved = Teams::without_teams();
     saved.deploy(None, spec("web", serde_json::json!({ "access": { "basic": { "file": "secret:bank" } } })));
-    let plan = TestCluster(Teams::new().0).plan(&saved.0.fleet);
+    let plan = TestCluster(Teams::with_teams().0).plan(&saved.0.fleet);
     assert!(plan.missing[0].reason.contains("now belongs to team bank"), "{:?}", plan.missing);
 }
