@@ -1,6 +1,6 @@
 //! The built-in service discovery sources: Docker, Kubernetes and Consul.
 //!
-//! Each source is a [`Watcher`], which only queries its API. `follow` publishes the results, retries after failures, and
+//! Each source is a `Watcher`, which only queries its API. `follow` publishes the results, retries after failures, and
 //! keeps the last known endpoints in use, which `cache` stores across restarts. Every node watches on its own, so
 //! endpoints never enter the Raft log and discovery needs no quorum.
 

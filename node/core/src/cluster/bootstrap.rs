@@ -5,8 +5,8 @@
 //! lowest ticket creates the cluster; the others wait and then join. No node waits for a peer that has never responded:
 //! when that peer starts, it finds the cluster and joins.
 //!
-//! Two nodes cannot both win while either can reach the other. A node honours a peer's ticket for [`TICKET_TTL`] after
-//! last receiving it, and creates the cluster only on the basis of a round that took at most [`ROUND_MAX`]. Two
+//! Two nodes cannot both win while either can reach the other. A node honours a peer's ticket for `TICKET_TTL` after
+//! last receiving it, and creates the cluster only on the basis of a round that took at most `ROUND_MAX`. Two
 //! clusters can therefore form only if a winner is unreachable for at least the difference between these two durations.
 
 use std::{

@@ -47,7 +47,7 @@ pub struct Report {
     pub disk: DiskStatus,
     pub confirmed_drains: BTreeSet<AppName>,
     /// The names of the custom extensions compiled into a node, such as middleware layers and service discovery
-    /// sources. App specs can use them on that node, but not necessarily on others; see [`crate::agent::extensions`].
+    /// sources. App specs can use them on that node, but not necessarily on others; see `agent::extensions`.
     pub extensions: Arc<BTreeSet<String>>,
     pub stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
     pub baselines: BTreeMap<(AppName, GenerationId), Baseline>,

@@ -3,7 +3,7 @@
 //!
 //! The uid of the client socket is not enough: an app can name the API port as its upstream target, so that a node
 //! relays untrusted traffic to the API from a socket of the node's own user. A socket is therefore attributed to its
-//! user only if no Flotilla node process holds it ([`processes`]). This excludes all connections of this process, of
+//! user only if no Flotilla node process holds it (`processes`). This excludes all connections of this process, of
 //! the process that it replaced in a hot restart, of other nodes of any version, and of the probe commands that nodes
 //! run.
 //!
