@@ -194,7 +194,16 @@ impl Provider {
                 Ok(token) if token.subject == subject => {}
                 // OpenID Connect Core §12.2.
                 Ok(_) => return Err(ProviderError::InvalidToken("it is for another user".to_owned())),
-                Err(ProviderError::Unavailable(_)) => tokens.id_token = None,
+                Err(ProviderError::Unavailable(error)) => {
+                    if self.may_log_failure() {
+                        warn!(
+                            app = self.settings.realm,
+                            error,
+                            "ignored the ID token of an OIDC refresh; the session keeps its old claims"
+                        );
+                    }
+                    tokens.id_token = None;
+                }
                 Err(error) => return Err(error),
             }
         }

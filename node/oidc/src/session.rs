@@ -175,6 +175,10 @@ impl Session {
             Some(earlier)
         };
         if let Some(mut userinfo) = userinfo.or_else(earlier) {
+            // Only `false` marks an address as unverified, so a null must not erase it, and a 0 must not pass.
+            if let Some(value) = userinfo.remove("email_verified").filter(|value| !value.is_null()) {
+                userinfo.insert("email_verified".to_owned(), (value == true || value == "true").into());
+            }
             userinfo
                 .retain(|name, value| !PROTOCOL_CLAIMS.contains(&&**name) && claims.get(name) != Some(value));
             self.userinfo = Value::Object(userinfo).to_string().into_bytes();
@@ -253,6 +257,27 @@ mod tests {
         assert_eq!((session.expires_at(&lasting(60)), session.expires_at(&lasting(9_999))), (1_060, 4_600));
         let passing = Settings { keeps_access_token: true, ..settings() };
         assert_eq!(session.validity(&passing, 1_000), Validity::RefreshDue);
+    }
+
+    #[test]
+    fn userinfo_verifies_an_email_address_only_with_true() {
+        for (in_id_token, in_userinfo, expected) in [
+            (false, json!(null), false),
+            (true, json!(null), true),
+            (true, json!(0), false),
+            (true, json!("False"), false),
+            (false, json!("true"), true),
+        ] {
+            let id_token = Some(id_token(&json!({ "sub": "ann", "email_verified": in_id_token })));
+            let userinfo = json!({ "email_verified": in_userinfo }).as_object().cloned();
+            let session = Session::new(
+                String::new(),
+                Tokens { id_token, userinfo, ..tokens(None) },
+                &settings(),
+                1_000,
+            );
+            assert_eq!(session.claims()["email_verified"], expected, "{in_id_token} {in_userinfo}");
+        }
     }
 
     #[test]
