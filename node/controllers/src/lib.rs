@@ -17,6 +17,10 @@ pub mod cache_purges;
 pub mod certificates;
 pub mod coordinator;
 pub mod discovery;
+#[cfg_attr(
+    not(feature = "simulation"),
+    allow(unreachable_pub, reason = "the simulation exports these types")
+)]
 pub mod limits;
 pub mod oidc_sessions;
 pub mod restrictions;
