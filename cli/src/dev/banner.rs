@@ -70,7 +70,7 @@ impl Banner<'_> {
         suggestions.push((format!("{program} cluster status"), "show the leader and the followers"));
         let all = self.layout.addresses().join(",");
         suggestions.push((format!("export FLOTILLA_ADDR={all}"), "use any reachable node"));
-        if let Some(pid) = self.leader_pid() {
+        if let Some(pid) = self.leader_pid().filter(|_| self.layout.addresses().len() > 1) {
             suggestions.push((format!("kill -9 {pid}"), "kill the leader; traffic continues"));
             if let Some(url) = self.follower_address() {
                 suggestions.push((
