@@ -1,5 +1,6 @@
 //! `flotilla balancer …`: manages the external load balancers that the fleet keeps in sync.
 
+mod activate;
 mod add;
 mod describe;
 mod list;
@@ -27,6 +28,7 @@ pub(crate) enum BalancerCommand {
   flotilla balancer add tcp-check web-check --port 7410 --app web"
     )]
     Add(add::AddCommand),
+    Activate(activate::Args),
     Remove(remove::Args),
     Export(crate::lb::Args),
 }
@@ -36,6 +38,7 @@ pub(crate) fn run(command: BalancerCommand, globals: &GlobalArgs) -> Result<Exit
         BalancerCommand::List(args) => globals.block_on(list::run(args, globals)),
         BalancerCommand::Describe(args) => globals.block_on(describe::run(args, globals)),
         BalancerCommand::Add(command) => globals.block_on(add::run(command, globals)),
+        BalancerCommand::Activate(args) => globals.block_on(activate::run(args, globals)),
         BalancerCommand::Export(args) => crate::lb::run(crate::lb::LbCommand::Export(args), globals),
         BalancerCommand::Remove(args) => globals.block_on(remove::run(args, globals)),
     }

@@ -24,11 +24,12 @@ pub(crate) enum LbCommand {
     Export(Args),
 }
 
-/// Export the endpoints of apps as load balancer configuration
+/// Export the ports of the fleet as load balancer configuration
 ///
-/// Prints a complete file to use as a starting point. With --servers-only, prints only the part that depends on the
-/// nodes, to be included in your own file (haproxy, nginx) or loaded next to it (envoy). With --watch, run on the load
-/// balancer's machine, keeps a file up to date and runs a command after each change.
+/// Prints a complete file, which lists the nodes for each port and has the load balancer check them. With
+/// --servers-only, prints only the servers in their current state, to be included in your own file (haproxy, nginx) or
+/// loaded next to it (envoy). With --watch, run on the load balancer's machine, keeps a file up to date and runs a
+/// command after each change.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer export haproxy > haproxy.cfg

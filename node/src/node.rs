@@ -10,8 +10,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
 use flotilla_raft_store::{
-    Balancer, BalancerKind, ClusterId, Identity, LastKnownGood, LastKnownGoodFile, OpenedStore, ProposerTask,
-    Store,
+    ClusterId, Identity, LastKnownGood, LastKnownGoodFile, OpenedStore, ProposerTask, Store,
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tokio::{
@@ -31,7 +30,7 @@ use crate::{
         wasm_modules,
     },
     api::context::{Components, ControlPlane, NodeContext},
-    balancer::{self, Balancers, addresses},
+    balancer::{self, addresses, local::LocalReadiness},
     certificates::{self, RoutesTo},
     cluster::{
         handle::{MembershipHandle, MembershipRequest},
@@ -59,6 +58,7 @@ use crate::{
     },
 };
 
+mod leave;
 mod restart;
 mod start;
 mod systemd;
@@ -74,9 +74,6 @@ const CONTROL_THREADS: usize = 2;
 const RESERVED_FDS: u64 = 256;
 /// How long `cluster init` waits for the cluster to elect its only member.
 const INIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Grace period for in-flight connections that a load balancer opened just before it stopped routing to this node. It
-/// allows for a lost SYN, which is retransmitted after one second (RFC 6298 §2).
-const IN_FLIGHT_GRACE: Duration = Duration::from_millis(1_200);
 /// How long to wait for the cluster to record that this node is stopping, which takes a report to the leader and a Raft
 /// log entry. Without a quorum it is never recorded.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -168,9 +165,8 @@ struct MemberTasks {
 struct Node {
     shared: NodeContext,
     /// Watch channel that publishes the node's Raft replica to other tasks; `None` while the node has no replica. It is
-    /// always updated together with the `balancers` and `control_plane` channels.
+    /// always updated together with `control_plane`.
     replica: watch::Sender<Option<Arc<Replica>>>,
-    balancers: watch::Sender<Option<Arc<Balancers>>>,
     control_plane: watch::Sender<Option<Arc<ControlPlane>>>,
     requests: mpsc::Receiver<MembershipRequest>,
     /// Tasks that run as long as the node. If one fails, the node stops.
@@ -240,7 +236,6 @@ impl Node {
         Self {
             shared: NodeContext::new(components),
             replica,
-            balancers: watch::Sender::default(),
             control_plane,
             requests,
             tasks: JoinSet::new(),
@@ -292,9 +287,18 @@ impl Node {
         if let Err(err) = &outcome {
             error!(error = format!("{err:#}"), "stopping the node because a task failed");
         }
+        // A node that has failed or was removed is of no use to its clients any more.
+        let can_serve = outcome.is_ok() && !self.removed.is_cancelled();
+        let stop = async {
+            let started = Instant::now();
+            if can_serve {
+                leave::wait_for_replacements(&self.shared).await;
+            }
+            self.shutdown(started).await;
+        };
         // Cancel-safe: a second signal only shortens the wait.
         tokio::select! {
-            () = self.shutdown() => {}
+            () = stop => {}
             _ = terminate.recv() => warn!("received a second signal; aborting open sessions"),
             _ = interrupt.recv() => warn!("received a second signal; aborting open sessions"),
         }
@@ -302,13 +306,13 @@ impl Node {
     }
 
     /// Shuts down in order: drains sessions while the node is still a Raft member, then stops the tasks, then Raft.
-    async fn shutdown(&mut self) {
+    /// The drain timeout counts from `started`.
+    async fn shutdown(&mut self, started: Instant) {
         info!(sessions = self.shared.proxy.connections(), "stopping");
-        let started = Instant::now();
         self.shared.stopping.cancel();
         self.shared.limits.resign();
         self.transfer_leadership().await;
-        self.wait_for_balancers().await;
+        leave::wait_for_balancers(&self.shared, started).await;
         let remaining = self.shared.config.drain.saturating_sub(started.elapsed());
         self.closing.cancel();
         let drained =
@@ -374,26 +378,6 @@ impl Node {
         }
     }
 
-    /// During shutdown, keeps the listeners open until all external load balancers that the cluster manages have
-    /// stopped sending new sessions, for at most half of the drain timeout. Other load balancers detect the shutdown
-    /// through their own health checks.
-    async fn wait_for_balancers(&self) {
-        let Ok(control) = self.shared.control_plane() else { return };
-        let is_managed = |balancer: &Arc<Balancer>| !matches!(balancer.kind, BalancerKind::TcpCheck { .. });
-        if !control.replica.fleet().balancers.values().any(is_managed) {
-            return;
-        }
-        let half = self.shared.config.drain / 2;
-        let mut drained = control.balancers.drained.subscribe();
-        let confirmed = tokio::time::timeout(half, drained.wait_for(|drained| *drained)).await.is_ok();
-        if confirmed {
-            info!("all balancers have stopped sending new sessions");
-            tokio::time::sleep(IN_FLIGHT_GRACE.min(half)).await;
-        } else {
-            warn!(timeout = ?half, "timed out waiting for the balancers to stop sending new sessions");
-        }
-    }
-
     /// Waits until the cluster state records that this node is shutting down on purpose. Without that record, the node
     /// would be reported as having failed. This matters most on the leader, because no other node would know that its
     /// shutdown was planned.
@@ -436,10 +420,9 @@ impl Node {
             self.shared.secrets.clone(),
             CrashJournal::open(&config.data_dir),
         );
-        self.spawn(
-            "balancer addresses",
-            addresses::run(self.shared.proxy.clone(), self.balancers.subscribe(), desired.subscribe()),
-        );
+        let readiness =
+            Arc::new(LocalReadiness::new(desired.subscribe(), running.clone(), self.shared.stopping.clone()));
+        self.spawn("balancer addresses", addresses::run(self.shared.proxy.clone(), readiness.clone()));
         self.spawn(
             "ticket keys",
             self.shared.ticket_keys.clone().run(desired.subscribe(), self.replica.subscribe()),
@@ -457,7 +440,7 @@ impl Node {
         if let Some(file) = self.last_known_good_file.take() {
             self.tasks.spawn(last_known_good::persist(file, desired.subscribe(), self.stop.clone()).boxed());
         }
-        let serving = ServingState { desired, running, started_at: Instant::now() };
+        let serving = ServingState { desired, running, readiness };
         self.serving.send_replace(Some(serving.clone()));
         serving
     }
@@ -544,9 +527,8 @@ impl Node {
         self.stop_replica().await;
         let serving =
             self.start_agent(LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() });
-        let control = Arc::new(ControlPlane::new(replica.clone(), config.clone()));
+        let control = Arc::new(ControlPlane::new(replica.clone(), serving.readiness.clone(), config.clone()));
         let ControlPlane { reports, balancers, .. } = &*control;
-        balancers.app_health.send_replace(Arc::new(self.shared.app_health(&serving)));
         let mut tasks = MemberTasks { tasks: JoinSet::new(), stop: self.stop.child_token() };
 
         tasks.spawn("proposer", async move {
@@ -581,7 +563,7 @@ impl Node {
                 balancers.clone(),
                 running,
                 proxy.clone(),
-                stopping.clone(),
+                stopping,
             ),
         );
         tasks.spawn("modules", wasm_modules::run(replica.clone()));
@@ -606,7 +588,8 @@ impl Node {
             Arc::new(move |balancer, app, port| observer.routes_to(balancer, app, port));
         tasks.spawn("certificates", certificates::run(replica, config.clone(), routes_to));
         tasks.spawn("balancer", balancer::run(balancers.clone()));
-        tasks.spawn("checks", balancer::checks::run(balancers.clone(), proxy, config, stopping));
+        tasks.spawn("balancer without a leader", balancer::leaderless::run(balancers.clone()));
+        tasks.spawn("checks", balancer::checks::run(balancers.clone(), config));
         self.member_tasks = Some(tasks);
         self.publish(Some(control));
         Ok(())
@@ -616,7 +599,6 @@ impl Node {
     /// previous control plane.
     fn publish(&self, control: Option<Arc<ControlPlane>>) -> Option<Arc<Replica>> {
         self.control_plane.send_replace(control.clone());
-        self.balancers.send_replace(control.as_ref().map(|control| control.balancers.clone()));
         self.replica.send_replace(control.map(|control| control.replica.clone()))
     }
 

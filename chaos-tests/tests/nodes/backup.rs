@@ -147,6 +147,7 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
     run(&fleet, &format!("{restore} --yes")).await;
     fleet.node_mut(1).start().await;
     fleet.join(1, 0).await;
+    run(&fleet, "balancer activate edge").await;
     eventually("ports, serials and balancers are as before", SOON, async || {
         let after = state(&fleet).await;
         if after == before { Ok(()) } else { Err(format!("{after:?}\nwas {before:?}")) }

@@ -1,8 +1,7 @@
 //! Tests that nodes can be drained, removed and replaced under load without failed requests.
 //!
 //! If a load balancer gets no updates from the fleet and has no health check that stops new connections, the test does
-//! what an operator would: it edits the balancer's configuration in the first phase of the drain (lame duck), while the
-//! node still serves normally.
+//! what an operator would: it edits the balancer's configuration while the draining node still serves normally.
 
 use std::{
     fs::{self, File},

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use flotilla_api::v1::{Balancer, BalancerStatus, PutBalancerRequest, balancer};
 use tokio::time::{Instant, sleep};
 
-use super::list::fetch_balancers;
+use super::list::fetch_balancer;
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
@@ -45,10 +45,10 @@ struct CommonArgs {
 
 /// HAProxy, through its runtime API
 ///
-/// The leader pushes the nodes that serve each app to HAProxy within milliseconds, and again after a reload. HAProxy
-/// needs one backend per app port. In each backend, the fleet manages the servers whose names start with the prefix and
-/// leaves all others alone. It fills the slots defined by a `server-template` in the configuration, and adds servers at
-/// run time when no slot is free.
+/// The leader pushes the nodes that serve each port to HAProxy within milliseconds, and again after a reload. HAProxy
+/// needs one backend per port, named like `tcp_443`. In each backend, the fleet manages the servers whose names start
+/// with the prefix and leaves all others alone. It fills the slots defined by a `server-template` in the configuration,
+/// and adds servers at run time when no slot is free.
 ///
 /// HAProxy needs a `stats socket ipv4@ADDRESS:PORT level admin` on a network that only the nodes can reach. See
 /// deploy/load-balancer for a complete example configuration.
@@ -65,7 +65,7 @@ pub(crate) struct Haproxy {
     /// Node that connects to HAProxy [default: the current leader]
     #[arg(long)]
     node: Option<String>,
-    /// Template for backend names; {app} expands to the app name, or to APP-PORT for its second and later ports
+    /// Template for backend names; {app} expands to the name of the service, such as tcp_443
     #[arg(long, default_value = "{app}", value_name = "TEMPLATE")]
     backend: String,
     /// Name prefix of the HAProxy backend servers that the fleet manages
@@ -80,8 +80,7 @@ pub(crate) struct Haproxy {
 /// Envoy proxies, which subscribe to endpoints over gRPC
 ///
 /// Every node runs an xDS server without TLS on this port, at the same address as its cluster port. It supports ADS and
-/// EDS, both state-of-the-world and incremental. The `service_name` of an EDS cluster is the app name, or APP-PORT for
-/// its second and later ports.
+/// EDS, both state-of-the-world and incremental. The `service_name` of an EDS cluster names a port, such as `tcp_443`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer add envoy mesh --port 7403
@@ -117,9 +116,9 @@ pub(crate) struct Nginx {
 
 /// HAProxy agent checks, served on one port of each node
 ///
-/// With `agent-check agent-port PORT agent-send "APP\n"` on the server line, HAProxy polls each node for the state of
-/// an app. The response marks the node as up, draining or down. With a single --app, HAProxy does not need to send the
-/// app name.
+/// With `agent-check agent-port PORT agent-send "port=443\n"` on the server line, HAProxy polls each node for the state
+/// of a port, or of an app if it sends its name. The response marks the node as up, draining or down. With a single
+/// --app, HAProxy does not need to send anything.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla balancer add agent-check edge-agents --port 7402")]
@@ -206,10 +205,7 @@ pub(crate) async fn run(command: AddCommand, globals: &GlobalArgs) -> Result<Exi
 async fn wait_for_first_sync(client: &Client, name: &str) -> Option<BalancerStatus> {
     let deadline = Instant::now() + FIRST_SYNC_TIMEOUT;
     loop {
-        let all = fetch_balancers(client).await.ok()?;
-        let has_name =
-            |status: &BalancerStatus| status.balancer.as_ref().is_some_and(|known| known.name == name);
-        let status = all.into_iter().find(has_name)?;
+        let status = fetch_balancer(client, name).await.ok()?;
         if !matches!(status.state.as_str(), "unknown" | "failing") || Instant::now() >= deadline {
             return Some(status);
         }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use flotilla_api::v1::BalancerStatus;
 
-use super::list::{fetch_balancers, format_kind, problems};
+use super::list::{fetch_balancer, format_kind, problems};
 use crate::{
     exit::{Exit, Failure},
     globals::GlobalArgs,
@@ -24,16 +24,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let all = fetch_balancers(&globals.client()).await?;
-    let has_name = |status: &&BalancerStatus| {
-        status.balancer.as_ref().is_some_and(|balancer| balancer.name == args.name)
-    };
-    let Some(status) = all.iter().find(has_name) else {
-        return Err(Failure::new(Exit::NotFound, format!("there is no balancer `{}`", args.name))
-            .code("E0320")
-            .help("`flotilla balancer list` lists the balancers"));
-    };
-    globals.output.emit("Balancer", || json::balancer_status(status), |_| render(status, &globals.output))?;
+    let status = fetch_balancer(&globals.client(), &args.name).await?;
+    globals.output.emit(
+        "Balancer",
+        || json::balancer_status(&status),
+        |_| render(&status, &globals.output),
+    )?;
     Ok(Exit::Done)
 }
 

@@ -39,9 +39,19 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     if args.watch { watch(&globals.output, fetch).await } else { fetch().await?.print(&globals.output) }
 }
 
-pub(super) async fn fetch_balancers(client: &Client) -> Result<Vec<BalancerStatus>, Failure> {
+async fn fetch_balancers(client: &Client) -> Result<Vec<BalancerStatus>, Failure> {
     let call = async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await;
     Ok(client.read(call).await?.balancers)
+}
+
+pub(super) async fn fetch_balancer(client: &Client, name: &str) -> Result<BalancerStatus, Failure> {
+    let has_name =
+        |status: &BalancerStatus| status.balancer.as_ref().is_some_and(|balancer| balancer.name == name);
+    fetch_balancers(client).await?.into_iter().find(has_name).ok_or_else(|| {
+        Failure::new(Exit::NotFound, format!("there is no balancer `{name}`"))
+            .code("E0320")
+            .help("`flotilla balancer list` lists the balancers")
+    })
 }
 
 /// Formats the kind and location of an external load balancer, such as `haproxy 10.0.0.9:9999`.

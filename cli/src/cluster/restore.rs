@@ -31,7 +31,8 @@ const LISTED_NAMES_MAX: usize = 20;
 ///
 /// The cluster at --addr may be the one that wrote the file or a new one; a new one needs --recovery-key for secrets,
 /// certificates and users. Each app that differs is rolled out, so traffic continues. All nodes are kept, and so are
-/// apps that are not in the file. The command reports what it cannot restore, and is safe to repeat.
+/// apps that are not in the file. The command reports what it cannot restore, and is safe to repeat. In another
+/// cluster, balancers are inactive until `flotilla balancer activate`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster restore fra.flotilla --dry-run    show what would change
@@ -50,6 +51,9 @@ pub(crate) struct Args {
     /// Restore everything that does not need the recovery key, for when the key is lost
     #[arg(long, conflicts_with = "recovery_key")]
     without_keys: bool,
+    /// Try the backup in a spare cluster: it orders no certificates, and sends no access logs to syslog servers
+    #[arg(long)]
+    trial: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -65,7 +69,10 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let (backup, bytes) = backup_file::read(&args.file)?;
     let key = args.recovery_key.as_deref().map(|path| recovery_key::decrypt(&backup, path)).transpose()?;
     let key = key.map(|key| key.to_bytes()).unwrap_or_default();
-    let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
+    let parts = |dry_run| {
+        let parts = backup::parts_with_key(&bytes, dry_run, key.clone()).into_iter();
+        parts.map(|part| RestoreRequest { trial: args.trial, ..part }).collect()
+    };
     let mut client = globals.client();
     if !key.is_empty() {
         // This fails on an insecure cluster, to which the data key would be sent in plaintext.
@@ -135,6 +142,13 @@ async fn send(
         let message = "a restore with a recovery key needs version 0.3 on all nodes";
         return Err(Failure::new(Exit::Failed, message).code("E0530"));
     }
+    if parts.first().is_some_and(|first| first.trial) && !reply.trial {
+        return Err(Failure::new(
+            Exit::Failed,
+            "--trial needs version 0.4 on the leader; nothing was changed",
+        )
+        .code("E0310"));
+    }
     Ok(reply)
 }
 
@@ -152,8 +166,14 @@ fn changes_anything(plan: &RestoreReply) -> bool {
 
 fn plan_heading(plan: &RestoreReply) -> String {
     let head = plan.head.clone().unwrap_or_default();
-    let relation =
-        if head.cluster_id == plan.cluster_id { "which wrote it" } else { "which is a different cluster" };
+    let relation = match (head.cluster_id == plan.cluster_id, plan.trial) {
+        (true, _) => "which wrote it",
+        (false, true) => "as a trial: without [acme], and with access logs for syslog servers on stdout",
+        (false, false) => {
+            "which is a different cluster.\nUnless you add --trial, it will order certificates and write access logs as \
+             the original does"
+        }
+    };
     format!(
         "This restores the backup of {}\ninto the cluster {}, {relation}.",
         backup_file::describe(&head),

@@ -18,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Move all traffic off a node without dropping any
 ///
-/// A drain has four phases. Lame duck: load balancers are notified and other nodes take over, while the node still
-/// serves. Quiet: the load balancers have confirmed, and no new sessions start. Draining: clients are gradually asked
-/// to reconnect elsewhere. Empty: no sessions are left, and the node releases its apps. Sessions that are still open at
+/// A drain has four phases. Lame duck: the node serves until another node of each of its apps is up in the load
+/// balancers. Quiet: it leaves them, and waits until no new sessions start. Draining: clients are gradually asked to
+/// reconnect elsewhere. Empty: no sessions are left, and the node releases its apps. Sessions that are still open at
 /// the deadline are force-closed. `flotilla node undrain` cancels the drain in any phase.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:

@@ -148,6 +148,7 @@ pub fn parts_with_key(file: &[u8], dry_run: bool, mut backup_key: Vec<u8>) -> Ve
         dry_run,
         data: data.to_vec(),
         backup_key: std::mem::take(&mut backup_key),
+        trial: false,
     };
     file.chunks(PART_BYTES).map(part).collect()
 }

@@ -11,10 +11,9 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{AppConfig, GenerationStatus, Proxy};
-use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, spec_digest};
+use flotilla_proxy::{AppConfig, GenerationStatus, Phase, Proxy};
+use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, PortId, spec_digest};
 use flotilla_spec::{AppName, AppSpec};
-use imbl::OrdMap;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
@@ -22,15 +21,15 @@ use tracing::{debug, error, info, warn};
 use self::translate::NodeSettings;
 use crate::{
     agent::{
+        awaited::AwaitedApps,
         paused_apps::PausedAppUpdater,
         plan::{Action, Assignments, CompiledDigests},
         probe::Probes,
-        startup::SharedPorts,
         state::{GenerationRecords, GenerationRejection, RuntimeInfo, app_range},
         wasm_modules::ModuleCache,
     },
     certificates,
-    cluster::observed::{GenerationReport, Generations, Readiness},
+    cluster::observed::{Readiness, RunningState},
     config::Config,
     host::{clock, resync},
     security::{self, DecryptedSecrets, teams},
@@ -38,6 +37,7 @@ use crate::{
 };
 
 mod acme_challenges;
+mod awaited;
 mod crash_journal;
 mod drain;
 pub mod extensions;
@@ -48,7 +48,6 @@ pub mod paused_apps;
 pub mod plan;
 mod probe;
 mod report;
-mod startup;
 mod state;
 pub mod translate;
 pub mod wasm_modules;
@@ -92,36 +91,6 @@ const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 
 pub(crate) type GenerationKey = (AppName, GenerationId);
 
-/// The state of this node's apps as reported to the leader, with the Raft log index up to which the node has applied
-/// the cluster state to its proxy.
-///
-/// The index must never be ahead of the reported state. If a config generation was assigned before that index but is
-/// missing from the report, the leader concludes that the node has removed it, even if the node has merely not started
-/// it yet.
-#[derive(Clone, Default)]
-pub struct RunningState {
-    /// Raft log index up to which this node has fully applied the cluster's desired state to its proxy; 0 until it has
-    /// processed the first set of apps that it must run.
-    pub applied: u64,
-    /// The status of each config generation that is running on or assigned to this node, as reported to the leader.
-    generations: Generations,
-    /// Apps that this node should serve but is not serving on all of their ports, each with the reason.
-    pub unserved: OrdMap<AppName, String>,
-}
-
-impl RunningState {
-    pub fn generations(&self) -> &Generations {
-        &self.generations
-    }
-
-    /// Config generations that are serving on this node and report no problem.
-    pub fn healthy_generations(&self) -> impl Iterator<Item = &GenerationKey> {
-        let is_healthy =
-            |report: &GenerationReport| report.readiness == Readiness::Serving && report.detail.is_empty();
-        self.generations.iter().filter(move |(_, report)| is_healthy(report)).map(|(key, _)| key)
-    }
-}
-
 pub struct Agent {
     me: NodeId,
     /// The cluster state whose apps this node should serve, together with the node's own identity.
@@ -133,9 +102,9 @@ pub struct Agent {
     dirty: BTreeSet<AppName>,
     /// Apps whose desired state has changed and that this node has not yet reconciled with its running proxy.
     pending: BTreeSet<AppName>,
-    /// Ports that several apps share. At start-up, each stays closed until this node has applied the configuration of
-    /// all apps on it.
-    deferred_ports: SharedPorts,
+    awaited: AwaitedApps,
+    /// Shared ports that stay closed, unless they are open already, until the awaited apps are loaded.
+    deferred_ports: BTreeSet<u16>,
     /// Apps that run on this node although some of their hosts have no TLS certificate yet.
     missing_certificates: BTreeSet<AppName>,
     /// Path prefixes of shared hosts, such as `shop.example/api`, that belong to one app. The proxy never routes them
@@ -190,7 +159,8 @@ impl Agent {
                 applied_fleet: Arc::default(),
                 dirty: BTreeSet::new(),
                 pending: BTreeSet::new(),
-                deferred_ports: SharedPorts::default(),
+                awaited: AwaitedApps::default(),
+                deferred_ports: BTreeSet::new(),
                 missing_certificates: BTreeSet::new(),
                 reserved_prefixes: BTreeSet::new(),
                 drift_check_queue: BTreeSet::new(),
@@ -252,9 +222,6 @@ impl Agent {
                 let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
                 self.secrets.update(&fleet);
                 let is_first = self.running.borrow().applied == 0;
-                if is_first {
-                    self.defer_shared_ports(&fleet, identity.node);
-                }
                 if is_first || fleet.teams != self.applied_fleet.teams {
                     self.proxy.set_groups(teams::groups(&fleet));
                 }
@@ -275,6 +242,7 @@ impl Agent {
                 if self.me != identity.node || self.applied_fleet.cluster.id != previous.cluster.id {
                     self.become_member(identity.node);
                 }
+                self.track_awaited(&previous, is_first);
             }
             let fleet = self.applied_fleet.clone();
             let mut apps: BTreeSet<AppName> =
@@ -286,9 +254,10 @@ impl Agent {
                 }
             }
             self.reconcile(&fleet, &apps).await;
-            self.deferred_ports.release(&self.pending);
-            self.proxy.defer_listening(self.deferred_ports.waiting());
+            self.awaited.mark_loaded(&apps, Instant::now());
+            let mut released = self.update_deferred_ports();
             apps.append(&mut self.check_drift_batch(&fleet, std::mem::take(&mut drift_batch), &apps).await);
+            apps.append(&mut released);
             let wanted = drain::desired_mode(fleet.members.get(&self.me).map(AsRef::as_ref));
             drain::apply(&self.proxy, wanted, &mut self.drain_mode);
             self.publish(&fleet, &apps);
@@ -303,7 +272,7 @@ impl Agent {
                 changed = probes.changed() => changed?,
                 _ = retry.tick() => {
                     self.clear_transient_rejections();
-                    self.dirty.extend(self.draining.iter().cloned());
+                    self.dirty.extend(self.draining.iter().chain(self.awaited.resolving()).cloned());
                     self.abort_if_stalled();
                 }
                 () = sleep_until_or_forever(self.next_bake_end) => self.finish_bakes(),
@@ -316,11 +285,40 @@ impl Agent {
         }
     }
 
-    fn defer_shared_ports(&mut self, fleet: &Fleet, me: NodeId) {
-        let assigned = fleet.assignments.get(&me).into_iter().flatten();
-        self.deferred_ports =
-            SharedPorts::new(assigned.map(|((app, _), assignment)| (app, &*assignment.ports)));
-        self.proxy.defer_listening(self.deferred_ports.waiting());
+    /// Finds the apps that this node should serve and does not yet, before any of the pending ones is loaded.
+    fn track_awaited(&mut self, previous: &Fleet, is_starting: bool) {
+        let (fleet, now) = (self.applied_fleet.clone(), Instant::now());
+        let reports = self.running.borrow().generations.clone();
+        let has_member_changed = fleet.members.get(&self.me) != previous.members.get(&self.me);
+        let unchanged = has_member_changed.then(|| fleet.apps.keys()).into_iter().flatten();
+        for app in self.pending.iter().chain(unchanged) {
+            let serves =
+                reports.range(app_range(app)).any(|(_, report)| report.readiness == Readiness::Serving);
+            if !serves || self.awaited.contains(app) {
+                self.awaited.track(&fleet, self.me, app, is_starting, now);
+            }
+        }
+        // An app that is awaited but unchanged has to pass through the batches too.
+        if has_member_changed {
+            self.pending.extend(fleet.apps.keys().filter(|app| self.awaited.contains(app)).cloned());
+        }
+        let released = self.update_deferred_ports();
+        self.pending.extend(released);
+    }
+
+    /// Returns the apps on the ports that may now open.
+    fn update_deferred_ports(&mut self) -> BTreeSet<AppName> {
+        let deferred = self.awaited.deferred_ports(&self.applied_fleet, self.me, Instant::now());
+        if deferred == self.deferred_ports {
+            return BTreeSet::new();
+        }
+        self.proxy.defer_listening(deferred.clone());
+        let previous = std::mem::replace(&mut self.deferred_ports, deferred);
+        let released = previous
+            .difference(&self.deferred_ports)
+            .flat_map(|port| [PortId::tcp(*port), PortId::udp(*port)]);
+        let owners = released.filter_map(|port| self.applied_fleet.ports.get(&(self.me, port)));
+        owners.flat_map(|owners| &owners.apps).filter(|app| !self.pending.contains(*app)).cloned().collect()
     }
 
     /// Makes the node's agent, which applies the cluster state to the proxy, use the new node id `me`. Apps that are
@@ -791,6 +789,16 @@ impl Agent {
             if let Some(reason) = record.and_then(|record| record.waiting.as_ref()) {
                 report.detail.clone_from(reason);
             }
+            if let Some(status) = running.get(key).filter(|_| report.readiness == Readiness::Serving) {
+                report.can_respond = report.can_respond
+                    || self.proxy.is_suspended(&status.app)
+                    || self.proxy.caches().has_fallback(&status.app);
+                if let Some(port) = plan::deferred_port(status, &self.deferred_ports) {
+                    report.readiness = Readiness::Preparing;
+                    report.detail =
+                        format!("port {port} stays closed until the other apps that share it are loaded");
+                }
+            }
             report.warnings.extend(warnings.get(key).cloned());
             report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
             let reported = previous.generations.range(app_range(&key.0));
@@ -820,22 +828,36 @@ impl Agent {
                 false => self.draining.remove(app),
             };
             let was_unserved = unserved.contains_key(app);
-            let running = running.range(app_range(app)).map(|(_, status)| *status);
-            match plan::unserved(&assigned, app, running, was_unserved) {
+            let running = || running.range(app_range(app)).map(|(_, status)| *status);
+            let serving = || running().filter(|status| status.phase == Phase::Serving);
+            let mut failed_ports = Vec::new();
+            match plan::unserved(&assigned, app, running(), was_unserved) {
                 Some(generation) => {
                     let report = generations.get(&(app.clone(), generation));
                     unserved
                         .insert(app.clone(), report.map(|report| report.detail.clone()).unwrap_or_default());
+                    failed_ports = awaited::assigned_ports(fleet, self.me, app, generation);
+                    failed_ports.retain(|port| {
+                        serving().flat_map(|status| &status.ports).all(|open| open.port != port.number)
+                    });
                 }
                 None if was_unserved => drop(unserved.remove(app)),
                 None => {}
             }
+            let mut targets = serving().flat_map(|status| &status.targets);
+            let is_resolving = targets.any(|target| target.resolution == flotilla_proxy::Resolution::Pending);
+            self.awaited.observe(app, failed_ports, is_resolving, Instant::now());
         }
-        // The applied index advances only when no apps are pending.
-        let applied = if self.pending.is_empty() { fleet.index } else { previous.applied };
-        if previous.applied != applied || previous.generations != generations || previous.unserved != unserved
-        {
-            self.running.send_replace(RunningState { applied, generations, unserved });
+        let state = RunningState {
+            // The applied index advances only when no apps are pending.
+            applied: if self.pending.is_empty() { fleet.index } else { previous.applied },
+            generations,
+            unserved,
+            incomplete_ports: Arc::new(self.awaited.incomplete_ports()),
+            awaited: self.awaited.reason(Instant::now()),
+        };
+        if state != previous {
+            self.running.send_replace(state);
         }
     }
 }

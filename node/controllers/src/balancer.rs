@@ -6,11 +6,16 @@
 //! quorum, so a partitioned leader changes nothing. A node can still lose leadership during a sync and then write
 //! outdated state. Each sync writes full states rather than differences, so the next sync corrects that.
 //!
-//! `desired` computes the desired state. `haproxy` and `nginx` push it, `envoy` serves it to xDS subscribers, and
-//! `checks` responds to balancers that poll. `sync` runs a sync, on the leader or on the node that can reach the
-//! balancer.
+//! `readiness` decides whether a node should get traffic. `local` and `checks` report that to balancers that poll, which
+//! needs no leader. `desired` turns it into the state of the balancers that the fleet manages: `haproxy` and `nginx`
+//! push it, and `envoy` serves it to xDS subscribers. `sync` runs a sync, on the leader or on the node that can reach
+//! the balancer, and `leaderless` takes over while there is no leader. `leaving` orders stops and drains.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_raft_store::{Balancer, BalancerKind, NodeId};
 use futures_util::FutureExt as _;
@@ -22,28 +27,36 @@ use tokio::{
 use tracing::{debug, info, warn};
 
 use crate::{
+    cluster::observed::Route,
     raft::replica::{self, Replica},
     telemetry::metrics,
 };
 
 pub mod addresses;
-pub mod app_health;
 pub mod checks;
 pub mod convert;
 pub mod desired;
 pub(crate) mod envoy;
 pub mod export;
 mod haproxy;
+pub mod leaderless;
+pub mod leaving;
+pub mod local;
+pub mod names;
 pub(crate) mod nginx;
+pub mod pollers;
+pub mod readiness;
 mod state;
 pub mod status;
 pub mod sync;
+#[cfg(test)]
+pub(crate) mod testing;
 pub mod validate;
 
 use desired::{Service, Services};
 pub use state::Balancers;
 use status::{Health, SyncOutcome};
-use sync::SyncError;
+use sync::{Authority, SyncError};
 
 /// How often the task that updates external load balancers checks node liveness. It must poll, because a node that
 /// stops sending status reports to the leader triggers no event.
@@ -58,6 +71,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for confirming this node's leadership with a quorum.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A balancer that had to be repaired this often within `REPAIRS_PERIOD` has another writer.
+const REPAIRS_MAX: usize = 3;
+const REPAIRS_PERIOD: Duration = Duration::from_secs(30);
 
 /// Keeps the backend lists of external load balancers up to date with the nodes that serve each app. Runs on every
 /// node, but acts only while the node is the leader.
@@ -194,6 +210,7 @@ impl SyncController {
                     name: name.clone(),
                     settings: settings.clone(),
                     services: state.services.subscribe(),
+                    repairs: Repairs::default(),
                 };
                 let task = self.tasks.spawn(balancer_sync.run());
                 self.syncs.insert(name.clone(), (settings.clone(), task));
@@ -210,6 +227,31 @@ struct BalancerSync {
     name: String,
     settings: Arc<Balancer>,
     services: watch::Receiver<Arc<Services>>,
+    repairs: Repairs,
+}
+
+/// Counts the syncs that had to change a balancer although the desired state was the same as in the sync before.
+#[derive(Default)]
+struct Repairs {
+    synced: Option<Arc<Services>>,
+    times: VecDeque<Instant>,
+}
+
+impl Repairs {
+    /// Returns a problem if the repairs are frequent.
+    fn record(&mut self, wanted: &Arc<Services>, outcome: &SyncOutcome, now: Instant) -> Option<String> {
+        let previous =
+            std::mem::replace(&mut self.synced, outcome.problems.is_empty().then(|| wanted.clone()));
+        if outcome.changes > 0 && previous.is_some_and(|previous| Arc::ptr_eq(&previous, wanted)) {
+            self.times.push_back(now);
+        }
+        self.times.retain(|at| now - *at < REPAIRS_PERIOD);
+        (self.times.len() >= REPAIRS_MAX).then(|| {
+            "another writer keeps undoing the fleet's changes: look for a second cluster that has this balancer, a \
+             script, or repeated reloads"
+                .to_owned()
+        })
+    }
 }
 
 impl BalancerSync {
@@ -220,8 +262,7 @@ impl BalancerSync {
             // Each reload starts new workers, and the old ones stay until their last session ends.
             BalancerKind::Nginx { .. } => Duration::from_secs(2),
             BalancerKind::Envoy { .. } => return self.watch_envoys().await,
-            BalancerKind::AgentCheck { .. } => return self.watch_agent_checks().await,
-            BalancerKind::TcpCheck { .. } => {
+            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => {
                 self.state.statuses.update(&self.name, |status| status.health = Health::Polling);
                 return std::future::pending().await;
             }
@@ -255,7 +296,7 @@ impl BalancerSync {
             if matches!(&result, Ok(outcome) if outcome.changes > 0) {
                 metrics::record_balancer_delay(&self.name, wanted.changed_at);
             }
-            self.record_result(&wanted.problems, result);
+            self.record_result(&wanted, result);
             tokio::time::sleep_until(started + min_interval).await;
             // Cancel-safe: watch channels keep their state.
             tokio::select! {
@@ -270,14 +311,16 @@ impl BalancerSync {
     async fn watch_envoys(mut self) {
         let mut envoys = self.state.xds_subscribers.changes();
         loop {
-            let services = self.services.borrow_and_update().for_apps(&self.settings.apps);
+            let wanted = self.services.borrow_and_update().clone();
+            let services = wanted.for_apps(&self.settings.apps);
             envoys.borrow_and_update();
-            let observation = envoy::observe(
+            let mut observation = envoy::observe(
                 &self.settings,
                 &self.state.xds_subscribers.for_balancer(&self.name),
                 &services,
             )
             .await;
+            observation.outcome.problems.extend(wanted.ambiguous_names(&observation.outcome.servers));
             let in_sync = observation.outcome.problems.is_empty()
                 && observation.outcome.servers.iter().all(status::Server::is_in_sync);
             let sync_health = if in_sync { Health::InSync } else { Health::Drifting };
@@ -287,7 +330,7 @@ impl BalancerSync {
                 status.observed_at = Some(Instant::now());
                 // While no Envoy is connected, it is unknown where traffic is routed.
                 let known = health != Health::Waiting;
-                status.routed = known.then(|| Arc::new(status::routed_pairs(&observation.outcome.servers)));
+                status.routes = known.then(|| Arc::new(status::routes(&observation.outcome.servers)));
                 status.servers = observation.outcome.servers;
                 status.problems = observation.outcome.problems;
                 status.clients = observation.clients;
@@ -301,53 +344,26 @@ impl BalancerSync {
         }
     }
 
-    /// Tracks which nodes still get traffic from an external load balancer that polls them with HAProxy agent checks.
-    /// The load balancer stops routing an app to a node after it receives a `drain` response from that node. Each node
-    /// reports to the leader which of these responses were delivered.
-    async fn watch_agent_checks(mut self) {
-        let mut reports = self.state.reports.changes();
-        loop {
-            let services = self.services.borrow_and_update().for_apps(&self.settings.apps);
-            reports.borrow_and_update();
-            let routed =
-                checks::routed_pairs(services.iter(), |node| self.state.reports.confirmed_drains(node));
-            self.state.statuses.update(&self.name, |status| {
-                status.health = Health::Polling;
-                status.observed_at = Some(Instant::now());
-                status.routed = Some(Arc::new(routed));
-            });
-            // Cancel-safe: watch channels keep their state.
-            tokio::select! {
-                changed = self.services.changed() => if changed.is_err() { return },
-                changed = reports.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
-        }
-    }
-
     async fn sync_once(&self, services: &[Service]) -> Result<SyncOutcome, SyncError> {
         fence(&self.state.replica, self.term).await.map_err(SyncError::Fenced)?;
         // Even if this sync fails, the balancer may route to the ready endpoints from now on.
         self.state.statuses.update(&self.name, |status| {
-            if let Some(routed) = &mut status.routed {
-                let ready = services.iter().flat_map(|service| {
-                    let endpoints = service.endpoints.iter();
-                    let ready = endpoints.filter(|endpoint| endpoint.state == desired::EndpointState::Ready);
-                    ready.map(|endpoint| (endpoint.node, service.app.clone()))
-                });
-                Arc::make_mut(routed).extend(ready);
+            let Some(routes) = &mut status.routes else { return };
+            for service in
+                services.iter().filter(|service| routes.contains_key(&service.name)).collect::<Vec<_>>()
+            {
+                let ready = service.endpoints.iter().filter(|one| one.state == desired::EndpointState::Ready);
+                let nodes = Arc::make_mut(routes).entry(service.name.clone()).or_default();
+                ready.for_each(|endpoint| _ = nodes.entry(endpoint.node).or_insert(Route::Possible));
             }
         });
-        let assigned_node = match &self.settings.kind {
-            BalancerKind::Haproxy(haproxy) => haproxy.node,
-            BalancerKind::Nginx { node } => Some(*node),
-            BalancerKind::Envoy { .. } | BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => {
-                None
-            }
-        };
-        match assigned_node.filter(|node| *node != self.state.replica.me()) {
+        match self.settings.bound_node().filter(|node| *node != self.state.replica.me()) {
             None => {
-                self.state.local_syncer.reconcile(self.term, &self.name, &self.settings.kind, services).await
+                let (fleet, authority) = (self.state.replica.fleet(), Authority::Leader { term: self.term });
+                self.state
+                    .local_syncer
+                    .reconcile(&fleet, authority, &self.name, &self.settings, services)
+                    .await
             }
             Some(node) => {
                 sync::reconcile_remote(
@@ -363,11 +379,13 @@ impl BalancerSync {
         }
     }
 
-    fn record_result(&self, problems: &[String], result: Result<SyncOutcome, SyncError>) {
+    fn record_result(&mut self, wanted: &Arc<Services>, result: Result<SyncOutcome, SyncError>) {
         let previous = self.state.statuses.get(&self.name).unwrap_or_default();
         match result {
             Ok(mut outcome) => {
-                outcome.problems.extend(problems.iter().cloned());
+                let undone = self.repairs.record(wanted, &outcome, Instant::now());
+                outcome.problems.extend(undone.into_iter().chain(wanted.problems.iter().cloned()));
+                outcome.problems.extend(wanted.ambiguous_names(&outcome.servers));
                 let health = match outcome.problems.is_empty()
                     && outcome.servers.iter().all(status::Server::is_in_sync)
                 {
@@ -386,7 +404,7 @@ impl BalancerSync {
                         status.pushed_at = Some(now);
                     }
                     status.observed_at = Some(now);
-                    status.routed = Some(Arc::new(status::routed_pairs(&outcome.servers)));
+                    status.routes = Some(Arc::new(status::routes(&outcome.servers)));
                     status.servers = outcome.servers;
                     status.problems = outcome.problems;
                 });
@@ -400,7 +418,7 @@ impl BalancerSync {
                 self.state.statuses.update(&self.name, |status| {
                     status.health = Health::Failing;
                     status.problems = vec![reason];
-                    status.routed = None;
+                    status.routes = None;
                 });
             }
         }
@@ -425,12 +443,29 @@ pub(crate) async fn fence(replica: &Replica, term: u64) -> Result<(), String> {
     }
 }
 
-/// Returns the node that is configured to push updates to an external load balancer. Returns `None` if no particular
-/// node is configured: either the leader pushes the updates, or every node serves the load balancer's queries.
-pub(crate) fn sync_node(kind: &BalancerKind) -> Option<NodeId> {
-    match kind {
-        BalancerKind::Haproxy(haproxy) => haproxy.node,
-        BalancerKind::Nginx { node } => Some(*node),
-        BalancerKind::Envoy { .. } | BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => None,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_frequent_changes_without_a_new_desired_state_are_a_problem() {
+        // Each sync is the seconds since the previous one, whether the desired state is new, and the number of changes.
+        for (syncs, expected) in [
+            (&[(0, true, 3), (1, false, 1), (1, false, 1), (1, false, 1), (1, false, 0)][..], true),
+            (&[(0, true, 3), (1, true, 1), (1, true, 1), (1, true, 1)], false),
+            (&[(0, true, 3), (20, false, 1), (20, false, 1), (20, false, 1)], false),
+            (&[(0, true, 3), (1, false, 1), (1, false, 1), (1, false, 1), (30, false, 0)], false),
+        ] {
+            let (mut repairs, mut wanted, mut now, mut problem) =
+                (Repairs::default(), Arc::default(), Instant::now(), None);
+            for &(seconds, is_new, changes) in syncs {
+                now += Duration::from_secs(seconds);
+                if is_new {
+                    wanted = Arc::default();
+                }
+                problem = repairs.record(&wanted, &SyncOutcome { changes, ..SyncOutcome::default() }, now);
+            }
+            assert_eq!(problem.is_some(), expected, "{syncs:?}");
+        }
     }
 }

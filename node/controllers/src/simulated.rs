@@ -303,7 +303,7 @@ impl Member {
             load: Arc::default(),
             stopping: false,
             disk: DiskStatus::default(),
-            confirmed_drains: Default::default(),
+            rotation: Default::default(),
             extensions: Arc::default(),
             stats: proxy.stats.clone(),
             baselines: Default::default(),

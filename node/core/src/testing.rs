@@ -91,6 +91,7 @@ pub fn report(fleet: &Fleet, key: &(AppName, GenerationId), readiness: Readiness
         digest: fleet.generations.get(key).map_or([0; 32], |generation| generation.digest),
         in_use: 0,
         targets: Vec::new(),
+        can_respond: true,
         taken_ports: Vec::new(),
         probes: Vec::new(),
         repairs: 0,

@@ -182,6 +182,13 @@ impl Caches {
         self.partitions().iter().map(|partition| partition.used_bytes()).sum()
     }
 
+    /// Whether the app has a stored response that may be served now if no target responds. Scans the cache until it
+    /// finds one.
+    pub fn has_fallback(&self, app: &str) -> bool {
+        let app = self.state().apps.get(app).and_then(Weak::upgrade);
+        app.is_some_and(|app| app.partition.load().has_fallback(app.id, app.millis_at(Instant::now())))
+    }
+
     /// Removes all responses from the cache. Blocks the calling thread while it frees them.
     pub fn clear(&self) {
         self.partitions().iter().for_each(|partition| partition.clear());

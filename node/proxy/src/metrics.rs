@@ -218,7 +218,7 @@ cells! {
         rejected_banned: LocalCounter, rejected_maintenance: LocalCounter, rejected_paused: LocalCounter, held: LocalGauge,
         received_client: LocalCounter, received_upstream: LocalCounter, sent_client: LocalCounter, sent_upstream: LocalCounter,
         connect_duration: LocalHistogram, connects_ok: LocalCounter, connects_failed: LocalCounter, connects_timeout: LocalCounter, connects_lost: LocalCounter,
-        started: LocalCounter, parked: LocalGauge, upstream_active: LocalGauge, pool_hit: LocalCounter, pool_new: LocalCounter, expression_failures: LocalCounter,
+        started: LocalCounter, sessions: LocalCounter, parked: LocalGauge, upstream_active: LocalGauge, pool_hit: LocalCounter, pool_new: LocalCounter, expression_failures: LocalCounter,
         mirrored_ok: LocalCounter, mirrored_failed: LocalCounter, mirrored_too_large: LocalCounter, mirrored_over_limit: LocalCounter,
         mirrored_unfinished: LocalCounter, compressed: LocalCounter, compressed_bytes: LocalCounter,
     }
@@ -304,6 +304,7 @@ impl AppMetrics {
             connects_timeout: connects("timeout"),
             connects_lost: connects("lost"),
             started: LocalCounter::new(started),
+            sessions: LocalCounter::new(Counter::noop()),
             parked: app_gauge("flotilla_connections_parked"),
             upstream_active: app_gauge("flotilla_upstream_connections_active"),
             pool_hit: pool("hit"),

@@ -635,6 +635,12 @@ impl Proxy {
         self.0.shared.request_counts.total()
     }
 
+    /// Returns the number of connections and UDP sessions on which a client has sent something, over all apps. Further
+    /// requests on a connection do not count, nor do health checks that only connect.
+    pub fn sessions_started(&self) -> u64 {
+        self.0.shared.request_counts.sessions()
+    }
+
     /// Returns the current load (open connections and request count) of each app that has had at least one client.
     pub fn loads(&self) -> Vec<AppLoad> {
         let state = self.0.state();

@@ -473,6 +473,7 @@ async fn copy_bidirectional(
             if !has_begun && up.bytes_written > preface {
                 has_begun = true;
                 metrics.started.inc();
+                metrics.sessions.inc();
             }
             queues = SendQueues::default();
             idle_at = worker.clock.after(idle);

@@ -66,7 +66,7 @@ pub use secret::{header_secrets, mask, redact, scrub, secrets};
 pub use spec::*;
 pub use units::{parse_duration, parse_size};
 pub use validate::{Violation, unknown_placeholders, validate};
-pub use warnings::warnings;
+pub use warnings::{exempt_routes, warnings};
 pub use wasm::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};
 
 mod compat;

@@ -73,7 +73,7 @@ fn rate_limits_on_identity_headers(spec: &AppSpec) -> impl Iterator<Item = Strin
 }
 
 /// Warns about the routes that are exempt from the app's access control settings (`access`).
-fn exempt_routes(spec: &AppSpec) -> impl Iterator<Item = String> {
+pub fn exempt_routes(spec: &AppSpec) -> impl Iterator<Item = String> {
     let routes = spec.route.iter().enumerate();
     routes.filter(|(_, route)| !route.access.inherit && spec.access != Access::default()).map(
         |(index, route)| {

@@ -1,26 +1,27 @@
 //! The admin HTTP port: health checks for load balancers and operators, Prometheus metrics, and the HTTP API (`http`).
 //!
-//! `/livez` never depends on quorum. `/readyz` returns 503 while a port that the node should serve is closed, and as
-//! soon as the node begins to shut down.
-
-use std::sync::Arc;
+//! Neither `/livez` nor `/readyz` depends on a quorum.
 
 use axum::{
     Router,
-    extract::{Query, State as AxumState},
-    http::{StatusCode, header},
+    extract::{ConnectInfo, Query, State as AxumState},
+    http::{HeaderMap, StatusCode, header},
     response::IntoResponse,
     routing::get,
 };
-use flotilla_raft_store::LastKnownGood;
 use flotilla_spec::AppName;
 use serde::Deserialize;
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    agent::last_known_good::ServingState,
     api::{context::NodeContext, http, scrape::scrape},
-    balancer::app_health::AppHealth,
+    balancer::{
+        local::{Subject, Verdict, parse_port},
+        pollers::Check,
+        readiness::Health,
+    },
 };
 
 mod listener;
@@ -45,107 +46,95 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-#[derive(Default, Deserialize)]
-pub(crate) struct ReadyQuery {
-    /// Restricts the readiness check to one app: the node is ready only if it serves the app with this name.
-    pub(crate) app: Option<String>,
-    /// A query parameter of the readiness endpoint: with `draining=ok`, a draining node still counts as ready.
-    ///
-    /// Use it only for external load balancers that reset a server's open sessions when its health check fails. Other
-    /// load balancers should omit it, so that they detect a drain as early as possible.
-    pub(crate) draining: Option<String>,
-    /// If this query parameter is present, the readiness response also reports the status of the leader, the disk and
-    /// each app.
-    pub(crate) verbose: Option<String>,
+#[derive(Deserialize)]
+struct ReadyQuery {
+    /// Restricts the check to one app.
+    app: Option<String>,
+    /// Restricts the check to one port: `443` or `udp:53`.
+    port: Option<String>,
+    /// With `ok`, a draining node still counts as ready. This is only for load balancers that reset a server's open
+    /// sessions when its health check fails.
+    draining: Option<String>,
+    /// If present, the response also has the status of the leader, the disk and each app.
+    verbose: Option<String>,
 }
 
 async fn readyz(
     AxumState(shared): AxumState<NodeContext>,
+    ConnectInfo(addresses): ConnectInfo<http::ConnectionAddrs>,
     Query(query): Query<ReadyQuery>,
+    headers: HeaderMap,
 ) -> (StatusCode, String) {
-    let (is_ready, text) = readiness(&shared, &query);
-    (if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text)
-}
-
-/// Returns whether the node, or one app on it, should receive traffic, and a human-readable reason.
-pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, String) {
-    let replica = shared.replica().ok();
-    let Some(serving) = shared.serving.borrow().clone() else {
-        return match shared.was_member() {
-            true => not_ready("the node is starting"),
-            false => not_ready("the node belongs to no cluster"),
-        };
-    };
-    if !serving.has_started() {
-        return not_ready("the node is starting and has not loaded all of its apps yet");
-    }
-    if query.app.is_none() && serving.awaits_first_lookups() {
-        return not_ready("the node is starting and has not resolved all of its targets yet");
-    }
-    let drain_is_ok = query.draining.as_deref() == Some("ok");
-    let app_health = match shared.control_plane() {
-        Ok(control) => control.balancers.app_health.borrow().clone(),
-        Err(_) => Arc::new(shared.app_health(&serving)),
-    };
-    let unserved = serving.running.borrow().unserved.clone();
-    if let Some(app) = &query.app {
-        let name = AppName::parse(app).ok();
-        if let Some(reason) = name.as_ref().and_then(|name| unserved.get(name)) {
-            return not_ready(&format!("app `{app}` is not serving on this node: {reason}"));
+    let not_ready = |reason: &str| (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"));
+    let port = match query.port.as_deref().map(|text| parse_port(text).ok_or(text)).transpose() {
+        Ok(port) => port,
+        Err(text) => {
+            return (StatusCode::BAD_REQUEST, format!("{text:?} is not a port: write `443` or `udp:53`\n"));
         }
-        let health = name.and_then(|name| app_health.get(&name).copied());
-        return match health {
-            Some(AppHealth::Ready) => ready(),
-            Some(AppHealth::Challenge) => {
-                (true, format!("ready for ACME challenges: app `{app}` is waiting for a certificate\n"))
-            }
-            Some(AppHealth::Drain) if drain_is_ok => ready(),
-            Some(AppHealth::Drain) => not_ready(&format!("app `{app}` is draining on this node")),
-            Some(AppHealth::Down) => not_ready(&format!("app `{app}` has no available target")),
-            None => not_ready(&format!("app `{app}` is not serving on this node")),
-        };
-    }
-    let LastKnownGood { identity, fleet } = serving.desired.borrow().clone();
-    let drain = fleet.members.get(&identity.node).and_then(|member| member.drain);
-    let (is_ready, mut text) = match (unserved.get_min(), drain) {
-        (Some((app, reason)), _) => not_ready(&format!("app `{app}` is not serving on this node: {reason}")),
-        _ if drain_is_ok => ready(),
-        _ if shared.stopping.is_cancelled() => not_ready("the node is stopping"),
-        // This response makes balancers stop sending new connections; the ports of the apps stay open.
-        (None, Some(drain)) => not_ready(&format!("the node is draining: {}", drain.phase)),
-        (None, None) => ready(),
+    };
+    let Some(serving) = shared.serving.borrow().clone() else {
+        return not_ready(if shared.was_member() {
+            "the node is starting"
+        } else {
+            "the node belongs to no cluster"
+        });
+    };
+    let subject = match query.app.as_deref().map(|name| AppName::parse(name).map_err(|_| name)).transpose() {
+        Ok(app) => Subject::new(app, port),
+        Err(name) => return not_ready(&format!("app `{name}` is not serving on this node")),
+    };
+    let verdict = serving.readiness.evaluate(&subject);
+    let drain_is_ok = query.draining.as_deref() == Some("ok");
+    let (status, mut text) = match verdict.health {
+        Some(Health::Ready) => (StatusCode::OK, "ready\n".to_owned()),
+        Some(Health::Drain) if drain_is_ok => (StatusCode::OK, "ready\n".to_owned()),
+        Some(Health::Challenge) => {
+            (StatusCode::OK, format!("ready for ACME challenges: {}\n", verdict.reason))
+        }
+        Some(Health::Drain | Health::Down) | None => not_ready(&verdict.reason),
     };
     if query.verbose.is_some() {
-        if let Some(replica) = &replica {
-            text += &format!("cluster: {}\n", replica.leader_status().describe(&replica.fleet()));
-        }
-        let disk_error =
-            replica.map_or_else(|| "the store is being opened".to_owned(), |replica| replica.disk().problem);
-        if !disk_error.is_empty() {
-            text += &format!("disk: {disk_error}\n");
-        }
-        for (app, reason) in &unserved {
-            text += &format!("app {app}: not serving: {reason}\n");
-        }
-        for (app, health) in app_health.iter().filter(|(app, _)| !unserved.contains_key(*app)) {
-            let summary = match health {
-                AppHealth::Ready => "ready",
-                AppHealth::Challenge => "waiting for a certificate",
-                AppHealth::Drain => "draining",
-                AppHealth::Down => "has no available target",
-            };
-            text += &format!("app {app}: {summary}\n");
-        }
+        text += &details(&shared, &serving);
     }
-    (is_ready, text)
+    // A stopping node must not wait for a balancer whose check keeps passing.
+    if !drain_is_ok {
+        let check = Check::http(headers.get("x-haproxy-server-state").and_then(|state| state.to_str().ok()));
+        serving.readiness.pollers.record(
+            addresses.remote.ip(),
+            subject,
+            check,
+            verdict.is_ready(),
+            Instant::now(),
+        );
+    }
+    (status, text)
 }
 
-fn ready() -> (bool, String) {
-    (true, "ready\n".to_owned())
-}
-
-fn not_ready(reason: &str) -> (bool, String) {
-    (false, format!("not ready: {reason}\n"))
+fn details(shared: &NodeContext, serving: &ServingState) -> String {
+    let (replica, running) = (shared.replica().ok(), serving.running.borrow().clone());
+    let mut lines = Vec::new();
+    if let Some(replica) = &replica {
+        lines.push(format!("cluster: {}\n", replica.leader_status().describe(&replica.fleet())));
+    }
+    let disk_error =
+        replica.map_or_else(|| "the store is being opened".to_owned(), |replica| replica.disk().problem);
+    if !disk_error.is_empty() {
+        lines.push(format!("disk: {disk_error}\n"));
+    }
+    lines.extend(running.unserved.iter().map(|(app, reason)| format!("app {app}: not serving: {reason}\n")));
+    let apps: std::collections::BTreeSet<_> = running.generations.keys().map(|(app, _)| app).collect();
+    for app in apps {
+        let Verdict { health, .. } = serving.readiness.evaluate(&Subject::App(app.clone()));
+        let summary = match health {
+            Some(Health::Ready) => "ready",
+            Some(Health::Challenge) => "waiting for a certificate",
+            Some(Health::Drain) => "draining",
+            Some(Health::Down) => "has no available target",
+            None => continue,
+        };
+        lines.push(format!("app {app}: {summary}\n"));
+    }
+    lines.concat()
 }
 
 async fn metrics(AxumState(shared): AxumState<NodeContext>) -> impl IntoResponse {

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context as _;
 use flotilla_proxy::Proxy;
-use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood};
+use flotilla_raft_store::{Fleet, GenerationId};
 use flotilla_spec::AppName;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -15,10 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     agent::last_known_good::ServingState,
     api::{auth::AuditQueue, fleet_health::CertificateCache},
-    balancer::{
-        Balancers,
-        app_health::{AppHealthMap, evaluate_app_health},
-    },
+    balancer::{Balancers, local::LocalReadiness},
     cluster::{
         duplicate_identity::DuplicateDetector, handle::MembershipHandle, reports::Reports,
         ticket_keys::SharedTicketKeys,
@@ -87,12 +84,12 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub(crate) fn new(replica: Arc<Replica>, config: Arc<Config>) -> Self {
+    pub(crate) fn new(replica: Arc<Replica>, readiness: Arc<LocalReadiness>, config: Arc<Config>) -> Self {
         let reports = Arc::new(Reports::new(replica.liveness.clone()));
         Self {
             duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
             coordinator: Arc::default(),
-            balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), &config)),
+            balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), readiness, &config)),
             tracked_rollouts: TrackedRollouts::default(),
             certificate_cache: CertificateCache::default(),
             replica,
@@ -155,18 +152,6 @@ impl NodeContext {
         (served != replica.identity).then(|| replica.fleet())
     }
 
-    /// Returns the current health of each app on this node.
-    pub(crate) fn app_health(&self, serving: &ServingState) -> AppHealthMap {
-        let LastKnownGood { identity, fleet } = serving.desired.borrow().clone();
-        evaluate_app_health(
-            &fleet,
-            identity.node,
-            &self.proxy.status(),
-            self.stopping.is_cancelled(),
-            |app| self.proxy.is_suspended(app),
-        )
-    }
-
     /// Whether this node requires API callers to authenticate.
     pub(crate) fn is_secured(&self) -> bool {
         self.credentials.is_secured(self.fleet().as_deref())
@@ -176,7 +161,7 @@ impl NodeContext {
     pub(crate) fn generation_stats(&self) -> StatsByGeneration {
         let Some(serving) = self.serving.borrow().clone() else { return StatsByGeneration::new() };
         let running = serving.running.borrow().clone();
-        let generations = running.generations().keys();
+        let generations = running.generations.keys();
         let stats = |key: &(AppName, GenerationId)| {
             let stats = self.proxy.generation_stats(key.0.as_str(), key.1.0)?;
             (stats.requests > 0).then(|| (key.clone(), stats))

@@ -173,7 +173,10 @@ fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
         message: format!("app {name}: {}: {}", found.path, found.message),
         help: found.help.unwrap_or_default(),
     });
-    let dangers = flotilla_spec::warnings(spec).into_iter().map(move |warning| Finding {
+    // `inherit = false` is written on purpose, and `apply` has pointed it out. Nothing could silence the warning here.
+    let exemptions: Vec<String> = flotilla_spec::exempt_routes(spec).collect();
+    let warnings = flotilla_spec::warnings(spec).into_iter().filter(move |text| !exemptions.contains(text));
+    let dangers = warnings.map(move |warning| Finding {
         is_problem: false,
         code: "W0715",
         message: format!("app {name}: {warning}"),

@@ -80,7 +80,7 @@ pub(crate) struct HttpApi {
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionAddrs {
     local: SocketAddr,
-    remote: SocketAddr,
+    pub(super) remote: SocketAddr,
     origin: Arc<OnceCell<Origin>>,
 }
 

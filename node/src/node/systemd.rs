@@ -49,6 +49,11 @@ pub(super) async fn run(shared: NodeContext) -> anyhow::Result<()> {
     }
 }
 
+/// Sets the line that `systemctl status` shows.
+pub(super) fn set_status(text: &str) {
+    notify(&format!("STATUS={text}"));
+}
+
 fn notify(text: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let path = path.as_encoded_bytes();

@@ -39,7 +39,9 @@ use self::{
 };
 use super::Node;
 use crate::{
-    agent::RunningState, cluster::ticket_keys::KeySet, host::sockets, restrictions::draining_activity,
+    cluster::{observed::RunningState, ticket_keys::KeySet},
+    host::sockets,
+    restrictions::draining_activity,
 };
 
 pub(super) mod client_ca_sync;

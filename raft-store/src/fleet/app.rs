@@ -146,6 +146,11 @@ impl Fleet {
         current.map_or(&app.spec, |current| &current.spec)
     }
 
+    /// The spec of the generation whose rollout completed last; `None` during the app's first rollout.
+    pub fn serving_spec(&self, app: &App) -> Option<&Arc<AppSpec>> {
+        Some(&self.generation(&app.spec.name, app.serving?).ok()?.spec)
+    }
+
     /// The specs of an app that nodes may have to start: the latest one, and the one that is serving traffic if it
     /// differs.
     pub fn specs_in_use<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<AppSpec>> {

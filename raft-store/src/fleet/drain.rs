@@ -1,6 +1,6 @@
-//! Node drains and their phases. In order, these are: lame duck (external load balancers are notified), quiet (the node
-//! waits for new sessions to stop arriving), and draining (the node closes its connections). A drain ends as empty when
-//! no connection is left, or as cut when its deadline passes.
+//! Node drains and their phases. In order, these are: lame duck (other nodes take over), quiet (the node leaves the
+//! load balancers and waits for new sessions to stop arriving), and draining (the node closes its connections). A drain
+//! ends as empty when no connection is left, or as cut when its deadline passes.
 //!
 //! Until the drain ends, the node keeps its apps and keeps accepting connections. The drain can therefore be cancelled
 //! at any time, and a load balancer that reacts slowly loses no requests. The rollout coordinator on the leader decides
@@ -36,11 +36,9 @@ pub struct Drain {
 /// The phase of a node's drain. It only advances, unless the drain is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainPhase {
-    /// The first phase of a node drain. External load balancers are notified so that they send new traffic to other
-    /// nodes, while the draining node still serves normally.
+    /// The node stays in the external load balancers until another node of each of its apps is up in them.
     LameDuck,
-    /// The external load balancers have confirmed that they removed the draining node from their backends, and the node
-    /// now waits for new sessions to stop arriving.
+    /// The node leaves the external load balancers, and waits for new sessions to stop arriving.
     Quiet,
     /// The draining node closes its connections gracefully, spread over time. New connections that still arrive are
     /// served.
@@ -74,12 +72,17 @@ impl fmt::Display for DrainPhase {
 }
 
 impl Member {
-    /// Whether external load balancers should send new connections to the node.
+    /// Whether the node is meant to keep serving: it neither drains nor has left.
     pub fn wants_traffic(&self) -> bool {
         match self.availability {
             Availability::Active | Availability::Cordoned => true,
             Availability::Draining | Availability::Left => false,
         }
+    }
+
+    /// Whether external load balancers must send the node no new sessions.
+    pub fn is_out_of_rotation(&self) -> bool {
+        !self.wants_traffic() && self.drain.is_none_or(|drain| drain.phase > DrainPhase::LameDuck)
     }
 
     /// Whether the node's apps are to be removed from it, because its drain has ended or it has left the cluster.

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use flotilla_spec::Placement;
 use serde::{Deserialize, Serialize};
 
 use super::assignment::stale;
@@ -67,6 +68,14 @@ pub enum VoterPreference {
     Preferred,
     /// The node must not be a Raft voter.
     Never,
+}
+
+impl Member {
+    /// Whether the node has the region and the labels that a placement requires.
+    pub fn matches(&self, placement: &Placement) -> bool {
+        (placement.regions.is_empty() || placement.regions.contains(&self.region))
+            && placement.require.iter().all(|(label, value)| self.labels.get(label) == Some(value))
+    }
 }
 
 impl Fleet {

@@ -27,7 +27,7 @@ impl PortId {
         Self { is_udp: false, number }
     }
 
-    fn udp(number: u16) -> Self {
+    pub fn udp(number: u16) -> Self {
         Self { is_udp: true, number }
     }
 
@@ -40,6 +40,13 @@ impl PortId {
     /// The range of all TCP and UDP ports, in sort order.
     pub(super) fn all() -> std::ops::RangeInclusive<Self> {
         Self::tcp(0)..=Self::udp(u16::MAX)
+    }
+}
+
+/// As in `listen`: `443` or `udp:53`.
+impl std::fmt::Display for PortId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}{}", if self.is_udp { "udp:" } else { "" }, self.number)
     }
 }
 

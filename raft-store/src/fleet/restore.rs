@@ -43,6 +43,26 @@ pub struct DeferredBalancer {
     pub balancer: Balancer,
 }
 
+/// Marks [`DeferredBalancer::node`] of an inactive balancer. No node has such a name, so version 0.3 keeps the balancer
+/// inactive too.
+const INACTIVE: &str = "inactive:";
+
+impl DeferredBalancer {
+    /// A balancer that stays deferred until a user puts it again. `node` names the node that it is bound to, if any.
+    pub fn inactive(balancer: Balancer, node: Option<&str>) -> Self {
+        Self { node: format!("{INACTIVE}{}", node.unwrap_or_default()), balancer }
+    }
+
+    pub fn is_inactive(&self) -> bool {
+        self.node.starts_with(INACTIVE)
+    }
+
+    /// The name of the node that the balancer is bound to, if any.
+    pub fn node_name(&self) -> Option<&str> {
+        Some(self.node.strip_prefix(INACTIVE).unwrap_or(&self.node)).filter(|name| !name.is_empty())
+    }
+}
+
 /// Ports that apps had in a backup. The port allocator prefers them for those apps after a restore, and avoids them for
 /// all others. An app's reservation is removed with the app.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -149,7 +169,10 @@ impl Fleet {
                     return Err(stale("too many balancers are waiting for their nodes"));
                 }
                 self.deferred_balancers.insert(name.clone(), deferred.clone());
-                let message = format!("balancer {name} will be added when node {} joins", deferred.node);
+                let message = match deferred.is_inactive() {
+                    true => format!("balancer {name} restored as inactive"),
+                    false => format!("balancer {name} will be added when node {} joins", deferred.node),
+                };
                 self.record_event(at, None, None, message);
                 // The node may have joined since the restore was planned.
                 self.add_deferred_balancers(at);

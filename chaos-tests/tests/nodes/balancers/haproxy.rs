@@ -20,7 +20,7 @@ use crate::PROGRAM;
 
 pub(crate) struct Haproxy {
     _process: Process,
-    frontend: SocketAddr,
+    pub(super) frontend: SocketAddr,
     runtime: SocketAddr,
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn start(fleet: &TestFleet, slots: usize) -> Option<Haproxy> {
 }
 
 impl Haproxy {
-    async fn runtime_command(&self, command: &str) -> std::io::Result<String> {
+    pub(super) async fn runtime_command(&self, command: &str) -> std::io::Result<String> {
         runtime_command(self.runtime, command).await
     }
 
@@ -100,7 +100,7 @@ pub(crate) async fn add(fleet: &TestFleet, haproxy: &Haproxy) {
     fleet.cli(add).await.assert_exit(0).assert_contains("balancer edge was added and");
 }
 
-const ALL_READY: [&str; 3] = ["n1 ready", "n2 ready", "n3 ready"];
+pub(super) const ALL_READY: [&str; 3] = ["n1 ready", "n2 ready", "n3 ready"];
 
 #[tokio::test]
 async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
@@ -261,7 +261,10 @@ async fn haproxy_sync_errors_are_reported() {
         wait_for_balancer(&fleet, "edge", "drifting", &["n1 absent", "n2 absent", "n3 absent"]).await;
     let problems = status["problems"].as_array().unwrap();
     assert_eq!(problems.len(), 1, "{status}");
-    assert!(problems[0].as_str().unwrap().starts_with("backend be_web: No such backend: add it"), "{status}");
+    assert!(
+        problems[0].as_str().unwrap().starts_with("backend be_tcp_8080: No such backend: add it"),
+        "{status}"
+    );
     wait_until_forwarding(haproxy.frontend).await;
 }
 

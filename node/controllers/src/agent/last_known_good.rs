@@ -13,47 +13,23 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{
-    agent::RunningState,
-    cluster::observed::{GenerationReport, Readiness, Resolution},
-    raft::replica::Replica,
-};
+use crate::{balancer::local::LocalReadiness, cluster::observed::RunningState, raft::replica::Replica};
 
 /// Minimum time between two writes of the node's last known good cluster state to disk.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
 /// After saving the last known good cluster state to disk, the node waits at least this many times the duration of that
 /// write before it saves again. This keeps thousands of frequently changing apps from saturating the disk.
 const WRITE_INTERVAL_FACTOR: u32 = 20;
-/// Maximum time that a starting node waits for the first DNS or service discovery results for its upstream targets
-/// before it reports ready. The limit keeps one unresponsive source from blocking traffic to all apps.
-const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(3);
 
 /// The cluster state that this node should serve, and what its proxy is actually running. Cheap to clone.
 #[derive(Clone)]
 pub struct ServingState {
     pub desired: watch::Sender<LastKnownGood>,
     pub running: watch::Receiver<RunningState>,
-    /// When this node began to load its apps' configurations into the proxy at startup.
-    pub started_at: Instant,
+    pub readiness: Arc<LocalReadiness>,
 }
 
 impl ServingState {
-    /// Whether the node's agent has applied the initial desired state to the proxy after start-up.
-    pub fn has_started(&self) -> bool {
-        self.running.borrow().applied > 0
-    }
-
-    /// Whether the node has just started, and serves an app with a target whose first DNS or service discovery lookup
-    /// has not finished. Requests to that app could fail for lack of an endpoint.
-    pub fn awaits_first_lookups(&self) -> bool {
-        let is_unresolved = |report: &GenerationReport| {
-            report.readiness == Readiness::Serving
-                && report.targets.iter().any(|target| target.resolution == Resolution::Pending)
-        };
-        self.started_at.elapsed() < FIRST_LOOKUP_WAIT
-            && self.running.borrow().generations().values().any(|report| is_unresolved(report))
-    }
-
     /// Publishes the cluster state that the local Raft replica has applied as this node's desired state.
     pub async fn publish_applied(self, replica: Arc<Replica>) -> anyhow::Result<()> {
         let mut fleet = replica.fleet.clone();

@@ -34,6 +34,10 @@ pub(crate) struct LoadMeter {
     rates: BTreeMap<AppName, u64>,
     cpu_percent: u32,
     total_started: u64,
+    /// When a request or session last began.
+    idle_since: Instant,
+    sessions: u64,
+    /// When a session last began.
     quiet_since: Instant,
     /// Whether any app had open connections or new requests when the node last measured its load.
     had_load: bool,
@@ -58,6 +62,8 @@ impl LoadMeter {
             rates: BTreeMap::new(),
             cpu_percent: 0,
             total_started: 0,
+            idle_since: now,
+            sessions: 0,
             quiet_since: now,
             had_load: false,
             history: VecDeque::new(),
@@ -72,7 +78,7 @@ impl LoadMeter {
     pub(crate) fn measure(&mut self, proxy: &Proxy) -> NodeLoad {
         let now = Instant::now();
         // An idle node need not visit each of its apps.
-        let was_idle = !self.had_load && self.quiet_since <= self.window_start;
+        let was_idle = !self.had_load && self.idle_since <= self.window_start;
         let apps = if was_idle && proxy.connections() == 0 && proxy.requests_started() == self.total_started {
             self.advance_window(now, None);
             BTreeMap::new()
@@ -80,6 +86,10 @@ impl LoadMeter {
             self.measure_apps(proxy, now)
         };
         self.had_load = !apps.is_empty();
+        let sessions = proxy.sessions_started();
+        if sessions != self.sessions {
+            (self.sessions, self.quiet_since) = (sessions, now);
+        }
         NodeLoad {
             quiet_for: now.duration_since(self.quiet_since),
             cpu_percent: self.cpu_percent,
@@ -98,7 +108,7 @@ impl LoadMeter {
             .collect();
         let total_started = loads.iter().map(|(_, _, started)| started).sum();
         if total_started != self.total_started {
-            (self.total_started, self.quiet_since) = (total_started, now);
+            (self.total_started, self.idle_since) = (total_started, now);
         }
         let started = loads.iter().map(|(app, _, started)| (app.clone(), *started)).collect();
         self.advance_window(now, Some(started));

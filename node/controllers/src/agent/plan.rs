@@ -6,7 +6,11 @@
 //! successor has taken over the traffic. So if a node was down during a rollout and cannot prepare the new generation,
 //! it keeps serving the old one.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
 use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, GenerationId, Traffic, traffic};
@@ -217,6 +221,7 @@ pub fn report(
         digest,
         in_use: 0,
         targets: Vec::new(),
+        can_respond: false,
         taken_ports: Vec::new(),
         probes: Vec::new(),
         repairs,
@@ -247,7 +252,28 @@ pub fn report(
         Phase::Removing => (Readiness::Draining, describe_closing_ports(status)),
     };
     let targets = status.targets.iter().map(target_report).collect();
-    GenerationReport { warnings, in_use: status.pins, targets, probes, ..empty(readiness, &detail) }
+    let can_respond = has_usable_endpoint(status);
+    GenerationReport {
+        warnings,
+        in_use: status.pins,
+        targets,
+        can_respond,
+        probes,
+        ..empty(readiness, &detail)
+    }
+}
+
+/// Whether a generation can forward a request, or has no targets and so needs none. An endpoint gets traffic until its
+/// first health check has failed.
+fn has_usable_endpoint(status: &GenerationStatus) -> bool {
+    let mut endpoints = status.targets.iter().flat_map(|target| &target.endpoints);
+    status.targets.is_empty() || endpoints.any(|endpoint| endpoint.available != Some(false))
+}
+
+/// Returns a port of the generation that does not accept connections yet, because it is one of `deferred`.
+pub(super) fn deferred_port(status: &GenerationStatus, deferred: &BTreeSet<u16>) -> Option<u16> {
+    let closed = status.ports.iter().filter(|port| port.state == PortState::Bound);
+    closed.map(|port| port.port).find(|port| deferred.contains(port))
 }
 
 /// Returns a message that describes the readiness and liveness probes of a config generation that are failing. Until

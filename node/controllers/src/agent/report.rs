@@ -10,7 +10,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::{GenerationKey, RunningState, state::retain_for_apps};
+use super::{GenerationKey, state::retain_for_apps};
 use crate::{
     agent::{
         extensions,
@@ -19,7 +19,7 @@ use crate::{
     balancer::Balancers,
     cluster::{
         convert,
-        observed::{Baseline, Generations},
+        observed::{Baseline, Generations, RunningState},
         reports::{GenerationReports, Report, Reports},
     },
     raft::{
@@ -47,14 +47,16 @@ pub async fn report(
     let mut meter = LoadMeter::start();
     let mut sequence = 0;
     let mut reported_stopping = false;
-    let mut agents = balancers.agent_check_clients.changes();
+    let mut reported_wish = false;
     // The last report that the leader acknowledged; a new leader has none yet.
     let mut last_ack: Option<AckedReport> = None;
     let mut comparisons = RolloutComparisons::default();
     let mut load = Arc::new(meter.measure(&proxy));
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
-        let RunningState { applied, generations, .. } = running.borrow_and_update().clone();
+        let state = running.borrow_and_update().clone();
+        let rotation = balancers.local.rotation(&state);
+        let RunningState { applied, generations, .. } = state;
         let leader = metrics.borrow_and_update().current_leader;
         // The leader must not rely on a node that rejects its log entries.
         if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {
@@ -69,9 +71,7 @@ pub async fn report(
                 load: load.clone(),
                 stopping: stopping.is_cancelled(),
                 disk: replica.disk(),
-                confirmed_drains: balancers
-                    .agent_check_clients
-                    .confirmed_drains(&balancers.app_health.borrow(), Instant::now()),
+                rotation,
                 extensions: extensions::names(),
                 stats: comparisons.generation_stats(replica.me(), &replica.fleet(), &proxy),
                 baselines: comparisons.update_baselines(replica.me(), &meter, &proxy),
@@ -98,7 +98,7 @@ pub async fn report(
             changed = running.changed() => changed?,
             changed = leader_changed(&mut metrics, leader) => changed?,
             () = stopping.cancelled(), if !reported_stopping => {}
-            changed = agents.changed() => changed?,
+            () = balancers.local.wants_to_stop.cancelled(), if !reported_wish => reported_wish = true,
             // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
                 load = Arc::new(meter.measure(&proxy));
@@ -227,10 +227,12 @@ async fn send(
     leader: NodeId,
     report: Report,
 ) -> anyhow::Result<Option<ReportAck>> {
-    let stopping = report.stopping;
+    let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
     if leader == replica.me() {
         let accepted = reports.insert(leader, report, Instant::now());
         balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
+        let blockers = balancers.stop_blockers_of(leader, wants_to_stop && !stopping);
+        balancers.stop_blockers.send_replace(Some(blockers).filter(|_| accepted && wants_to_stop));
         return Ok(accepted.then_some(ReportAck { accepts_deltas: true }));
     }
     let request = convert::report_to_pb(&report, replica.peers.envelope(leader));
@@ -248,6 +250,8 @@ async fn send(
                 replica.record_report_ack();
             }
             balancers.drained.send_replace(reply.let_go);
+            let is_decided = wants_to_stop && reply.accepted && reply.leader == 0;
+            balancers.stop_blockers.send_replace(is_decided.then_some(reply.stop_blockers));
             replica.progress.merge(reply.reached);
             reply.accepted.then_some(ReportAck { accepts_deltas: reply.takes_changes })
         }

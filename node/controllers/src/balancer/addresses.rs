@@ -8,12 +8,9 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use flotilla_proxy::Proxy;
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet, LastKnownGood, NodeId};
-use tokio::{
-    sync::watch,
-    time::{Instant, MissedTickBehavior},
-};
+use tokio::time::{Instant, MissedTickBehavior};
 
-use super::Balancers;
+use super::local::LocalReadiness;
 
 /// How often the set of external load balancer addresses is refreshed, from their host names and from the source
 /// addresses of HAProxy agent checks.
@@ -23,34 +20,23 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the data plane's set of external load balancer addresses up to date. It reads them from the last known good
 /// cluster state instead of the Raft replica, because load balancers also send traffic while the Raft store is closed.
-pub async fn run(
-    proxy: Proxy,
-    mut states: watch::Receiver<Option<Arc<Balancers>>>,
-    mut served: watch::Receiver<LastKnownGood>,
-) -> anyhow::Result<()> {
+pub async fn run(proxy: Proxy, local: Arc<LocalReadiness>) -> anyhow::Result<()> {
+    let mut served = local.served.clone();
     let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut agents: Option<watch::Receiver<()>> = None;
     let mut last_balancers = None;
-    states.mark_changed();
     loop {
-        // Cancel-safe: watch channels and intervals lose no events.
+        // Cancel-safe: watch channels, notifications and intervals lose no events.
         let is_due = tokio::select! {
             changed = served.changed() => changed.map(|()| false)?,
-            changed = states.changed() => {
-                changed?;
-                agents = states.borrow().as_ref().map(|state| state.agent_check_clients.changes());
-                true
-            }
-            Some(()) = async { agents.as_mut()?.changed().await.ok() } => true,
+            () = local.pollers.new_agent_check_source() => true,
             _ = ticker.tick() => true,
         };
         let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
         if !is_due && last_balancers.as_ref() == Some(&fleet.balancers) {
             continue;
         }
-        let sources = states.borrow().as_ref().map(|state| state.agent_check_clients.sources(Instant::now()));
-        let mut addresses = sources.unwrap_or_default();
+        let mut addresses = local.pollers.agent_check_sources(Instant::now());
         for host in hosts(&fleet, identity.node) {
             addresses.extend(resolve(&host).await);
         }

@@ -3,26 +3,24 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use flotilla_api::v1;
-use flotilla_raft_store::{Balancer, BalancerKind, Fleet, GenerationId, Haproxy, NodeId};
+use flotilla_raft_store::{Balancer, BalancerKind, DeferredBalancer, Fleet, GenerationId, Haproxy, NodeId};
 use flotilla_spec::{AppName, Protocol, ProxyMode};
 use tokio::time::Instant;
 
 use crate::{
     balancer::{
-        self,
         desired::{Endpoint, EndpointState, Service},
         status::{Client, Health, ObservedState, Server, Status, SyncOutcome},
     },
     error::{MalformedMessage, required},
 };
 
-pub(crate) fn balancer_to_pb(fleet: &Fleet, name: &str, balancer: &Balancer) -> v1::Balancer {
+fn balancer_to_pb(name: &str, balancer: &Balancer, node: impl Fn(NodeId) -> String) -> v1::Balancer {
     use v1::balancer::Kind;
-    let node = |node: NodeId| fleet.node_name(node);
     let kind = match &balancer.kind {
         BalancerKind::Haproxy(haproxy) => Kind::Haproxy(v1::balancer::Haproxy {
             address: haproxy.address.clone(),
-            node: haproxy.node.map(node).unwrap_or_default(),
+            node: haproxy.node.map(&node).unwrap_or_default(),
             backend: haproxy.backend.clone(),
             prefix: haproxy.prefix.clone(),
             options: haproxy.options.clone(),
@@ -83,11 +81,13 @@ pub(crate) fn balance_to_pb(
     balancer: &Balancer,
     services: &[Service],
 ) -> v1::BalanceRequest {
+    let (legacy, others): (Vec<_>, Vec<_>) = services.iter().partition(|service| service.is_legacy());
     v1::BalanceRequest {
         envelope,
         term,
-        balancer: Some(balancer_to_pb(fleet, name, balancer)),
-        services: services.iter().map(service_to_pb).collect(),
+        balancer: Some(balancer_to_pb(name, balancer, |node| fleet.node_name(node))),
+        services: legacy.into_iter().map(service_to_pb).collect(),
+        port_services: others.into_iter().map(service_to_pb).collect(),
     }
 }
 
@@ -118,7 +118,7 @@ pub fn balancer_status_to_pb(
     let mut servers: Vec<_> = status.servers.iter().map(server_to_pb).collect();
     servers.sort_by(|one, other| (&one.service, &one.node).cmp(&(&other.service, &other.node)));
     v1::BalancerStatus {
-        balancer: Some(balancer_to_pb(fleet, name, settings)),
+        balancer: Some(balancer_to_pb(name, settings, |node| fleet.node_name(node))),
         state: health_to_text(status.health).to_owned(),
         problems: status.problems.clone(),
         pushes: status.pushes,
@@ -126,7 +126,20 @@ pub fn balancer_status_to_pb(
         observed_age_ms: status.observed_at.map(age),
         servers,
         clients: status.clients.iter().map(client_to_pb).collect(),
-        by: balancer::sync_node(&settings.kind).map(|node| fleet.node_name(node)).unwrap_or_default(),
+        by: settings.bound_node().map(|node| fleet.node_name(node)).unwrap_or_default(),
+    }
+}
+
+pub fn inactive_status_to_pb(name: &str, inactive: &DeferredBalancer) -> v1::BalancerStatus {
+    let node = inactive.node_name().unwrap_or_default();
+    v1::BalancerStatus {
+        balancer: Some(balancer_to_pb(name, &inactive.balancer, |_| node.to_owned())),
+        state: "inactive".to_owned(),
+        problems: vec![format!(
+            "restored from another cluster: run `flotilla balancer activate {name}` to use it"
+        )],
+        by: node.to_owned(),
+        ..v1::BalancerStatus::default()
     }
 }
 
@@ -142,7 +155,7 @@ fn service_to_pb(service: &Service) -> v1::Service {
     });
     v1::Service {
         name: service.name.clone(),
-        app: service.app.to_string(),
+        app: service.app.as_ref().map(ToString::to_string).unwrap_or_default(),
         port: service.port.into(),
         protocol: protocol_to_text(service.protocol).to_owned(),
         endpoints: endpoints.collect(),
@@ -182,7 +195,7 @@ fn service(service: v1::Service) -> Result<Service, MalformedMessage> {
     };
     Ok(Service {
         endpoints: endpoints.collect::<Result<_, MalformedMessage>>()?,
-        app: app_name(&service.app)?,
+        app: optional_app_name(&service.app)?,
         name: service.name,
         port: port(service.port)?,
         protocol,
@@ -193,7 +206,7 @@ fn service(service: v1::Service) -> Result<Service, MalformedMessage> {
 fn server_to_pb(server: &Server) -> v1::BalancerServer {
     v1::BalancerServer {
         service: server.service.clone(),
-        app: server.app.to_string(),
+        app: server.app.as_ref().map(ToString::to_string).unwrap_or_default(),
         node: server.node_name.clone(),
         node_id: server.node.0,
         address: server.address.to_string(),
@@ -206,7 +219,7 @@ fn server(server: v1::BalancerServer) -> Result<Server, MalformedMessage> {
     let address = server.address.parse();
     Ok(Server {
         address: address.map_err(|_| MalformedMessage(format!("{} is not an address", server.address)))?,
-        app: app_name(&server.app)?,
+        app: optional_app_name(&server.app)?,
         node: NodeId(server.node_id),
         node_name: server.node,
         service: server.service,
@@ -243,7 +256,7 @@ fn state_to_pb(state: EndpointState) -> v1::service::State {
     match state {
         EndpointState::Ready => v1::service::State::Ready,
         EndpointState::Drain => v1::service::State::Drain,
-        EndpointState::Down => v1::service::State::Down,
+        EndpointState::Down | EndpointState::Silent => v1::service::State::Down,
         EndpointState::Unknown => v1::service::State::Unknown,
     }
 }
@@ -260,11 +273,11 @@ fn state(number: i32) -> Result<EndpointState, MalformedMessage> {
     }
 }
 
-fn state_to_text(state: EndpointState) -> &'static str {
+pub(super) fn state_to_text(state: EndpointState) -> &'static str {
     match state {
         EndpointState::Ready => "ready",
         EndpointState::Drain => "drain",
-        EndpointState::Down => "down",
+        EndpointState::Down | EndpointState::Silent => "down",
         EndpointState::Unknown => "unknown",
     }
 }
@@ -301,6 +314,10 @@ fn port(number: u32) -> Result<u16, MalformedMessage> {
 
 fn app_name(name: &str) -> Result<AppName, MalformedMessage> {
     AppName::parse(name).map_err(|err| MalformedMessage(err.to_string()))
+}
+
+fn optional_app_name(name: &str) -> Result<Option<AppName>, MalformedMessage> {
+    (!name.is_empty()).then(|| app_name(name)).transpose()
 }
 
 pub fn protocol_to_text(protocol: Protocol) -> &'static str {

@@ -1,58 +1,55 @@
-//! Computes where external load balancers should send traffic, from the cluster state and the nodes' status reports.
-//! Performs no I/O.
+//! Computes where external load balancers should send traffic, from the fleet and the nodes' reports. Performs no I/O.
 //!
-//! The result has one service for each listener of an app (an entry of `listen`). A service has an endpoint on each
-//! node that can receive the app's traffic now, or could until recently. An endpoint appears when its node reports that
-//! it is serving the app, not when the app is assigned to the node.
-//!
-//! There is one exception, for an app that no node serves yet because it is waiting for an ACME certificate. Its
-//! challenge port gets endpoints anyway, because the CA could not reach the nodes to validate the order otherwise.
+//! The result has a service for each name of a port (see `names`). Services come from the generations that nodes serve,
+//! so a version that is not ready changes none. An endpoint appears when its node reports that it serves, and not when
+//! the app is assigned to the node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
-use flotilla_raft_store::{Assignment, Availability, Desired, Fleet, GenerationId, Member, NodeId};
-use flotilla_spec::{AppName, Listen, Protocol, ProxyMode};
+use flotilla_raft_store::{Availability, Fleet, GenerationId, Member, NodeId, PortId};
+use flotilla_spec::{AppName, AppSpec, Listen, Protocol, ProxyMode};
 
-use crate::{
-    certificates::challenge,
-    cluster::observed::{ObservedNode, ObservedState, Readiness},
+use super::{
+    names,
+    readiness::{Health, Listener, NodeReadiness, NodeStatus, ports_of},
+    status::Server,
 };
+use crate::cluster::observed::ObservedState;
 
 /// Maximum endpoint weight that is sent to external load balancers. It is the highest that HAProxy accepts.
 const WEIGHT_MAX: u32 = 256;
 
-/// The desired state of all external load balancers: for each app listener, the nodes that should receive its traffic.
+/// The desired state of all external load balancers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Services {
-    /// Raft log index of the cluster state from which the load balancer services were computed; 0 before the first
-    /// computation.
+    /// Raft log index of the fleet from which the services were computed; 0 before the first computation.
     pub index: u64,
-    /// The services that external load balancers should have, one per app listener, sorted by name.
+    /// Sorted by name.
     pub services: Vec<Service>,
     /// Reasons why some cluster nodes cannot be added as backends of an external load balancer.
     pub problems: Vec<String>,
+    /// Names of version 0.3 that two stored apps have. Each stays with the app of which it names a further port.
+    pub(super) ambiguous: BTreeSet<String>,
     /// When the leader last detected a change in where external load balancers should send traffic; used to measure how
     /// long the change takes to reach them.
     pub(crate) changed_at: Option<tokio::time::Instant>,
 }
 
-/// A load balancer service: one listener of an app, with the nodes that serve it.
+/// A port under one of its names, with the nodes that serve it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Service {
-    /// Name of the load balancer service: `app` (the app's name) for the app's first listener, `app-PORT` or
-    /// `app-udp-PORT` for the others.
     pub name: String,
-    pub app: AppName,
-    /// The port of the app's listener as given in the app spec; 0 if the cluster allocates a port on each node.
+    /// `None` if the service stands for all apps on the port.
+    pub app: Option<AppName>,
+    /// The port as given in the spec; 0 if the cluster allocates a port on each node.
     pub port: u16,
     pub protocol: Protocol,
-    /// The strictest PROXY protocol mode that this listener of the app supports on all nodes behind the external load
-    /// balancer.
+    /// The strictest PROXY protocol mode that all endpoints support.
     pub proxy_protocol: ProxyMode,
-    /// The load balancer service's endpoints, at most one per node, sorted by node id.
+    /// At most one per node, sorted by node id.
     pub endpoints: Vec<Endpoint>,
 }
 
@@ -65,22 +62,30 @@ pub struct Endpoint {
     /// that any whole percentage of the default is also a whole number.
     pub weight: u32,
     pub state: EndpointState,
+    /// 0 in a service for all apps on a port.
     pub generation: GenerationId,
 }
 
-/// Whether an external load balancer should send clients to an endpoint, which is an app's port on one node.
+/// Whether an external load balancer should send clients to an endpoint, which is a port on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointState {
-    /// The external load balancer may send new sessions to this endpoint (an app's port on one node).
     Ready,
-    /// The external load balancer should keep the endpoint's existing sessions but send it no new ones.
+    /// The balancer should keep the endpoint's sessions, but send it no new ones.
     Drain,
-    /// The external load balancer must not use this endpoint (an app's port on one node): the node has stopped sending
-    /// status reports to the leader, or none of the app's upstream targets is available from it.
+    /// The node reports that clients would get errors.
     Down,
-    /// The endpoint's state is unknown because its node has not yet sent its status to the newly elected leader, so the
-    /// external load balancer keeps the endpoint's current state.
+    /// The node has stopped reporting. It is shown as down, but may only be cut off from the leader.
+    Silent,
+    /// The node has not yet reported to a new leader, so the balancer keeps the endpoint as it is.
     Unknown,
+}
+
+/// A member, with what all of its endpoints share.
+pub(super) struct Node<'a> {
+    pub id: NodeId,
+    pub member: &'a Member,
+    pub address: IpAddr,
+    pub weight: u32,
 }
 
 impl Service {
@@ -88,264 +93,217 @@ impl Service {
         self.protocol == Protocol::Udp
     }
 
-    /// Whether an external load balancer should send PROXY protocol headers, which carry the client address, to this
-    /// listener of an app.
+    pub(crate) fn is_legacy(&self) -> bool {
+        names::is_legacy(&self.name)
+    }
+
+    /// Whether this is the service that a new configuration has for its port.
+    pub(super) fn is_primary(&self) -> bool {
+        self.app.is_none() || self.port == 0 && !self.is_legacy()
+    }
+
+    pub(super) fn port_id(&self) -> PortId {
+        PortId { is_udp: self.is_udp(), number: self.port }
+    }
+
+    /// Whether an external load balancer should send PROXY protocol headers, which carry the client address.
     pub(crate) fn accepts_proxy_protocol(&self) -> bool {
         match self.proxy_protocol {
             ProxyMode::Accept | ProxyMode::Require => true,
             ProxyMode::Off => false,
         }
     }
+
+    fn new(name: &str, app: Option<&AppName>, listen: &Listen, port: PortId) -> Self {
+        Self {
+            name: name.to_owned(),
+            app: app.cloned(),
+            port: listen.port,
+            protocol: if port.is_udp { Protocol::Udp } else { listen.protocol },
+            proxy_protocol: proxy_mode(listen, port),
+            endpoints: Vec::new(),
+        }
+    }
+
+    /// A node with the PROXY protocol off would treat the header as client data, so balancers send none until all nodes
+    /// accept it.
+    fn add(&mut self, endpoint: Endpoint, mode: ProxyMode) {
+        let Err(at) = self.endpoints.binary_search_by_key(&endpoint.node, |other| other.node) else { return };
+        self.proxy_protocol = if self.endpoints.is_empty() { mode } else { self.proxy_protocol.min(mode) };
+        self.endpoints.insert(at, endpoint);
+    }
+
+    /// With an empty server list, a balancer would fail all traffic. Its own health checks still detect which endpoints
+    /// are really down.
+    fn fail_open(&mut self) {
+        use EndpointState::{Down, Ready, Silent, Unknown};
+        if !self.endpoints.iter().any(|endpoint| matches!(endpoint.state, Ready | Unknown)) {
+            let down = self.endpoints.iter_mut().filter(|endpoint| matches!(endpoint.state, Down | Silent));
+            down.for_each(|endpoint| endpoint.state = Ready);
+        }
+    }
 }
 
 impl Services {
-    /// Returns the external load balancer's services (one per app listener) for the given apps, or for all apps if
-    /// `apps` is empty.
+    /// Returns the services of a balancer that is limited to `apps`, or of all apps if that is empty. The services of
+    /// whole ports are always included, so that they outlive the app for which the balancer was added.
     pub fn for_apps(&self, apps: &BTreeSet<AppName>) -> Vec<Service> {
-        let is_included = |service: &&Service| apps.is_empty() || apps.contains(&service.app);
+        let is_included =
+            |service: &&Service| apps.is_empty() || service.app.as_ref().is_none_or(|app| apps.contains(app));
         self.services.iter().filter(is_included).cloned().collect()
     }
+
+    /// Returns a problem for each ambiguous name that a balancer with these servers uses.
+    pub(super) fn ambiguous_names(&self, servers: &[Server]) -> Vec<String> {
+        let used = self.ambiguous.iter().filter(|name| servers.iter().any(|server| server.service == **name));
+        used.map(|name| {
+            format!(
+                "`{name}` is an app and a port of another: name the backend after its port, as in `tcp_443`"
+            )
+        })
+        .collect()
+    }
 }
 
+/// Computes the services from the reports that the leader has.
 pub fn desired(fleet: &Fleet, observed: &ObservedState) -> Services {
-    let mut wanted = Services { index: fleet.index, ..Services::default() };
-    let nodes: Vec<Node<'_>> = current_members(fleet, &mut wanted.problems);
-    let mut for_challenges = challenge_endpoints(fleet, observed, &nodes);
-    for (name, app) in &fleet.apps {
-        let on_nodes: Vec<AppOnNode<'_>> =
-            nodes.iter().filter_map(|node| app_on_node(fleet, observed, node, name)).collect();
-        let spec = fleet.current_spec(app);
-        let entries = spec.listen.len();
-        for (entry, listen) in spec.listen.iter().enumerate() {
-            let endpoints = on_nodes.iter().filter_map(|on_node| on_node.endpoint(fleet, name, entry));
-            let mut endpoints: Vec<Endpoint> = endpoints.collect();
-            if endpoints.is_empty() {
-                endpoints = for_challenges.remove(&(name, entry)).unwrap_or_default();
-            }
-            let modes = on_nodes.iter().filter_map(|on_node| on_node.listen(fleet, name, entry));
-            fail_open(&mut endpoints);
-            wanted.services.push(Service {
-                name: service_name(name, entry, listen, entries),
-                app: name.clone(),
-                port: listen.port,
-                protocol: listen.protocol,
-                proxy_protocol: common_proxy_mode(modes.map(|(listen, _)| listen.proxy_protocol))
-                    .unwrap_or(listen.proxy_protocol),
-                endpoints,
-            });
-        }
-    }
-    wanted.services.sort_by(|a, b| a.name.cmp(&b.name));
-    wanted
+    let unreported =
+        if observed.grace_period_elapsed() { EndpointState::Silent } else { EndpointState::Unknown };
+    // A node whose store is not writable still serves traffic, so its report counts.
+    compute(fleet, |node| observed.recent_report(node).map(Into::into), unreported)
 }
 
-/// Returns the node addresses to which load balancers should send ACME challenges for apps that are waiting for a
-/// certificate, keyed by app and by the listener's position in the app's spec.
-fn challenge_endpoints<'a>(
+/// Computes the services. `unreported` is the state of the endpoints of nodes without a status.
+pub(super) fn compute<'a>(
     fleet: &'a Fleet,
-    observed: &ObservedState,
-    nodes: &[Node<'_>],
-) -> BTreeMap<(&'a AppName, usize), Vec<Endpoint>> {
-    let mut endpoints: BTreeMap<_, Vec<Endpoint>> = BTreeMap::new();
-    for node in nodes.iter().filter(|node| node.member.availability != Availability::Draining) {
-        for waiting in challenge::waiting_listeners(fleet, node.id) {
-            let state = match observed.live(node.id) {
-                // A node opens its challenge ports before it reports that it has applied an assignment.
-                Some(report) if !report.stopping && report.applied_index >= waiting.assignment.index => {
-                    EndpointState::Ready
-                }
-                None if !observed.grace_period_elapsed() => EndpointState::Unknown,
-                Some(_) | None => continue,
-            };
-            let endpoint = node.endpoint(waiting.listen, waiting.listen.port, state, waiting.generation);
-            endpoints.entry((waiting.app, waiting.entry)).or_default().push(endpoint);
+    status_of: impl Fn(NodeId) -> Option<NodeStatus<'a>>,
+    unreported: EndpointState,
+) -> Services {
+    let (nodes, problems) = nodes(fleet);
+    let readiness = |node: &Node<'_>| NodeReadiness { fleet, node: node.id, status: status_of(node.id) };
+    let nodes: Vec<_> = nodes.iter().map(|node| (node, readiness(node))).collect();
+    let mut builder =
+        Builder { unreported, services: BTreeMap::new(), ambiguous: BTreeSet::new(), ports: BTreeMap::new() };
+    for (name, app) in &fleet.apps {
+        // The names exist even while no node serves them, because configurations refer to them.
+        let spec = fleet.serving_spec(app).unwrap_or_else(|| fleet.current_spec(app));
+        (0..spec.listen.len()).for_each(|entry| builder.add_listener(spec, entry, &[]));
+        let mut listeners = BTreeMap::<_, Vec<_>>::new();
+        for (node, readiness) in &nodes {
+            for listener in readiness.listeners(name) {
+                let key = (listener.generation, listener.entry);
+                listeners.entry(key).or_default().push(OnNode { node, readiness: *readiness, listener });
+            }
+        }
+        for on_nodes in listeners.values() {
+            builder.add_listener(on_nodes[0].listener.spec, on_nodes[0].listener.entry, on_nodes);
         }
     }
-    endpoints
+    let (services, ambiguous) = builder.finish();
+    Services { index: fleet.index, services, problems, ambiguous, changed_at: None }
 }
 
-/// Returns the name that external load balancers use for one of an app's listeners. The first listener always has the
-/// app's name, so its name does not change when listeners are added. The others get a suffix: their port or, if they
-/// have no fixed port, their position in the spec.
-fn service_name(app: &AppName, entry: usize, listen: &Listen, entries: usize) -> String {
-    debug_assert!(entry < entries);
-    match (entry, listen.port) {
-        (0, _) => app.to_string(),
-        (entry, 0) => format!("{app}-{}", entry + 1),
-        // The app may have the same port over TCP.
-        (_, port) if listen.protocol == Protocol::Udp => format!("{app}-udp-{port}"),
-        (_, port) => format!("{app}-{port}"),
-    }
-}
-
-/// A cluster node, with the properties that all of its load balancer endpoints share.
-struct Node<'a> {
-    id: NodeId,
-    member: &'a Member,
-    address: IpAddr,
-    weight: u32,
-}
-
-impl Node<'_> {
-    fn endpoint(
-        &self,
-        listen: &Listen,
-        port: u16,
-        state: EndpointState,
-        generation: GenerationId,
-    ) -> Endpoint {
-        let address = if listen.address.is_unspecified() { self.address } else { listen.address };
-        Endpoint {
-            node: self.id,
-            node_name: self.member.name.clone(),
-            address: (address, port).into(),
-            weight: self.weight,
-            state,
-            generation,
-        }
-    }
-}
-
-fn current_members<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node<'a>> {
-    let mut nodes = Vec::new();
-    for (&id, member) in &fleet.members {
-        if member.availability == Availability::Left {
-            continue;
-        }
-        let Ok(address) = member.traffic_address.parse() else {
-            problems.push(format!(
+/// Returns the members that can be endpoints, and why the others cannot.
+pub(super) fn nodes(fleet: &Fleet) -> (Vec<Node<'_>>, Vec<String>) {
+    let (mut nodes, mut problems) = (Vec::new(), Vec::new());
+    for (&id, member) in fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left)
+    {
+        match member.traffic_address.parse() {
+            Ok(address) => {
+                nodes.push(Node { id, member, address, weight: member.weight.clamp(1, WEIGHT_MAX) })
+            }
+            Err(_) => problems.push(format!(
                 "node {} has no IP address for traffic (\"{}\"): set [traffic] advertise there",
                 member.name, member.traffic_address
-            ));
-            continue;
-        };
-        nodes.push(Node { id, member, address, weight: member.weight.clamp(1, WEIGHT_MAX) });
-    }
-    nodes
-}
-
-/// One app on one node, with the properties that are the same for all of its ports when they are published to external
-/// load balancers.
-struct AppOnNode<'a> {
-    node: &'a Node<'a>,
-    /// The app's config generation to which the external load balancer sends traffic on this node.
-    generation: GenerationId,
-    assignment: &'a Assignment,
-    state: EndpointState,
-}
-
-/// Returns the state that external load balancers should see for an app on a node; `None` if the app is not assigned to
-/// the node or has not started serving there.
-fn app_on_node<'a>(
-    fleet: &'a Fleet,
-    observed: &ObservedState,
-    node: &'a Node<'a>,
-    app: &AppName,
-) -> Option<AppOnNode<'a>> {
-    let newest_assignment = |wanted: &dyn Fn(Desired) -> bool| {
-        fleet.assignments_of(node.id, app).rev().find(|(_, assigned)| wanted(assigned.desired))
-    };
-    let serves = newest_assignment(&|desired| desired == Desired::Serve);
-    let leaves = newest_assignment(&|desired| matches!(desired, Desired::Drain | Desired::Remove));
-    // A node whose store is not writable still serves traffic, so its report counts.
-    let report = observed.recent_report(node.id);
-    let (generation, assignment, state) = match (serves, report) {
-        (Some((generation, assignment)), None) => {
-            let state =
-                if observed.grace_period_elapsed() { EndpointState::Down } else { EndpointState::Unknown };
-            (generation, assignment, state)
+            )),
         }
-        (Some(_), Some(report)) => {
-            let assigned: Vec<_> = fleet.assignments_of(node.id, app).collect();
-            let serving = |(generation, assigned): &(GenerationId, _)| {
-                let assigned: &&std::sync::Arc<Assignment> = assigned;
-                assigned.desired != Desired::Prepare && reports_serving(report, app, *generation)
-            };
-            // A generation with only a share of the traffic does not own its ports yet, so prefer one with all of it.
-            let has_full_share = |assigned: &(GenerationId, _)| {
-                let (_, assignment): &(_, &std::sync::Arc<Assignment>) = assigned;
-                serving(assigned) && assignment.percent == 100
-            };
-            let newest = assigned.iter().rev();
-            let found =
-                newest.clone().copied().find(has_full_share).or_else(|| newest.copied().find(serving));
-            match (found, serves) {
-                (Some((generation, assignment)), _) => {
-                    (generation, assignment, state_from_report(report, app, generation))
-                }
-                // A stopping node is closing its ports already.
-                (None, Some((generation, assignment))) if report.stopping => {
-                    (generation, assignment, EndpointState::Drain)
-                }
-                (None, _) => return None,
+    }
+    (nodes, problems)
+}
+
+#[derive(Clone, Copy)]
+struct OnNode<'a> {
+    node: &'a Node<'a>,
+    readiness: NodeReadiness<'a>,
+    listener: Listener<'a>,
+}
+
+struct Builder<'a> {
+    unreported: EndpointState,
+    services: BTreeMap<String, Service>,
+    ambiguous: BTreeSet<String>,
+    /// The listeners of all apps on each fixed port of each node.
+    ports: BTreeMap<(PortId, NodeId), Vec<OnNode<'a>>>,
+}
+
+impl<'a> Builder<'a> {
+    /// Adds `spec.listen[entry]` under all its names, with the nodes that have it.
+    fn add_listener(&mut self, spec: &AppSpec, entry: usize, on_nodes: &[OnNode<'a>]) {
+        let listen = &spec.listen[entry];
+        let legacy = (names::legacy(spec, entry), PortId::of(listen, listen.port));
+        let own = ports_of(listen, listen.port).map(|port| (names::of_app_port(spec, entry, port), port));
+        for (name, port) in own.chain([legacy]) {
+            let new = |name: &String| Service::new(name, Some(&spec.name), listen, port);
+            let service = self.services.entry(name).or_insert_with_key(new);
+            // Apps are added in the order of their names, so `web` precedes `web-8443`.
+            if service.app.as_ref() != Some(&spec.name) {
+                self.ambiguous.insert(service.name.clone());
+            } else if service.is_udp() == port.is_udp {
+                let endpoints =
+                    on_nodes.iter().filter_map(|on| on.endpoint(on.listener.health, self.unreported));
+                endpoints.for_each(|endpoint| service.add(endpoint, proxy_mode(listen, port)));
             }
         }
-        // The app is moving off the node or was deleted: the endpoint drains until the assignment is removed.
-        (None, _) => {
-            let (generation, assignment) = leaves?;
-            (generation, assignment, EndpointState::Drain)
-        }
-    };
-    let leaving = match node.member.availability {
-        Availability::Active | Availability::Cordoned => report.is_some_and(|report| report.stopping),
-        Availability::Draining | Availability::Left => true,
-    };
-    let state = if leaving && state == EndpointState::Ready { EndpointState::Drain } else { state };
-    Some(AppOnNode { node, generation, assignment, state })
-}
-
-fn reports_serving(report: &ObservedNode, app: &AppName, generation: GenerationId) -> bool {
-    let generation_report = report.generations.get(&(app.clone(), generation));
-    generation_report.is_some_and(|generation_report| generation_report.readiness == Readiness::Serving)
-}
-
-fn state_from_report(report: &ObservedNode, app: &AppName, generation: GenerationId) -> EndpointState {
-    let generation_report = report.generations.get(&(app.clone(), generation));
-    match generation_report.is_some_and(|generation_report| generation_report.has_no_target()) {
-        true => EndpointState::Down,
-        false => EndpointState::Ready,
-    }
-}
-
-/// Fails open: if an external load balancer would be left without a usable endpoint, marks the endpoints that are down
-/// as ready. With an empty server list, the load balancer would fail all traffic. Its own health checks still detect
-/// which endpoints are really down.
-fn fail_open(endpoints: &mut [Endpoint]) {
-    if endpoints
-        .iter()
-        .any(|endpoint| matches!(endpoint.state, EndpointState::Ready | EndpointState::Unknown))
-    {
-        return;
-    }
-    for endpoint in endpoints {
-        if endpoint.state == EndpointState::Down {
-            endpoint.state = EndpointState::Ready;
+        for port in ports_of(listen, listen.port).filter(|port| port.number != 0) {
+            self.services
+                .entry(names::of_port(port))
+                .or_insert_with_key(|name| Service::new(name, None, listen, port));
+            for on_node in on_nodes {
+                self.ports.entry((port, on_node.node.id)).or_default().push(*on_node);
+            }
         }
     }
+
+    fn finish(mut self) -> (Vec<Service>, BTreeSet<String>) {
+        for (&(port, _), apps) in &self.ports {
+            let health = apps[0].readiness.combine(port, apps.iter().map(|app| app.listener.health));
+            let endpoint = health.and_then(|health| apps[0].endpoint(health, self.unreported));
+            let mode = apps.iter().map(|app| proxy_mode(app.listener.listen(), port)).min();
+            if let (Some(service), Some(endpoint), Some(mode)) =
+                (self.services.get_mut(&names::of_port(port)), endpoint, mode)
+            {
+                service.add(Endpoint { generation: GenerationId(0), ..endpoint }, mode);
+            }
+        }
+        self.services.values_mut().for_each(Service::fail_open);
+        (self.services.into_values().collect(), self.ambiguous)
+    }
 }
 
-/// Returns the PROXY protocol mode that an external load balancer can use with all nodes. A node with PROXY protocol
-/// off would treat the header as client data, so the load balancer sends none until all nodes accept it.
-fn common_proxy_mode(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode> {
-    modes.reduce(|one, other| match (one, other) {
-        (ProxyMode::Off, _) | (_, ProxyMode::Off) => ProxyMode::Off,
-        (ProxyMode::Accept, _) | (_, ProxyMode::Accept) => ProxyMode::Accept,
-        (ProxyMode::Require, ProxyMode::Require) => ProxyMode::Require,
-    })
+impl OnNode<'_> {
+    fn endpoint(&self, health: Health, unreported: EndpointState) -> Option<Endpoint> {
+        let state = match (health, self.readiness.status) {
+            (Health::Drain, _) => EndpointState::Drain,
+            (Health::Down, _) => EndpointState::Down,
+            (Health::Ready | Health::Challenge, Some(_)) => EndpointState::Ready,
+            (Health::Ready, None) => unreported,
+            (Health::Challenge, None) => Some(unreported).filter(|state| *state == EndpointState::Unknown)?,
+        };
+        let own_address = Some(self.listener.listen().address).filter(|address| !address.is_unspecified());
+        Some(Endpoint {
+            node: self.node.id,
+            node_name: self.node.member.name.clone(),
+            address: (own_address.unwrap_or(self.node.address), self.listener.port).into(),
+            weight: self.node.weight,
+            state,
+            generation: self.listener.generation,
+        })
+    }
 }
 
-impl AppOnNode<'_> {
-    /// Returns the listener at position `entry` in an app's list of listeners, and its port on the node. The position
-    /// refers to the app's newest spec, so an older config generation may not have that listener.
-    fn listen<'a>(&self, fleet: &'a Fleet, app: &AppName, entry: usize) -> Option<(&'a Listen, u16)> {
-        let spec = &fleet.generations.get(&(app.clone(), self.generation))?.spec;
-        spec.listen.iter().zip(self.assignment.ports.iter().copied()).nth(entry)
-    }
-
-    fn endpoint(&self, fleet: &Fleet, app: &AppName, entry: usize) -> Option<Endpoint> {
-        let (listen, port) = self.listen(fleet, app, entry)?;
-        Some(self.node.endpoint(listen, port, self.state, self.generation))
-    }
+/// UDP has no PROXY header, also where it belongs to the HTTP/3 of a listener that takes one.
+fn proxy_mode(listen: &Listen, port: PortId) -> ProxyMode {
+    if port.is_udp { ProxyMode::Off } else { listen.proxy_protocol }
 }
 
 #[cfg(test)]

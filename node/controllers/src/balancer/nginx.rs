@@ -4,6 +4,9 @@
 //! nginx cannot be queried for its running configuration, and silently keeps the old one if it fails to load a file. So
 //! a reload counts only when all previous workers are shutting down and new ones have started. Reloads are deliberately
 //! rare, because each leaves the old workers running until their last session ends.
+//!
+//! The file has every name of every port. Those that the rest of the configuration refers to are the ones in use. They
+//! stay in the file after their service has ended, because nginx would reject the whole configuration without them.
 
 use std::{
     collections::BTreeSet,
@@ -40,6 +43,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct LoadedConfig {
     text: String,
     workers: BTreeSet<i32>,
+    /// The upstreams that the rest of the configuration refers to.
+    used: BTreeSet<String>,
 }
 
 pub(crate) async fn reconcile(
@@ -47,18 +52,19 @@ pub(crate) async fn reconcile(
     loaded: &mut Option<LoadedConfig>,
     services: &[Service],
 ) -> Result<SyncOutcome, String> {
+    let mut used = loaded.as_ref().map(|loaded| loaded.used.clone()).unwrap_or_default();
     if services
         .iter()
         .flat_map(|service| &service.endpoints)
         .any(|endpoint| endpoint.state == EndpointState::Unknown)
     {
         // A new leader lacks reports from some nodes, and the file can only be written as a whole.
+        let is_used = |name: &str| loaded.is_none() || used.contains(name);
         return Ok(SyncOutcome {
-            servers: servers(services, |_| ObservedState::Unknown),
+            servers: servers(services, is_used, |_| ObservedState::Unknown),
             ..SyncOutcome::default()
         });
     }
-    let text = format!("# Written by flotilla; changes are overwritten.\n{}", export::nginx(services, true));
     let master = read_pid(&config.pid).await?;
     if let Err(err) = fs::metadata(format!("/proc/{master}")).await {
         return Err(format!(
@@ -68,44 +74,91 @@ pub(crate) async fn reconcile(
     }
     let workers = workers(master);
     let on_disk = fs::read_to_string(&config.upstreams).await.unwrap_or_default();
-    let is_loaded =
-        loaded.as_ref().is_some_and(|loaded| loaded.text == text && !loaded.workers.is_disjoint(&workers));
+    let is_loaded = loaded.as_ref().is_some_and(|loaded| {
+        loaded.text == on_disk
+            && loaded.text == render(services, &used)
+            && !loaded.workers.is_disjoint(&workers)
+    });
     let mut changes = 0;
-    if on_disk != text || !is_loaded {
+    if !is_loaded {
         *loaded = None;
+        // If the old file is what nginx rejects, none of its upstreams is known to be unused.
+        let written = upstreams_of(&on_disk);
+        let needed =
+            test_config(config).await.map(|dump| used_names(&dump, &config.upstreams, written.clone()));
+        let text = render(services, &needed.unwrap_or_else(|_| written.map(str::to_owned).collect()));
         write_atomically(&config.upstreams, &text)
             .await
             .map_err(|err| path_error(&config.upstreams, &err))?;
-        if let Err(reason) = test_config(config).await {
+        let dump = test_config(config).await;
+        if dump.is_err() {
             // Restore the old file, so that the next reload by anyone else does not find an invalid one.
             write_atomically(&config.upstreams, &on_disk)
                 .await
                 .map_err(|err| path_error(&config.upstreams, &err))?;
-            return Err(reason);
         }
+        used = used_names(&dump?, &config.upstreams, upstreams_of(&text));
         kill(Pid::from_raw(master), Signal::SIGHUP).map_err(|err| match err {
             Errno::EPERM => format!("failed to signal nginx (pid {master}): {err}; {PERMISSIONS_HINT}"),
             err => format!("failed to signal nginx (pid {master}): {err}"),
         })?;
         let workers = wait_for_new_workers(master, &workers).await?;
-        *loaded = Some(LoadedConfig { text, workers });
+        *loaded = Some(LoadedConfig { text, workers, used: used.clone() });
         changes = 1;
     }
     let observed = |state| match state {
         EndpointState::Ready => ObservedState::Ready,
         EndpointState::Drain => ObservedState::Drain,
-        EndpointState::Down => ObservedState::Maint,
+        EndpointState::Down | EndpointState::Silent => ObservedState::Maint,
         EndpointState::Unknown => ObservedState::Unknown,
     };
-    Ok(SyncOutcome { changes, problems: Vec::new(), servers: servers(services, observed) })
+    Ok(SyncOutcome {
+        changes,
+        problems: Vec::new(),
+        servers: servers(services, |name| used.contains(name), observed),
+    })
 }
 
-fn servers(services: &[Service], observed: impl Fn(EndpointState) -> ObservedState) -> Vec<Server> {
+/// Renders the file, with an empty upstream for each name in `used` that is no service.
+fn render(services: &[Service], used: &BTreeSet<String>) -> String {
+    let mut text = "# Written by flotilla; changes are overwritten.\n".to_owned();
+    text += &export::nginx::upstreams(services.iter());
+    let names: BTreeSet<&String> = services.iter().map(|service| &service.name).collect();
+    text.extend(
+        used.iter().filter(|name| !names.contains(name)).map(|name| export::nginx::empty_upstream(name)),
+    );
+    text
+}
+
+fn upstreams_of(text: &str) -> impl Iterator<Item = &str> + Clone {
+    text.lines().filter_map(|line| line.strip_prefix("upstream ")?.split(' ').next())
+}
+
+/// Returns those of `names` that occur in the output of `nginx -T`, outside comments and the file `own`.
+fn used_names<'a>(dump: &str, own: &Path, names: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
+    let (mut is_own, mut words) = (false, BTreeSet::new());
+    for line in dump.lines() {
+        if let Some(file) = line.strip_prefix("# configuration file ").and_then(|file| file.strip_suffix(':'))
+        {
+            // nginx shows the path as it was included.
+            is_own = Path::new(file).file_name() == own.file_name();
+        }
+        let directives = line.split('#').next().filter(|_| !is_own).unwrap_or_default();
+        words.extend(directives.split([' ', '\t', ';', '{', '}', '"', '\'']));
+    }
+    names.filter(|name| words.contains(name)).map(str::to_owned).collect()
+}
+
+fn servers(
+    services: &[Service],
+    is_used: impl Fn(&str) -> bool,
+    observed: impl Fn(EndpointState) -> ObservedState,
+) -> Vec<Server> {
     let endpoints = |service: &Service| {
         let server = |endpoint| Server::new(service, endpoint, observed(endpoint.state));
         service.endpoints.iter().map(server).collect::<Vec<_>>()
     };
-    services.iter().flat_map(endpoints).collect()
+    services.iter().filter(|service| is_used(&service.name)).flat_map(endpoints).collect()
 }
 
 async fn read_pid(path: &Path) -> Result<i32, String> {
@@ -124,11 +177,12 @@ async fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(&temporary, path).await
 }
 
-async fn test_config(config: &NginxConfig) -> Result<(), String> {
+/// Has nginx test its configuration, and returns the text of all its files.
+async fn test_config(config: &NginxConfig) -> Result<String, String> {
     let mut command = Command::new(&config.program);
-    command.arg("-t").arg("-q").arg("-c").arg(&config.config).kill_on_drop(true);
+    command.arg("-T").arg("-q").arg("-c").arg(&config.config).kill_on_drop(true);
     match tokio::time::timeout(TEST_TIMEOUT, command.output()).await {
-        Ok(Ok(output)) if output.status.success() => Ok(()),
+        Ok(Ok(output)) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         Ok(Ok(output)) => Err(describe_test_failure(&String::from_utf8_lossy(&output.stderr))),
         Ok(Err(err)) => Err(path_error(&config.program, &err)),
         Err(_) => Err(format!("nginx -t timed out after {TEST_TIMEOUT:?}")),
@@ -189,6 +243,21 @@ fn path_error(path: &Path, err: &io::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_upstream_is_in_use_if_another_file_refers_to_it() {
+        let dump = "# configuration file /etc/nginx/nginx.conf:
+            stream { include upstreams.conf; server { proxy_pass tcp_80; } } # proxy_pass web;
+            map $ssl_preread_server_name $to { default \"tcp_443.shop\"; }
+# configuration file /etc/nginx/upstreams.conf:
+upstream web {
+upstream tcp_443 {
+";
+        let names = ["web", "tcp_80", "tcp_443", "tcp_443.shop"].into_iter();
+        let used = used_names(dump, Path::new("/etc/nginx/upstreams.conf"), names);
+        assert_eq!(Vec::from_iter(&used), ["tcp_443.shop", "tcp_80"]);
+        assert_eq!(Vec::from_iter(upstreams_of(&render(&[], &used))), ["tcp_443.shop", "tcp_80"]);
+    }
 
     #[test]
     fn a_failed_config_test_is_reported_as_one_line_of_nginx_output() {

@@ -1,22 +1,26 @@
 //! The state shared by a cluster member's tasks that update external load balancers.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use flotilla_raft_store::NodeId;
 use flotilla_spec::AppName;
 use tokio::sync::{Notify, watch};
 
 use super::{
-    app_health::AppHealthMap,
-    checks::AgentCheckClients,
     desired::Services,
     envoy::XdsSubscribers,
+    leaving::{LeavingNode, truncate_reasons},
+    local::LocalReadiness,
     status::{BalancerStatuses, ObservedState},
     sync::LocalSyncer,
 };
 use crate::{
     cluster::{
-        observed::{self, BalancerDrainStatus, ObservedBalancer},
+        observed::{self, ObservedBalancer},
         reports::Reports,
     },
     config::Config,
@@ -40,17 +44,26 @@ pub struct Balancers {
     pub local_syncer: LocalSyncer,
     /// The xDS streams over which this leader sends endpoint updates to Envoy load balancers.
     pub(super) xds_subscribers: XdsSubscribers,
-    /// The health of each app on this node, as reported to the health checks of external load balancers.
-    pub app_health: watch::Sender<Arc<AppHealthMap>>,
-    /// The external load balancers that poll this node's HAProxy agent-check port.
-    pub(crate) agent_check_clients: AgentCheckClients,
+    /// What this node serves to Envoy while it has no leader; the index is 0 at any other time.
+    pub(super) presumed: watch::Sender<Arc<Services>>,
+    pub local: Arc<LocalReadiness>,
+    /// On the leader: the nodes that it has allowed to stop, and that have not yet reported that they do.
+    released: Mutex<BTreeSet<NodeId>>,
+    lost_after: Duration,
+    /// Why this node, which wants to stop, should stay in the balancers; `None` until a leader has decided that.
+    pub stop_blockers: watch::Sender<Option<Vec<String>>>,
     /// True once this node is stopping and the leader has confirmed that no external load balancer sends it new
     /// sessions.
     pub drained: watch::Sender<bool>,
 }
 
 impl Balancers {
-    pub fn new(replica: Arc<Replica>, reports: Arc<Reports>, config: &Config) -> Self {
+    pub fn new(
+        replica: Arc<Replica>,
+        reports: Arc<Reports>,
+        local: Arc<LocalReadiness>,
+        config: &Config,
+    ) -> Self {
         Self {
             replica,
             reports,
@@ -60,8 +73,11 @@ impl Balancers {
             subscribed: Notify::new(),
             local_syncer: LocalSyncer::new(config.nginx.clone()),
             xds_subscribers: XdsSubscribers::default(),
-            app_health: watch::Sender::default(),
-            agent_check_clients: AgentCheckClients::default(),
+            presumed: watch::Sender::default(),
+            local,
+            released: Mutex::default(),
+            lost_after: config.lost_after,
+            stop_blockers: watch::Sender::default(),
             drained: watch::Sender::default(),
         }
     }
@@ -73,16 +89,35 @@ impl Balancers {
         services
     }
 
-    /// Whether all external load balancers have stopped sending new sessions to `node`, which is shutting down, for
-    /// every app that it serves. Always false on a Raft follower. Load balancers whose state cannot be observed are
-    /// ignored.
-    pub fn have_drained(&self, node: NodeId) -> bool {
-        let balancers = self.statuses.observed(&self.replica.fleet());
-        let is_drained = |app: &AppName| match observed::drain_status(&balancers, node, app) {
-            BalancerDrainStatus::NoneConfigured | BalancerDrainStatus::Confirmed => true,
-            BalancerDrainStatus::Unknown | BalancerDrainStatus::StillRouting => false,
+    /// Returns why `node` should not begin to stop yet. Of nodes that want to stop at the same time, those that were
+    /// allowed to go first do not count as replacements for the others.
+    pub fn stop_blockers_of(&self, node: NodeId, wants_to_stop: bool) -> Vec<String> {
+        let mut released = self.released.lock().unwrap_or_else(PoisonError::into_inner);
+        released.remove(&node);
+        if !wants_to_stop {
+            return Vec::new();
+        }
+        let Some(mut observed) = self.observed_if_leader() else {
+            return vec!["there is no leader".to_owned()];
         };
-        self.replica.leader_term().is_some() && self.reports.serving(node).iter().all(is_drained)
+        for (other, report) in &mut observed.reports {
+            report.stopping |= report.rotation.wants_to_stop && released.contains(other);
+        }
+        let blockers =
+            LeavingNode { fleet: &self.replica.fleet(), observed: &observed, node }.stop_blockers();
+        if blockers.is_empty() {
+            released.insert(node);
+        }
+        truncate_reasons(blockers)
+    }
+
+    /// Whether all managed balancers have stopped sending new sessions to `node`. Always false on a Raft follower.
+    pub fn have_drained(&self, node: NodeId) -> bool {
+        self.observed_if_leader().is_some_and(|observed| {
+            LeavingNode { fleet: &self.replica.fleet(), observed: &observed, node }
+                .routing_blockers()
+                .is_empty()
+        })
     }
 
     /// Whether the external load balancer named `balancer` is observed to have a ready backend server for `app` on
@@ -90,6 +125,12 @@ impl Balancers {
     pub fn routes_to(&self, balancer: &str, app: &AppName, port: u16) -> bool {
         let servers = self.statuses.get(balancer).unwrap_or_default().servers;
         let mut ready = servers.iter().filter(|server| server.observed == ObservedState::Ready);
-        ready.any(|server| server.app == *app && server.address.port() == port)
+        ready.any(|server| server.app.as_ref().is_none_or(|own| own == app) && server.address.port() == port)
+    }
+
+    fn observed_if_leader(&self) -> Option<observed::ObservedState> {
+        let balancers = Arc::new(self.statuses.observed(&self.replica.fleet()));
+        let observed = self.reports.observed_if_leader()?;
+        Some(observed::ObservedState { balancers, lost_after: Some(self.lost_after), ..observed })
     }
 }

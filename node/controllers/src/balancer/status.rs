@@ -2,17 +2,20 @@
 //! only in the leader's memory, and is not replicated.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
 };
 
-use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId};
+use flotilla_raft_store::{Fleet, NodeId};
 use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 
-use super::desired::{Endpoint, EndpointState, Service};
-use crate::cluster::observed::ObservedBalancer;
+use super::{
+    desired::{Endpoint, EndpointState, Service},
+    names::NamesInUse,
+};
+use crate::cluster::observed::{ObservedBalancer, Route, Routes};
 
 /// Status of one external load balancer, as observed by this leader in its current Raft term.
 #[derive(Clone, Debug, Default)]
@@ -26,9 +29,8 @@ pub struct Status {
     pub observed_at: Option<Instant>,
     pub servers: Vec<Server>,
     pub clients: Vec<Client>,
-    /// The `(node, app)` pairs to which the external load balancer routes, or may already route, new sessions; `None`
-    /// if unknown.
-    pub(crate) routed: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
+    /// `None` if unknown.
+    pub(crate) routes: Option<Arc<Routes>>,
 }
 
 /// Whether the observed state of an external load balancer matches the state that the cluster wants it to have.
@@ -53,7 +55,7 @@ pub enum Health {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     pub service: String,
-    pub app: AppName,
+    pub app: Option<AppName>,
     pub node: NodeId,
     pub node_name: String,
     pub address: SocketAddr,
@@ -119,16 +121,22 @@ impl Server {
     pub(crate) fn is_in_sync(&self) -> bool {
         match self.desired {
             EndpointState::Ready => matches!(self.observed, ObservedState::Ready | ObservedState::Failing),
-            EndpointState::Drain | EndpointState::Down => !self.receives_traffic(),
+            EndpointState::Drain | EndpointState::Down | EndpointState::Silent => !self.receives_traffic(),
             EndpointState::Unknown => true,
         }
     }
 }
 
-/// Returns the `(node, app)` pairs of the backend servers to which the load balancer sends new sessions.
-pub(crate) fn routed_pairs(servers: &[Server]) -> BTreeSet<(NodeId, AppName)> {
-    let active = servers.iter().filter(|server| server.receives_traffic());
-    active.map(|server| (server.node, server.app.clone())).collect()
+/// Returns the servers to which the load balancer sends new sessions, or will once they are enabled or pass its checks.
+pub(crate) fn routes(servers: &[Server]) -> Routes {
+    let mut routes = Routes::new();
+    for server in
+        servers.iter().filter(|server| server.receives_traffic() || server.desired == EndpointState::Ready)
+    {
+        let route = if server.observed == ObservedState::Ready { Route::Up } else { Route::Possible };
+        routes.entry(server.service.clone()).or_default().insert(server.node, route);
+    }
+    routes
 }
 
 /// The status of each external load balancer, by name.
@@ -169,15 +177,26 @@ impl BalancerStatuses {
     /// Returns the last observed state of the external load balancers, for the leader's task that drives rollouts.
     pub fn observed(&self, fleet: &Fleet) -> Vec<ObservedBalancer> {
         let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
-        // A TCP check port reveals neither which balancers connect to it nor how they react.
-        let is_observable =
-            |(_, balancer): &(_, &Arc<Balancer>)| !matches!(balancer.kind, BalancerKind::TcpCheck { .. });
-        let observed =
-            fleet.balancers.iter().filter(is_observable).map(|(name, balancer)| ObservedBalancer {
-                name: name.clone(),
-                apps: balancer.apps.clone(),
-                routes: states.get(name).and_then(|status| status.routed.clone()),
-            });
+        let managed = fleet.balancers.iter().filter(|(_, balancer)| balancer.kind.is_managed());
+        let observed = managed.map(|(name, balancer)| ObservedBalancer {
+            name: name.clone(),
+            apps: balancer.apps.clone(),
+            routes: states.get(name).and_then(|status| status.routes.clone()),
+        });
         observed.collect()
+    }
+
+    /// Returns the names for which a balancer had a backend when it was last observed.
+    pub fn names_in_use(&self) -> NamesInUse {
+        let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = NamesInUse::new();
+        for (balancer, status) in states.iter() {
+            for server in status.servers.iter().filter(|server| server.observed != ObservedState::Absent) {
+                if !names.contains_key(&server.service) {
+                    names.insert(server.service.clone(), balancer.clone());
+                }
+            }
+        }
+        names
     }
 }

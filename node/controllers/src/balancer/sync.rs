@@ -33,10 +33,23 @@ struct SyncState {
     /// The highest Raft term in which a leader has requested that this node update the external load balancer's
     /// configuration.
     term: u64,
+    /// The settings under which `haproxy` was gathered.
+    settings: Option<Balancer>,
+    haproxy: haproxy::Memory,
     /// The generated upstream configuration that the local nginx, used as an external load balancer, last loaded.
     loaded: Option<nginx::LoadedConfig>,
-    /// The HAProxy backends that reject weight changes.
-    static_backends: haproxy::StaticBackends,
+}
+
+/// By what right a node updates a balancer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Authority {
+    Leader {
+        term: u64,
+    },
+    /// There is no leader, and no other node can reach the balancer.
+    Sole,
+    /// There is no leader, and the services have only this node's endpoints. All other servers stay as they are.
+    OwnServers,
 }
 
 impl LocalSyncer {
@@ -46,25 +59,30 @@ impl LocalSyncer {
 
     pub async fn reconcile(
         &self,
-        term: u64,
+        fleet: &Fleet,
+        authority: Authority,
         name: &str,
-        kind: &BalancerKind,
+        settings: &Balancer,
         services: &[Service],
     ) -> Result<SyncOutcome, SyncError> {
         let balancer = self.balancers.lock().await.entry(name.to_owned()).or_default().clone();
         let mut state = balancer.lock().await;
-        if term < state.term {
-            return Err(SyncError::Fenced(format!(
-                "term {term} has ended: already synced in term {}",
-                state.term
-            )));
+        if let Authority::Leader { term } = authority {
+            if term < state.term {
+                let reason = format!("term {term} has ended: already synced in term {}", state.term);
+                return Err(SyncError::Fenced(reason));
+            }
+            state.term = term;
         }
-        state.term = term;
-        match kind {
+        if state.settings.as_ref() != Some(settings) {
+            (state.settings, state.haproxy) = (Some(settings.clone()), haproxy::Memory::default());
+        }
+        match &settings.kind {
             BalancerKind::Haproxy(settings) => {
-                haproxy::reconcile(settings, &mut state.static_backends, services)
-                    .await
-                    .map_err(SyncError::Failed)
+                let members = fleet.members.keys().filter_map(|node| fleet.member(*node).ok());
+                let members = members.map(|member| member.name.as_str()).collect();
+                let target = haproxy::Target { settings, authority, members: &members };
+                haproxy::reconcile(target, &mut state.haproxy, services).await.map_err(SyncError::Failed)
             }
             BalancerKind::Nginx { .. } => {
                 let missing = "this node has no [nginx] in its node.toml";

@@ -28,9 +28,9 @@ pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 /// An app's listener, on one node, for a port on which ACME challenges are validated. The app's configuration on that
 /// node is still waiting for its TLS certificate.
 pub(crate) struct WaitingListener<'a> {
-    pub app: &'a AppName,
     pub generation: GenerationId,
     pub(crate) assignment: &'a Assignment,
+    pub spec: &'a AppSpec,
     /// Position of the listener in the app spec's list of listeners (`listen`).
     pub entry: usize,
     pub listen: &'a Listen,
@@ -39,13 +39,26 @@ pub(crate) struct WaitingListener<'a> {
 
 /// Returns the listeners on ACME challenge ports that belong to apps which cannot serve on `node` until their
 /// certificate is issued.
-pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListener<'_>> {
-    let Some(issuer) = &fleet.issuer else { return Vec::new() };
+fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListener<'_>> {
     let assignments = fleet.assignments.get(&node).into_iter().flatten();
+    let preparing = assignments.filter(|(_, assignment)| assignment.desired == Desired::Prepare);
+    let apps: BTreeSet<&AppName> = preparing.map(|((app, _), _)| app).collect();
+    apps.into_iter().flat_map(|app| waiting_listeners_of(fleet, node, app)).collect()
+}
+
+/// Returns those of [`waiting_listeners`] that belong to one app.
+pub(crate) fn waiting_listeners_of<'a>(
+    fleet: &'a Fleet,
+    node: NodeId,
+    app: &AppName,
+) -> Vec<WaitingListener<'a>> {
+    let Some(issuer) = &fleet.issuer else { return Vec::new() };
+    let assignments = fleet.assignments_of(node, app);
     let mut listeners = Vec::new();
-    for (key, assignment) in assignments.filter(|(_, assignment)| assignment.desired == Desired::Prepare) {
-        let (app, generation) = (&key.0, key.1);
-        let Some(record) = fleet.generations.get(key) else { continue };
+    for (generation, assignment) in
+        assignments.filter(|(_, assignment)| assignment.desired == Desired::Prepare)
+    {
+        let Ok(record) = fleet.generation(app, generation) else { continue };
         let is_wanted = fleet.apps.get(app).is_some_and(|app| app.wanted == generation && !app.deleted);
         if !is_wanted || !awaits_challenge(fleet, &record.spec) {
             continue;
@@ -56,7 +69,14 @@ pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListe
                 port_of(settings, **kind).is_some_and(|port| listens_on_tcp_port(listen, port))
             };
             if let Some(&kind) = settings.challenges.iter().find(uses_this_port) {
-                listeners.push(WaitingListener { app, generation, assignment, entry, listen, kind });
+                listeners.push(WaitingListener {
+                    generation,
+                    assignment,
+                    spec: &record.spec,
+                    entry,
+                    listen,
+                    kind,
+                });
             }
         }
     }

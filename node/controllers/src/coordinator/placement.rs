@@ -141,9 +141,7 @@ pub fn is_eligible(placement: &Placement, member: &Member, has_app: bool) -> boo
         Availability::Cordoned => has_app,
         Availability::Draining | Availability::Left => false,
     };
-    available
-        && (placement.regions.is_empty() || placement.regions.contains(&member.region))
-        && placement.require.iter().all(|(label, value)| member.labels.get(label) == Some(value))
+    available && member.matches(placement)
 }
 
 /// Ranks the nodes that are eligible to run an app, to decide where the app is placed.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use flotilla_proxy::GenerationStats;
-use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::AppName;
 use imbl::OrdMap;
 
@@ -91,22 +91,32 @@ pub struct ObservedBalancer {
     pub name: String,
     /// The apps whose traffic the external load balancer is configured to forward; empty means all apps.
     pub apps: BTreeSet<AppName>,
-    /// The (node, app) pairs for which the external load balancer sends, or may be sending, new sessions of the app to
-    /// the node; `None` if unknown.
-    pub routes: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
+    /// `None` if the balancer's state is unknown.
+    pub routes: Option<Arc<Routes>>,
 }
 
-/// Whether the external load balancers have confirmed that they send no new sessions of an app to a node.
+/// For each service of an external load balancer, the nodes to which it sends new sessions, or may start to.
+pub type Routes = BTreeMap<String, BTreeMap<NodeId, Route>>;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BalancerDrainStatus {
-    /// No external load balancer is configured for the app, so draining a node relies on timers and on the node
-    /// becoming idle.
-    NoneConfigured,
-    /// It is unknown whether the node still gets traffic: the state of at least one external load balancer is unknown,
-    /// and none of the others routes to the node.
-    Unknown,
-    StillRouting,
-    Confirmed,
+pub enum Route {
+    /// The balancer was observed to have the node up.
+    Up,
+    /// The node is enabled but fails the balancer's own check, or an update that enables it is unconfirmed.
+    Possible,
+}
+
+/// What a node knows of its own place in the external load balancers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rotation {
+    /// Ports with an app that the node should serve and does not.
+    pub incomplete_ports: Arc<BTreeSet<PortId>>,
+    /// Whether a balancer checks the node regularly, and may have it up.
+    pub is_polled: bool,
+    /// Whether such a balancer has not yet seen enough passing checks to have the node up.
+    pub is_rising: bool,
+    /// Whether the node is about to shut down, and waits for the leader to let it leave the balancers.
+    pub wants_to_stop: bool,
 }
 
 /// A node's last status report to the leader, with its age.
@@ -123,6 +133,7 @@ pub struct ObservedNode {
     pub load: Arc<NodeLoad>,
     /// Whether the node is shutting down, so that external load balancers should send it no new traffic.
     pub stopping: bool,
+    pub rotation: Rotation,
     pub disk: DiskStatus,
     /// Whether the leader receives the node's status reports, but gets no response to its Raft messages to that node.
     /// This field is filled in only while the fleet's health is computed.
@@ -135,11 +146,41 @@ pub struct ObservedNode {
     pub baselines: BTreeMap<(AppName, GenerationId), Baseline>,
 }
 
+/// The state of this node's apps as reported to the leader, with the Raft log index up to which the node has applied
+/// the cluster state to its proxy.
+///
+/// The index must never be ahead of the reported state. If a config generation was assigned before that index but is
+/// missing from the report, the leader concludes that the node has removed it, even if the node has merely not started
+/// it yet.
+#[derive(Clone, Default, PartialEq)]
+pub struct RunningState {
+    /// Raft log index up to which this node has fully applied the cluster's desired state to its proxy; 0 until it has
+    /// processed the first set of apps that it must run.
+    pub applied: u64,
+    /// The status of each config generation that is running on or assigned to this node, as reported to the leader.
+    pub generations: Generations,
+    /// Apps that this node should serve but is not serving on all of their ports, each with the reason.
+    pub unserved: OrdMap<AppName, String>,
+    /// Ports with an app that this node should serve and does not, or not yet.
+    pub incomplete_ports: Arc<BTreeSet<PortId>>,
+    /// What a node that has started, joined or returned from a drain still lacks.
+    pub awaited: Option<&'static str>,
+}
+
+impl RunningState {
+    /// Config generations that are serving on this node and report no problem.
+    pub fn healthy_generations(&self) -> impl Iterator<Item = &(AppName, GenerationId)> {
+        let is_healthy =
+            |report: &GenerationReport| report.readiness == Readiness::Serving && report.detail.is_empty();
+        self.generations.iter().filter(move |(_, report)| is_healthy(report)).map(|(key, _)| key)
+    }
+}
+
 /// The current load of a node, such as its CPU usage and the traffic of each app.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeLoad {
-    /// Time since the start of the node's last request, or of its last session in which the client sent data. Load
-    /// balancer health checks that only connect and close do not count.
+    /// Time since the start of the node's last session in which the client sent data. Further requests on a connection
+    /// do not count, nor do health checks that only connect and close.
     pub quiet_for: Duration,
     /// CPU usage, as a percentage of the CPUs available to the process.
     pub cpu_percent: u32,
@@ -174,6 +215,8 @@ pub struct GenerationReport {
     /// Number of sessions and requests that still use this version (generation) of the app's configuration.
     pub in_use: u64,
     pub targets: Vec<TargetReport>,
+    /// Whether the generation has a usable endpoint, or can respond without one.
+    pub can_respond: bool,
     /// Ports that another process on the node has bound, which caused the config generation to be rejected.
     pub taken_ports: Vec<u16>,
     /// Results of the config generation's running health probes, in the order in which the spec lists them.
@@ -287,37 +330,9 @@ impl ObservedState {
     pub fn grace_period_elapsed(&self) -> bool {
         self.leader_for >= self.report_timeout
     }
-
-    pub fn drain_status(&self, node: NodeId, app: &AppName) -> BalancerDrainStatus {
-        drain_status(&self.balancers, node, app)
-    }
-}
-
-/// Determines whether any external load balancer still routes an app's traffic to a node, from the observed state of
-/// all of them.
-pub fn drain_status(balancers: &[ObservedBalancer], node: NodeId, app: &AppName) -> BalancerDrainStatus {
-    let handles_app = |balancer: &&ObservedBalancer| balancer.apps.is_empty() || balancer.apps.contains(app);
-    let statuses = balancers.iter().filter(handles_app).map(|balancer| match &balancer.routes {
-        None => BalancerDrainStatus::Unknown,
-        Some(sends) if sends.contains(&(node, app.clone())) => BalancerDrainStatus::StillRouting,
-        Some(_) => BalancerDrainStatus::Confirmed,
-    });
-    statuses.fold(BalancerDrainStatus::NoneConfigured, |all, one| match (all, one) {
-        (BalancerDrainStatus::StillRouting, _) | (_, BalancerDrainStatus::StillRouting) => {
-            BalancerDrainStatus::StillRouting
-        }
-        (BalancerDrainStatus::Unknown, _) | (_, BalancerDrainStatus::Unknown) => BalancerDrainStatus::Unknown,
-        (BalancerDrainStatus::NoneConfigured | BalancerDrainStatus::Confirmed, one) => one,
-    })
 }
 
 impl GenerationReport {
-    /// Whether the config generation has upstream targets, but none of them is available from the node that sent this
-    /// status report.
-    pub fn has_no_target(&self) -> bool {
-        !self.targets.is_empty() && self.targets.iter().all(|target| target.available == 0)
-    }
-
     pub fn is_healthy(&self) -> bool {
         matches!(self.readiness, Readiness::Ready | Readiness::Serving) && self.detail.is_empty()
     }
@@ -339,35 +354,5 @@ impl fmt::Display for ProbeReport {
         };
         let detail = if detail.is_empty() { "no result yet" } else { detail };
         write!(f, "{kind} `{name}`: {detail}")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn drain_is_unconfirmed_while_any_balancer_still_routes_or_is_unknown() {
-        let web = AppName::parse("web").unwrap();
-        let balancer = |apps: &[&str], sends: Option<&[u64]>| ObservedBalancer {
-            name: String::new(),
-            apps: apps.iter().map(|app| AppName::parse(app).unwrap()).collect(),
-            routes: sends
-                .map(|nodes| Arc::new(nodes.iter().map(|node| (NodeId(*node), web.clone())).collect())),
-        };
-        for (balancers, expected) in [
-            (vec![], BalancerDrainStatus::NoneConfigured),
-            (vec![balancer(&["mail"], Some(&[2]))], BalancerDrainStatus::NoneConfigured),
-            (vec![balancer(&[], Some(&[1]))], BalancerDrainStatus::Confirmed),
-            (vec![balancer(&[], Some(&[1])), balancer(&["web"], None)], BalancerDrainStatus::Unknown),
-            (vec![balancer(&[], None), balancer(&["web"], Some(&[1, 2]))], BalancerDrainStatus::StillRouting),
-            (
-                vec![balancer(&["web"], Some(&[2])), balancer(&[], Some(&[]))],
-                BalancerDrainStatus::StillRouting,
-            ),
-        ] {
-            let observed = ObservedState { balancers: Arc::new(balancers), ..ObservedState::default() };
-            assert_eq!(observed.drain_status(NodeId(2), &web), expected, "{:?}", observed.balancers);
-        }
     }
 }

@@ -18,7 +18,7 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     cluster::observed::{
-        Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
+        Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Rotation,
     },
     raft::{
         disk::DiskStatus,
@@ -45,7 +45,7 @@ pub struct Report {
     pub load: Arc<NodeLoad>,
     pub stopping: bool,
     pub disk: DiskStatus,
-    pub confirmed_drains: BTreeSet<AppName>,
+    pub rotation: Rotation,
     /// The names of the custom extensions compiled into a node, such as middleware layers and service discovery
     /// sources. App specs can use them on that node, but not necessarily on others; see `agent::extensions`.
     pub extensions: Arc<BTreeSet<String>>,
@@ -130,7 +130,7 @@ impl Reports {
         let still_live = previous.filter(|previous| now.duration_since(previous.at) <= self.liveness.timeout);
         let same = previous.is_some_and(|previous| {
             previous.report.stopping == report.stopping
-                && previous.report.confirmed_drains == report.confirmed_drains
+                && previous.report.rotation == report.rotation
                 && previous.report.disk == report.disk
         });
         let update = std::mem::replace(&mut report.generations, GenerationReports::Unchanged);
@@ -182,7 +182,7 @@ impl Reports {
             generations: GenerationReports::Unchanged,
             load: received.report.load.clone(),
             disk: received.report.disk.clone(),
-            confirmed_drains: BTreeSet::new(),
+            rotation: received.report.rotation.clone(),
             extensions: received.report.extensions.clone(),
             stats: BTreeMap::new(),
             baselines: BTreeMap::new(),
@@ -197,23 +197,6 @@ impl Reports {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let current = latest.get(&node).filter(|received| received.at.elapsed() <= self.liveness.timeout)?;
         current.generations.get(key).map(|reported| GenerationReport::clone(reported))
-    }
-
-    /// Returns the apps that a node serves, according to its last status report to the leader.
-    pub fn serving(&self, node: NodeId) -> BTreeSet<AppName> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let reported = latest.get(&node).map(|received| &received.generations);
-        let serving =
-            reported.into_iter().flatten().filter(|(_, reported)| reported.readiness == Readiness::Serving);
-        serving.map(|((app, _), _)| app.clone()).collect()
-    }
-
-    /// Returns the draining apps on `node` whose drain every external load balancer has been notified of. A load
-    /// balancer is notified when the node responds `drain` to its HAProxy-style agent check for the app.
-    pub fn confirmed_drains(&self, node: NodeId) -> BTreeSet<AppName> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.liveness.timeout);
-        live.map(|received| received.report.confirmed_drains.clone()).unwrap_or_default()
     }
 
     /// Sets when this node became the leader; `None` if it is not the leader.
@@ -242,6 +225,7 @@ impl Reports {
                 baselines: received.report.baselines.clone(),
                 generations: received.generations.clone(),
                 stopping: received.report.stopping,
+                rotation: received.report.rotation.clone(),
                 disk: received.report.disk.clone(),
                 is_unreachable: false,
             };
@@ -279,6 +263,7 @@ fn apply_update(previous: Option<&ReceivedReport>, update: GenerationReports) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::observed::Readiness;
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
     const NODE: NodeId = NodeId(2);
@@ -299,6 +284,7 @@ mod tests {
                 digest: [0; 32],
                 in_use,
                 targets: Vec::new(),
+                can_respond: true,
                 taken_ports: Vec::new(),
                 probes: Vec::new(),
                 repairs: 0,
@@ -320,7 +306,7 @@ mod tests {
             load,
             stopping: false,
             disk: DiskStatus::default(),
-            confirmed_drains: BTreeSet::new(),
+            rotation: Rotation::default(),
             extensions: Arc::default(),
             stats,
             baselines: BTreeMap::new(),

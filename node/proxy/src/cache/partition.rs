@@ -187,6 +187,16 @@ impl Partition {
         self.resources.peek(key)
     }
 
+    pub(super) fn has_fallback(&self, app: u64, now: u64) -> bool {
+        let is_usable = |response: &Arc<CachedResponse>| {
+            let window = response.metadata.freshness.if_unreachable;
+            response.metadata.policy.strong_count() > 0
+                && response.staleness(now).is_none_or(|staleness| staleness < window)
+        };
+        let mut resources = self.resources.iter().filter(|(key, _)| split_key(key, app).is_some());
+        resources.any(|(_, resource)| resource.variants.iter().any(is_usable))
+    }
+
     /// Removes all cached responses for a URL, including those that are still being fetched from upstream (RFC 9111
     /// §4.4).
     pub(crate) fn invalidate(&self, key: &[u8]) {

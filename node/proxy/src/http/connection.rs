@@ -447,7 +447,15 @@ impl<C: Downstream> Connection<C> {
     pub(crate) fn count_request(&mut self) -> bool {
         self.requests += 1;
         self.metrics.started.inc();
+        if !C::IS_FRAMED && self.requests == 1 {
+            self.count_session();
+        }
         !C::IS_FRAMED && self.requests_max != 0 && self.requests >= self.requests_max
+    }
+
+    /// Counts the client's connection as a session, which it becomes with its first request.
+    pub(super) fn count_session(&self) {
+        self.metrics.sessions.inc();
     }
 
     /// Applies the timeouts, limits and metrics of the selected config generation to this client connection.

@@ -415,6 +415,9 @@ impl Session {
             *client_info,
         );
         connection.private_conns = streams.private_conns.clone();
+        if self.state.is_unused() {
+            connection.count_session();
+        }
         let requests_max = connection.requests_max;
         match head_result.and_then(|()| connection.accept_decoded_head(&buffers.request)) {
             Ok(()) => {

@@ -236,6 +236,9 @@ impl Session {
             *client_info,
         );
         connection.private_conns = streams.private_conns.clone();
+        if self.state.is_unused() {
+            connection.count_session();
+        }
         let tracker = RequestTracker {
             quic: self.quic.clone(),
             cancellations: Rc::clone(&self.cancellations),

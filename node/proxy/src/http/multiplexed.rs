@@ -155,6 +155,11 @@ impl ConnectionState {
         }
     }
 
+    /// Whether the client has sent no request yet.
+    pub(super) fn is_unused(&self) -> bool {
+        self.requests == 0
+    }
+
     /// Counts a request against `max`, the app's `max_requests_per_connection`. Returns `None` below that limit, and
     /// otherwise the number of requests beyond it.
     pub(super) fn count_request(&mut self, max: u32) -> Option<u32> {

@@ -124,6 +124,7 @@ pub(crate) async fn relay<U: UpstreamIo>(
             if !has_begun && up.bytes_written > preface {
                 has_begun = true;
                 metrics.started.inc();
+                metrics.sessions.inc();
             }
             queues = SendQueues::default();
             worker.clock.set(timer, worker.clock.after(idle));

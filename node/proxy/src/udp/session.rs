@@ -95,6 +95,7 @@ impl SessionState {
         record.iter().for_each(|record| record.attempt_log.record_attempt(&picked.endpoint().address));
         if tried.is_empty() {
             config.app_metrics.started.inc();
+            config.app_metrics.sessions.inc();
         }
         let local = &config.local;
         SessionState {

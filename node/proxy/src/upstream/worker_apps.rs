@@ -15,7 +15,7 @@ use metrics::Counter;
 
 use crate::{
     config::PoolConfig,
-    metrics::{AppMetrics, TargetMetrics},
+    metrics::{AppMetrics, LocalCounter, TargetMetrics},
     runtime::sweep::SweepList,
     tls::upstream::UpstreamTransport,
     upstream::{
@@ -27,7 +27,11 @@ use crate::{
 
 /// Number of requests and sessions that have begun for each app, over all workers.
 #[derive(Default)]
-pub(crate) struct RequestCounts(Mutex<HashMap<Arc<str>, Arc<AtomicU64>>>);
+pub(crate) struct RequestCounts {
+    apps: Mutex<HashMap<Arc<str>, Arc<AtomicU64>>>,
+    /// Connections and UDP sessions of all apps on which a client has sent something.
+    sessions: Arc<AtomicU64>,
+}
 
 impl RequestCounts {
     fn counter(&self, app: &Arc<str>) -> Arc<AtomicU64> {
@@ -46,8 +50,12 @@ impl RequestCounts {
         self.apps().values().map(|count| count.load(Relaxed)).sum()
     }
 
+    pub(crate) fn sessions(&self) -> u64 {
+        self.sessions.load(Relaxed)
+    }
+
     fn apps(&self) -> MutexGuard<'_, HashMap<Arc<str>, Arc<AtomicU64>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.apps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -87,7 +95,8 @@ impl LocalApps {
             return metrics;
         }
         let request_count = Counter::from_arc(self.request_counts.counter(app));
-        let metrics = services.registry.add(AppMetrics::new(app, request_count));
+        let sessions = LocalCounter::new(Counter::from_arc(Arc::clone(&self.request_counts.sessions)));
+        let metrics = services.registry.add(AppMetrics { sessions, ..AppMetrics::new(app, request_count) });
         existing.metrics = Rc::downgrade(&metrics);
         metrics
     }

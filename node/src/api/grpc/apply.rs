@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 
 use flotilla_api::v1;
 use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, NodeId, Rejection, Reply, SchemaVersion};
-use flotilla_spec::AppSpec;
+use flotilla_spec::{AppName, AppSpec};
 use tonic::Status;
 
 use super::{caller_context::CallerContext, modules};
 use crate::{
     agent::extensions,
     api::{context::ControlPlane, convert, secrets},
+    balancer::names,
     certificates,
     cluster::reports::Reports,
     coordinator::placement::{self, LivenessSets, PortLoads},
@@ -98,6 +99,7 @@ fn place_all(
     fleet: &Fleet,
     changes: Vec<(AppSpec, Option<u64>)>,
 ) -> Result<Vec<ApplyApp>, Status> {
+    check_backend_names(control, fleet, changes.iter().map(|(spec, _)| (&spec.name, Some(spec))))?;
     let mut placer = Placer::new(control, fleet);
     changes
         .into_iter()
@@ -108,6 +110,16 @@ fn place_all(
             Ok(ApplyApp { spec, if_version, placed })
         })
         .collect()
+}
+
+/// Rejects new specs, or deletions (`None`), that would redirect a backend of a load balancer.
+pub(super) fn check_backend_names<'a>(
+    control: &ControlPlane,
+    fleet: &Fleet,
+    changes: impl IntoIterator<Item = (&'a AppName, Option<&'a AppSpec>)>,
+) -> Result<(), ApiError> {
+    let in_use = control.balancers.statuses.names_in_use();
+    names::check(fleet, &changes.into_iter().collect(), &in_use).map_err(ApiError::BackendName)
 }
 
 /// Rejects an app spec that needs an extension (such as a custom layer) that one of the app's nodes lacks. Nodes that

@@ -131,6 +131,7 @@ impl fleet_server::Fleet for Service {
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
         let current = find_app(&caller.fleet(), &app)?;
+        apply::check_backend_names(&caller.control, &caller.fleet(), [(&app, None)])?;
         let change = Change::DeleteApp { app: app.clone(), if_version: request.if_version };
         match caller.propose(request_id(request.request), change).await? {
             Ok(_) => Ok(Response::new(v1::AppChanged {
@@ -161,6 +162,7 @@ impl fleet_server::Fleet for Service {
             context.authorize(&action, |scope, fleet| scope.check_specs(fleet, &[&spec]))
         })
         .await?;
+        apply::check_backend_names(&caller.control, &fleet, [(&app, Some(&*earlier.spec))])?;
         let placed = Placer::new(&caller.control, &fleet).place(&earlier.spec)?;
         // Resolve the target version here, because a member of an older release would choose a different one.
         let change =
@@ -448,7 +450,10 @@ impl fleet_server::Fleet for Service {
             let status = caller.control.balancers.statuses.get(name).unwrap_or_default();
             balancer::convert::balancer_status_to_pb(&fleet, name, balancer, &status)
         });
-        Ok(Response::new(v1::ListBalancersReply { balancers: balancers.collect() }))
+        let inactive = fleet.deferred_balancers.iter().filter(|(_, deferred)| deferred.is_inactive());
+        let inactive =
+            inactive.map(|(name, deferred)| balancer::convert::inactive_status_to_pb(name, deferred));
+        Ok(Response::new(v1::ListBalancersReply { balancers: balancers.chain(inactive).collect() }))
     }
 
     type ExportStream = Pin<Box<dyn Stream<Item = Result<v1::ExportReply, Status>> + Send>>;

@@ -10,10 +10,7 @@ use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
 
-use crate::api::{
-    admin::{ReadyQuery, readiness},
-    context::NodeContext,
-};
+use crate::{api::context::NodeContext, balancer::local::Subject};
 
 /// How often a `Watch` stream of the gRPC health service checks for a status change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,8 +31,9 @@ fn status(shared: &NodeContext, service: &str) -> ServingStatus {
     if !is_node && !is_app() {
         return ServingStatus::ServiceUnknown;
     }
-    let query = ReadyQuery { app: (!is_node).then(|| service.to_owned()), ..ReadyQuery::default() };
-    match readiness(shared, &query).0 {
+    let subject = Subject::new(AppName::parse(service).ok().filter(|_| !is_node), None);
+    let serving = shared.serving.borrow().clone();
+    match serving.is_some_and(|serving| serving.readiness.evaluate(&subject).is_ready()) {
         true => ServingStatus::Serving,
         false => ServingStatus::NotServing,
     }

@@ -197,7 +197,7 @@ impl Peer for Service {
         if replica.leader_term().is_some() && control.duplicates.is_duplicate(from, report.incarnation, now) {
             return Ok(Response::new(v1::ReportReply { is_double: true, ..v1::ReportReply::default() }));
         }
-        let stopping = report.stopping;
+        let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
         let accepted = control.reports.insert(from, report, now);
         let let_go = stopping && accepted && control.balancers.have_drained(from);
         let leader = replica.leader().filter(|&leader| leader != replica.me()).map_or(0, |leader| leader.0);
@@ -206,6 +206,7 @@ impl Peer for Service {
             leader,
             accepted,
             let_go,
+            stop_blockers: control.balancers.stop_blockers_of(from, wants_to_stop && !stopping),
             takes_changes: true,
             reached,
             is_double: false,
@@ -240,10 +241,12 @@ impl Peer for Service {
         sync::check_term(&fleet, request.term).map_err(to_status)?;
         let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("missing balancer"))?;
         let (name, balancer) = balancer::convert::balancer(&fleet, balancer).map_err(ApiError::from)?;
-        let services = balancer::convert::services(request.services).map_err(ApiError::from)?;
+        let services = balancer::convert::services([request.services, request.port_services].concat())
+            .map_err(ApiError::from)?;
         debug!(%from, term = request.term, balancer = name, "syncing a balancer on behalf of the leader");
+        let authority = sync::Authority::Leader { term: request.term };
         let outcome =
-            control.balancers.local_syncer.reconcile(request.term, &name, &balancer.kind, &services).await;
+            control.balancers.local_syncer.reconcile(&fleet, authority, &name, &balancer, &services).await;
         Ok(Response::new(balancer::convert::outcome_to_pb(&outcome.map_err(to_status)?)))
     }
 

@@ -26,6 +26,7 @@ use crate::{
 };
 
 mod plan;
+mod trial;
 
 /// Maximum number of secrets and certificates that a backup restore proposes concurrently, so that they are batched
 /// into shared Raft log entries.
@@ -38,18 +39,25 @@ const WARNINGS_MAX: usize = 1_000;
 #[derive(Default)]
 pub(super) struct Upload {
     file: Vec<u8>,
-    dry_run: bool,
+    options: Options,
     /// The serialized [`BackupKey`] that decrypts the secrets in the backup; empty if the restore runs without a
     /// recovery key.
     backup_key: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Options {
+    dry_run: bool,
+    trial: bool,
 }
 
 impl Upload {
     pub(super) async fn receive(mut parts: Streaming<v1::RestoreRequest>) -> Result<Self, Status> {
         let mut upload = Self::default();
         while let Some(part) = parts.next().await {
-            let v1::RestoreRequest { dry_run, data, backup_key } = part?;
-            upload.dry_run |= dry_run;
+            let v1::RestoreRequest { dry_run, data, backup_key, trial } = part?;
+            upload.options.dry_run |= dry_run;
+            upload.options.trial |= trial;
             if upload.backup_key.is_empty() {
                 upload.backup_key = backup_key;
             }
@@ -62,7 +70,9 @@ impl Upload {
     }
 
     pub(super) fn into_parts(self) -> Vec<v1::RestoreRequest> {
-        backup::parts_with_key(&self.file, self.dry_run, self.backup_key)
+        let Options { dry_run, trial } = self.options;
+        let parts = backup::parts_with_key(&self.file, dry_run, self.backup_key);
+        parts.into_iter().map(|part| v1::RestoreRequest { trial, ..part }).collect()
     }
 }
 
@@ -120,7 +130,8 @@ fn head(fleet: &Fleet, node: String, is_leader: bool) -> v1::BackupHead {
 /// Restores a backup, on the leader. Changes made before an error are kept, and repeating the request resumes the
 /// restore.
 pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1::RestoreReply, Status> {
-    let (credentials, fleet, dry_run) = (caller.credentials.clone(), caller.fleet(), upload.dry_run);
+    let (credentials, fleet, Options { dry_run, trial }) =
+        (caller.credentials.clone(), caller.fleet(), upload.options);
     let (head, saved, keyring) = run_blocking(move || open(&credentials, &fleet, &upload)).await?;
     let used_recovery_key = keyring.has_backup_key();
     if !dry_run {
@@ -150,6 +161,7 @@ pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1
         needs_recovery_key: plan.has_undecrypted && !used_recovery_key && !head.encrypted_key.is_empty(),
         used_recovery_key,
         has_changes,
+        trial,
         head: Some(head),
         cluster_id: fleet.cluster.id.to_string(),
         cluster_name: fleet.cluster.name.clone(),
@@ -189,6 +201,15 @@ fn open(
         ));
     }
     let keyring = Keyring::new(credentials, fleet, &saved, key.as_ref())?;
+    if upload.options.trial {
+        if plan::is_same_cluster(fleet, &saved) {
+            return Err(ApiError::InvalidBackup(
+                "is of this cluster, and a trial is for another one".to_owned(),
+            )
+            .into());
+        }
+        return Ok((head, trial::without_outside_effects(saved), keyring));
+    }
     Ok((head, saved, keyring))
 }
 

@@ -15,7 +15,7 @@ use crate::{
     api::{context::ControlPlane, convert, fleet_health::current_waits},
     balancer::{
         desired::{Endpoint, EndpointState, Services},
-        export::{self, Export},
+        export::{self, Export, Program},
     },
     error::{ApiError, rejected},
     raft::replica::Replica,
@@ -86,19 +86,16 @@ impl ExportWatch {
         if selected.iter().flat_map(|service| &service.endpoints).any(unknown) {
             return None;
         }
-        let servers_only = self.request.servers_only;
-        let without_notes = |text| Export { text, notes: Vec::new() };
+        let fleet = self.replica.fleet();
+        let render = if self.request.servers_only { export::servers_only } else { export::complete };
         Some(match self.request.format() {
-            Format::Haproxy => without_notes(export::haproxy(&selected, servers_only)),
-            Format::Nginx => without_notes(export::nginx(&selected, servers_only)),
-            Format::Envoy => Export {
-                text: export::envoy(&selected, servers_only),
-                notes: export::client_address_notes(&selected),
-            },
+            Format::Haproxy => render(Program::Haproxy, &fleet, &selected),
+            Format::Nginx => render(Program::Nginx, &fleet, &selected),
+            Format::Envoy => render(Program::Envoy, &fleet, &selected),
             Format::Unspecified | Format::Json => {
-                without_notes(export::service_list(&selected, services.index))
+                Export { text: export::service_list(&selected, services.index), notes: Vec::new() }
             }
-            Format::PrometheusSd => export::prometheus_sd(&self.replica.fleet()),
+            Format::PrometheusSd => export::prometheus_sd(&fleet),
         })
     }
 }

@@ -32,9 +32,9 @@ use super::{
     protocol::{ChildMessage, Handoff, Hello, IpcChannel},
 };
 use crate::{
-    agent::{Agent, CrashJournal, RunningState},
+    agent::{Agent, CrashJournal},
     api::context::Components,
-    cluster::observed::Readiness,
+    cluster::observed::{Readiness, RunningState},
     config::Config,
     host::sockets,
 };
@@ -206,7 +206,7 @@ fn build_state(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
 fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();
-    for ((app, generation), report) in running.generations() {
+    for ((app, generation), report) in &running.generations {
         let key = format!("{app}/{generation}");
         if !healthy.contains(key.as_str()) {
             continue;

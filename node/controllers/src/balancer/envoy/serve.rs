@@ -45,6 +45,8 @@ const STREAMS_MAX: u32 = 1_024;
 /// Header with the name of the node that forwarded an xDS stream. It prevents a loop between two nodes that disagree
 /// about the leader.
 const FORWARDED_BY_HEADER: &str = "flotilla-through";
+/// How long a node without a leader keeps a stream.
+const LEADERLESS_STREAM_TIME: Duration = Duration::from_secs(5);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -72,20 +74,26 @@ struct XdsService {
 
 /// Whether an xDS stream is served locally or forwarded to the leader.
 enum StreamRoute {
-    Local { term: u64 },
+    /// The term is `None` if this node has no leader.
+    Local {
+        term: Option<u64>,
+    },
     Forward(Channel),
 }
 
 impl XdsService {
     fn route<T>(&self, request: &Request<T>) -> Result<StreamRoute, Status> {
         let state = &self.state;
+        if state.presumed.borrow().index > 0 {
+            return Ok(StreamRoute::Local { term: None });
+        }
         let leader = state.replica.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
         if leader == state.replica.me() {
             let term = state
                 .replica
                 .leader_term()
                 .ok_or_else(|| Status::unavailable("the leader is not ready yet"))?;
-            return Ok(StreamRoute::Local { term });
+            return Ok(StreamRoute::Local { term: Some(term) });
         }
         if request.metadata().get(FORWARDED_BY_HEADER).is_some() {
             return Err(Status::unavailable("the leader has changed"));
@@ -118,7 +126,7 @@ impl XdsService {
 
     fn serve_stream<S: Session>(
         &self,
-        term: u64,
+        term: Option<u64>,
         request: Request<Streaming<S::Request>>,
         kind: &'static str,
     ) -> ResponseStream<S::Response> {
@@ -128,23 +136,25 @@ impl XdsService {
         let connected_via = forwarded_by.map_or_else(|| name(state.replica.me()), str::to_owned);
         let client = Client { connected_via, kind: kind.to_owned(), ..Client::default() };
         let subscriber = Subscriber { balancer: self.balancer.clone(), client, ..Subscriber::default() };
-        info!(
-            balancer = self.balancer,
-            peer = request.remote_addr().map(tracing::field::display),
-            kind,
-            "xDS client connected"
-        );
+        if term.is_some() {
+            let peer = request.remote_addr().map(tracing::field::display);
+            info!(balancer = self.balancer, peer, kind, "xDS client connected");
+        }
         let id = state.xds_subscribers.register(subscriber);
         let responder = Responder::<S> {
             requests: request.into_inner(),
-            session: S::new(term),
-            services: state.subscribe_to_services(),
+            session: S::new(term.unwrap_or(0)),
+            services: if term.is_some() { state.subscribe_to_services() } else { state.presumed.subscribe() },
             metrics: state.replica.raft.metrics(),
             term,
             guard: SubscriberGuard { state, id },
             balancer: self.balancer.clone(),
         };
-        Box::pin(futures_util::stream::unfold(Some(responder), Responder::next_response))
+        let responses = futures_util::stream::unfold(Some(responder), Responder::next_response);
+        match term {
+            Some(_) => responses.boxed(),
+            None => responses.take_until(tokio::time::sleep(LEADERLESS_STREAM_TIME)).boxed(),
+        }
     }
 }
 
@@ -165,7 +175,7 @@ struct Responder<S: Session> {
     session: S,
     services: watch::Receiver<Arc<Services>>,
     metrics: watch::Receiver<RaftMetrics<NodeId, openraft::BasicNode>>,
-    term: u64,
+    term: Option<u64>,
     balancer: String,
     guard: SubscriberGuard,
 }
@@ -178,7 +188,9 @@ impl<S: Session> Responder<S> {
             if let Some(services) = services
                 && let Some(response) = this.session.next_response(&services)
             {
-                if let Err(reason) = fence(&this.guard.state.replica, this.term).await {
+                if let Some(term) = this.term
+                    && let Err(reason) = fence(&this.guard.state.replica, term).await
+                {
                     debug!(why = reason, "xDS update not sent: leadership not confirmed");
                     return Some((Err(Status::unavailable(reason)), None));
                 }
@@ -201,8 +213,8 @@ impl<S: Session> Responder<S> {
                     Ok(None) | Err(_) => return None,
                 },
                 changed = this.services.changed() => if changed.is_err() { return None },
-                changed = this.metrics.changed() => {
-                    if changed.is_err() || crate::raft::replica::leader_term(&this.metrics.borrow_and_update()) != Some(this.term) {
+                changed = this.metrics.changed(), if this.term.is_some() => {
+                    if changed.is_err() || crate::raft::replica::leader_term(&this.metrics.borrow_and_update()) != this.term {
                         return Some((Err(Status::unavailable("this node is no longer the leader")), None));
                     }
                 }

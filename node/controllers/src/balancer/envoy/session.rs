@@ -182,7 +182,7 @@ impl StreamState {
 fn empty_service(name: &str) -> Service {
     Service {
         name: name.to_owned(),
-        app: flotilla_spec::AppName::parse("none").expect("a valid app name"),
+        app: None,
         port: 0,
         protocol: flotilla_spec::Protocol::Tcp,
         proxy_protocol: flotilla_spec::ProxyMode::Off,
@@ -325,7 +325,7 @@ fn assignment(service: &Service) -> Any {
         let status = match endpoint.state {
             EndpointState::Ready => HealthStatus::Healthy,
             EndpointState::Drain => HealthStatus::Draining,
-            EndpointState::Down => HealthStatus::Unhealthy,
+            EndpointState::Down | EndpointState::Silent => HealthStatus::Unhealthy,
             EndpointState::Unknown => HealthStatus::Unknown,
         };
         let socket = SocketAddress {

@@ -4,12 +4,18 @@
 //! Within each backend, new servers are enabled before old ones are removed, so that capacity never drops. If HAProxy
 //! is already in the desired state, there are no commands.
 
-use flotilla_raft_store::Haproxy;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::table::{Backends, Server};
+use flotilla_raft_store::{Haproxy, NodeId};
+
+use super::{
+    Memory, Target,
+    table::{Backends, Server},
+};
 use crate::balancer::{
     desired::{Endpoint, EndpointState, Service},
     status::{self, ObservedState},
+    sync::Authority,
 };
 
 #[derive(Debug, Default, PartialEq)]
@@ -20,45 +26,31 @@ pub(super) struct Plan {
     pub(super) deletions: Vec<String>,
     /// The current state of the HAProxy backend server for each node address that should receive traffic.
     pub(super) servers: Vec<status::Server>,
+    /// The next value of [`Memory::taken_out`].
+    pub(super) taken_out: BTreeSet<(String, NodeId)>,
 }
 
-/// Whether the server weights of an HAProxy backend are set by the cluster or by HAProxy's configuration file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WeightSource {
-    Fleet,
-    /// The server weights are left to HAProxy's configuration file, because the backend's static balancing algorithm
-    /// rejects weight changes at runtime.
-    ConfigFile,
-}
-
+/// `wanted` has the service of each backend that the fleet manages.
 pub(super) fn plan(
-    settings: &Haproxy,
-    services: &[Service],
+    target: Target<'_>,
+    memory: &Memory,
+    wanted: &BTreeMap<String, &Service>,
     backends: &Backends,
-    weights: impl Fn(&str) -> WeightSource,
 ) -> Plan {
     let mut plan = Plan::default();
-    // HAProxy does not balance UDP.
-    for service in services.iter().filter(|service| !service.is_udp()) {
-        let name = backend_name(&settings.backend, service);
-        let backend = Backend {
-            settings,
-            weights: weights(&name),
-            sends_proxy_header: needs_proxy_header(settings, service),
-            name: &name,
-        };
-        // The table does not list backends without servers.
-        let servers = backends.get(&name).map_or(&[][..], Vec::as_slice);
-        backend.plan(service, servers, &mut plan);
+    for (name, service) in wanted {
+        let sends_proxy_header = needs_proxy_header(target.settings, service);
+        let backend = Backend { target, memory, name, sends_proxy_header };
+        backend.plan(service, backends.get(name).map_or(&[][..], Vec::as_slice), &mut plan);
     }
     plan
 }
 
 /// The settings that all servers of one HAProxy backend share.
 struct Backend<'a> {
-    settings: &'a Haproxy,
+    target: Target<'a>,
+    memory: &'a Memory,
     name: &'a str,
-    weights: WeightSource,
     /// Whether `send-proxy-v2` is appended to the options of the HAProxy servers that the cluster adds.
     sends_proxy_header: bool,
 }
@@ -69,19 +61,9 @@ fn needs_proxy_header(settings: &Haproxy, service: &Service) -> bool {
     service.accepts_proxy_protocol() && !settings.options.contains("send-proxy")
 }
 
-/// Returns the name of the HAProxy backend for one listener of an app, by expanding `{app}` and `{port}` in `template`.
-/// If the template has no `{port}`, `{app}` expands to the listener's unique service name, so that different listeners
-/// of one app do not share a backend.
-fn backend_name(template: &str, service: &Service) -> String {
-    match template.contains("{port}") {
-        true => template.replace("{app}", service.app.as_str()).replace("{port}", &service.port.to_string()),
-        false => template.replace("{app}", &service.name),
-    }
-}
-
 impl Backend<'_> {
     fn plan(&self, service: &Service, servers: &[Server], plan: &mut Plan) {
-        let Self { settings, name: backend, .. } = *self;
+        let Self { target: Target { settings, authority, members }, name: backend, .. } = *self;
         let mut free: Vec<&Server> =
             servers.iter().filter(|server| server.name.starts_with(&settings.prefix)).collect();
         let matched: Vec<(&Endpoint, Option<&Server>)> = service
@@ -93,20 +75,36 @@ impl Backend<'_> {
             free.iter().copied().filter(|server| is_slot(settings, server)).collect();
         // Slots in maintenance are free and come first; the others are still going out of service.
         slots.sort_by_key(|server| server.observed_state() != ObservedState::Maint);
+        if let (Authority::OwnServers, Some(own)) = (authority, service.endpoints.first()) {
+            slots.retain(|server| server.observed_state() == ObservedState::Maint);
+            // All nodes look for a slot at the same time, and should rarely take the same one.
+            let first = own.node.0.checked_rem(slots.len() as u64).unwrap_or(0);
+            slots.rotate_left(usize::try_from(first).unwrap_or(0));
+        }
         let mut slots = slots.into_iter();
         let mut filled = Vec::new();
         let mut leaving = Vec::new();
         for (endpoint, server) in matched {
             let observed = server.map_or(ObservedState::Absent, Server::observed_state);
             plan.servers.push(status::Server::new(service, endpoint, observed));
+            let key = (backend.to_owned(), endpoint.node);
+            let has_returned = observed == ObservedState::Ready && self.memory.taken_out.contains(&key);
+            if endpoint.state == EndpointState::Silent
+                && (has_returned || observed == ObservedState::Maint || server.is_none())
+            {
+                plan.taken_out.insert(key);
+            }
             match (server, endpoint.state) {
+                (Some(_), EndpointState::Silent) if has_returned => {}
                 (Some(server), EndpointState::Ready) => self.make_ready(server, endpoint, &mut plan.commands),
                 (Some(server), EndpointState::Drain)
                     if !matches!(observed, ObservedState::Drain | ObservedState::Maint) =>
                 {
                     leaving.push(format!("set server {backend}/{} state drain", server.name));
                 }
-                (Some(server), EndpointState::Down) if observed != ObservedState::Maint => {
+                (Some(server), EndpointState::Down | EndpointState::Silent)
+                    if observed != ObservedState::Maint =>
+                {
                     leaving.push(format!("set server {backend}/{} state maint", server.name));
                 }
                 (None, EndpointState::Ready) => match slots.next() {
@@ -116,20 +114,34 @@ impl Backend<'_> {
                     }
                     None => self.add_server(endpoint, &mut plan.commands),
                 },
-                (Some(_), EndpointState::Drain | EndpointState::Down | EndpointState::Unknown)
-                | (None, EndpointState::Drain | EndpointState::Down | EndpointState::Unknown) => {}
+                (
+                    _,
+                    EndpointState::Drain
+                    | EndpointState::Down
+                    | EndpointState::Silent
+                    | EndpointState::Unknown,
+                ) => {}
             }
         }
         plan.commands.extend(leaving);
         // While this leader lacks reports from some nodes, an unmatched server may belong to one of them.
-        if service.endpoints.iter().any(|endpoint| endpoint.state == EndpointState::Unknown) {
+        let has_unknown = service.endpoints.iter().any(|endpoint| endpoint.state == EndpointState::Unknown);
+        if has_unknown || authority == Authority::OwnServers {
             return;
         }
+        // A member's server may come from the configuration file, with options that an added one would lack.
+        let is_kept = |server: &Server| {
+            let name = server.name.strip_prefix(&settings.prefix).and_then(|name| name.strip_prefix('-'));
+            let node = name.map(|name| name.strip_suffix(".proxy").unwrap_or(name));
+            let is_replaced =
+                |node: &&str| service.endpoints.iter().any(|endpoint| endpoint.node_name == *node);
+            node.is_some_and(|node| members.contains(node) && !is_replaced(&node))
+        };
         for server in free.into_iter().filter(|server| !filled.contains(&&server.name)) {
             if server.observed_state() != ObservedState::Maint {
                 plan.commands.push(format!("set server {backend}/{} state maint", server.name));
             }
-            if !is_slot(settings, server) {
+            if !is_slot(settings, server) && !is_kept(server) {
                 plan.deletions.push(format!("del server {backend}/{}", server.name));
             }
         }
@@ -155,7 +167,7 @@ impl Backend<'_> {
     /// options afterwards, so the name has a `.proxy` suffix if the server was added with the PROXY protocol enabled.
     fn dynamic_server_name(&self, endpoint: &Endpoint, sends_header: bool) -> String {
         let suffix = if sends_header { ".proxy" } else { "" };
-        format!("{}-{}{suffix}", self.settings.prefix, endpoint.node_name)
+        format!("{}-{}{suffix}", self.target.settings.prefix, endpoint.node_name)
     }
 
     fn make_ready(&self, server: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
@@ -177,10 +189,8 @@ impl Backend<'_> {
     }
 
     fn set_weight(&self, server: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
-        let weight = match self.weights {
-            WeightSource::Fleet => endpoint.weight,
-            WeightSource::ConfigFile => server.initial_weight,
-        };
+        let is_static = self.memory.static_backends.contains_key(self.name);
+        let weight = if is_static { server.initial_weight } else { endpoint.weight };
         // An agent check sets the weight itself, as a percentage of the configured weight.
         if server.weight != weight && !server.has_agent {
             commands.push(format!("set server {}/{} weight {weight}", self.name, server.name));
@@ -192,7 +202,7 @@ impl Backend<'_> {
     fn add_server(&self, endpoint: &Endpoint, commands: &mut Vec<String>) {
         let (backend, name) = (self.name, self.dynamic_server_name(endpoint, self.sends_proxy_header));
         let Endpoint { address, weight, .. } = endpoint;
-        let mut words: Vec<&str> = self.settings.options.split_whitespace().collect();
+        let mut words: Vec<&str> = self.target.settings.options.split_whitespace().collect();
         if self.sends_proxy_header {
             words.push("send-proxy-v2");
         }

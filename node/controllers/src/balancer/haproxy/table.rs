@@ -1,4 +1,4 @@
-//! Parses HAProxy's server table, the response to `show servers state`.
+//! Parses HAProxy's server table, the response to `show servers state;show backend`.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -69,7 +69,7 @@ pub(super) fn parse(text: &str) -> Result<Backends, String> {
     let mut backends = Backends::new();
     loop {
         let line = match lines.next() {
-            Some("") => return Ok(backends),
+            Some("") => break,
             Some(line) => line,
             None => return Err("the response is truncated".to_owned()),
         };
@@ -93,6 +93,11 @@ pub(super) fn parse(text: &str) -> Result<Backends, String> {
         };
         backends.entry(field("be_name")?.to_owned()).or_default().push(server);
     }
+    // The table has no line for a backend without servers.
+    for name in lines.skip_while(|line| *line != "# name").skip(1).take_while(|line| !line.is_empty()) {
+        backends.entry(name.to_owned()).or_default();
+    }
+    Ok(backends)
 }
 
 #[cfg(test)]
@@ -131,5 +136,7 @@ mod tests {
             assert_eq!(parse(&all[..end]).expect_err("a partial table"), "the response is truncated");
         }
         assert!(parse(&format!("{HEADER}\n")).unwrap().is_empty(), "a table without servers is valid");
+        let with_empty = parse(&format!("{all}# name\nweb\nmail\n\n")).unwrap();
+        assert_eq!((with_empty["web"].len(), with_empty["mail"].len()), (2, 0));
     }
 }

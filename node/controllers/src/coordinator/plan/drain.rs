@@ -1,23 +1,21 @@
 //! Advances node drains from phase to phase, and reports what each drain is waiting for.
 //!
-//! In the first half of the drain timeout, external load balancers move the node's traffic to other nodes. The second
-//! half is for open sessions to finish. The traffic counts as moved only once every configured balancer is observed to
-//! send none to the node or, without a balancer, once the node is idle. The node keeps serving until the drain has
-//! finished.
+//! The node first stays in the load balancers until another node of each of its apps is up in them, for at most a
+//! quarter of the drain timeout. Its traffic then counts as moved once no balancer is observed to send it any, and the
+//! node is idle. The second half of the timeout is for open sessions to finish. The node keeps serving until the drain
+//! has finished.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
-use flotilla_raft_store::{Desired, Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
+use flotilla_raft_store::{Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
 use flotilla_spec::AppName;
 
 use super::{Plan, waiting::ceil_seconds};
 use crate::{
-    cluster::observed::{BalancerDrainStatus, ObservedState, Readiness},
+    balancer::leaving::{LeavingNode, truncate_reasons},
+    cluster::observed::ObservedState,
     coordinator::placement,
 };
-
-/// Maximum number of reasons listed for why a node's drain has not finished; the rest are only counted.
-const REASONS_SHOWN_MAX: usize = 3;
 
 enum DrainAction {
     Advance(DrainPhase, String),
@@ -58,60 +56,50 @@ impl DrainingNode<'_> {
             return DrainAction::Advance(DrainPhase::Cut, left);
         }
         match self.drain.phase {
-            DrainPhase::LameDuck => self.await_rerouting(),
+            DrainPhase::LameDuck => self.await_replacement(),
             DrainPhase::Quiet => self.await_idle(),
             DrainPhase::Draining | DrainPhase::Empty | DrainPhase::Cut => self.await_empty(),
         }
     }
 
-    fn await_rerouting(&self) -> DrainAction {
-        let mut blockers = Vec::new();
-        let mut confirmed = false;
-        let others = OtherNodes { fleet: self.fleet, observed: self.observed, node: self.node };
-        for app in served_apps(self.fleet, self.node) {
-            match self.observed.drain_status(self.node, app) {
-                BalancerDrainStatus::NoneConfigured => {}
-                BalancerDrainStatus::Confirmed => confirmed = true,
-                BalancerDrainStatus::StillRouting => {
-                    blockers.push(format!("a balancer still sends it sessions of `{app}`"))
-                }
-                BalancerDrainStatus::Unknown => {
-                    blockers.push(format!("a balancer's routing of `{app}` is unknown"))
-                }
-            }
-            if !others.any_serves(app) && others.any_eligible(app) {
-                blockers.push(format!("no other node serves `{app}` yet"));
-            }
+    fn await_replacement(&self) -> DrainAction {
+        let leaving = self.leaving();
+        let blockers = leaving.drain_blockers(|app| is_placeable(&leaving, app));
+        if !blockers.is_empty() {
+            return self.wait_for_share(("a quarter", 4), DrainPhase::Quiet, blockers);
         }
-        if blockers.is_empty() {
-            let mut reason =
-                if confirmed { "the balancers have confirmed" } else { "no balancer is configured" }
-                    .to_owned();
-            let stranded = stranded_apps(self.fleet, self.observed, self.node);
-            if !stranded.is_empty() {
-                let stranded = stranded.iter().map(|app| format!("no other node is eligible for `{app}`"));
-                reason = format!("{reason}, and {}", truncate_reasons(stranded.collect()).join(", and "));
-            }
-            return DrainAction::Advance(DrainPhase::Quiet, reason);
-        }
-        self.wait_until_halfway(DrainPhase::Quiet, blockers)
+        let stranded = stranded_apps(self.fleet, self.observed, self.node);
+        let stranded: Vec<_> =
+            stranded.iter().map(|app| format!("no other node is eligible for `{app}`")).collect();
+        let reason = match stranded.is_empty() {
+            true => "other nodes serve its apps".to_owned(),
+            false => truncate_reasons(stranded).join(", and "),
+        };
+        DrainAction::Advance(DrainPhase::Quiet, reason)
     }
 
     fn await_idle(&self) -> DrainAction {
         let Some(node_report) = self.observed.live(self.node) else {
             return DrainAction::Wait(vec!["the node is not reporting".to_owned()]);
         };
+        let leaving = self.leaving();
+        let mut blockers = leaving.routing_blockers();
+        if node_report.rotation.is_polled {
+            blockers.push("a balancer that checks it may still have it up".to_owned());
+        }
         let quiet = (node_report.load.quiet_for + node_report.age).min(self.now.since(self.drain.since));
         let wanted = self.drain.quiet;
-        if quiet >= wanted {
-            let reason = format!("no new sessions for {}", humantime::format_duration(wanted));
-            return DrainAction::Advance(DrainPhase::Draining, reason);
+        if quiet < wanted {
+            let (quiet, wanted) = (quiet.as_secs(), ceil_seconds(wanted));
+            blockers.push(format!("no new sessions for {quiet} s of the required {wanted} s"));
         }
-        let (quiet, wanted) = (quiet.as_secs(), ceil_seconds(wanted));
-        self.wait_until_halfway(
-            DrainPhase::Draining,
-            vec![format!("no new sessions for {quiet} s of the required {wanted} s")],
-        )
+        if !blockers.is_empty() {
+            return self.wait_for_share(("half", 2), DrainPhase::Draining, blockers);
+        }
+        let confirmed =
+            if leaving.balancers().next().is_some() { "the balancers have confirmed, and " } else { "" };
+        let reason = format!("{confirmed}no new sessions for {}", humantime::format_duration(wanted));
+        DrainAction::Advance(DrainPhase::Draining, reason)
     }
 
     fn await_empty(&self) -> DrainAction {
@@ -129,63 +117,46 @@ impl DrainingNode<'_> {
         )])
     }
 
-    fn wait_until_halfway(&self, next: DrainPhase, blockers: Vec<String>) -> DrainAction {
+    /// Waits until a share of the drain timeout has passed, which is given in words and as a divisor.
+    fn wait_for_share(
+        &self,
+        (share, divisor): (&str, u32),
+        next: DrainPhase,
+        blockers: Vec<String>,
+    ) -> DrainAction {
         let total = self.drain.deadline.since(self.drain.started);
         let blockers = truncate_reasons(blockers);
-        if self.now.since(self.drain.started) < total / 2 {
+        if self.now.since(self.drain.started) < total / divisor {
             return DrainAction::Wait(blockers);
         }
         DrainAction::Advance(
             next,
-            format!("half of the drain timeout has passed, and {}", blockers.join(", and ")),
+            format!("{share} of the drain timeout has passed, and {}", blockers.join(", and ")),
         )
+    }
+
+    fn leaving(&self) -> LeavingNode<'_> {
+        LeavingNode { fleet: self.fleet, observed: self.observed, node: self.node }
     }
 }
 
 /// Returns the apps that only this node serves and that no other node is eligible for. They go down when the node leaves.
 pub fn stranded_apps(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Vec<AppName> {
-    let others = OtherNodes { fleet, observed, node };
+    let leaving = LeavingNode { fleet, observed, node };
     let exists = |app: &&AppName| fleet.apps.get(*app).is_some_and(|record| !record.deleted);
-    let apps = served_apps(fleet, node).into_iter().filter(exists);
-    apps.filter(|app| !others.any_serves(app) && !others.any_eligible(app)).cloned().collect()
+    let apps = leaving.apps().into_iter().filter(exists);
+    apps.filter(|app| !leaving.is_served_elsewhere(app) && !is_placeable(&leaving, app)).cloned().collect()
 }
 
-fn served_apps(fleet: &Fleet, node: NodeId) -> BTreeSet<&AppName> {
-    let assignments = fleet.assignments.get(&node).into_iter().flatten();
-    let serving = assignments.filter(|(_, assignment)| assignment.desired == Desired::Serve);
-    serving.map(|((app, _), _)| app).collect()
-}
-
-/// A view of all cluster nodes except the one that is being drained (`node`).
-struct OtherNodes<'a> {
-    fleet: &'a Fleet,
-    observed: &'a ObservedState,
-    node: NodeId,
-}
-
-impl OtherNodes<'_> {
-    fn any_serves(&self, app: &AppName) -> bool {
-        let others = self.fleet.members.iter().filter(|(node, member)| {
-            **node != self.node && member.wants_traffic() && self.observed.live(**node).is_some()
-        });
-        others.into_iter().any(|(node, _)| {
-            self.fleet.assignments_of(*node, app).any(|(generation, _)| {
-                let report = self.observed.live(*node);
-                let report =
-                    report.and_then(|node_report| node_report.generations.get(&(app.clone(), generation)));
-                report.is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
-            })
-        })
-    }
-
-    fn any_eligible(&self, app: &AppName) -> bool {
-        let Some(record) = self.fleet.apps.get(app).filter(|record| !record.deleted) else { return false };
-        self.fleet.members.iter().any(|(node, member)| {
-            *node != self.node
-                && self.observed.live(*node).is_some()
-                && placement::is_eligible(&self.fleet.current_spec(record).placement, member, false)
-        })
-    }
+/// Whether another live node has the app, or can be given it.
+fn is_placeable(&LeavingNode { fleet, observed, node }: &LeavingNode<'_>, app: &AppName) -> bool {
+    let Some(record) = fleet.apps.get(app).filter(|record| !record.deleted) else { return false };
+    fleet.members.iter().any(|(other, member)| {
+        let has_app = fleet.newest_serving_generation(*other, app).is_some();
+        *other != node
+            && observed.live(*other).is_some()
+            && placement::is_eligible(&fleet.current_spec(record).placement, member, has_app)
+    })
 }
 
 fn describe_connections(count: u64) -> String {
@@ -193,13 +164,4 @@ fn describe_connections(count: u64) -> String {
         1 => "1 connection is left".to_owned(),
         count => format!("{count} connections are left"),
     }
-}
-
-fn truncate_reasons(mut reasons: Vec<String>) -> Vec<String> {
-    let more = reasons.len().saturating_sub(REASONS_SHOWN_MAX);
-    reasons.truncate(REASONS_SHOWN_MAX);
-    if more > 0 {
-        reasons.push(format!("{more} more similar reasons"));
-    }
-    reasons
 }

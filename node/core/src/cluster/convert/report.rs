@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_api::v1;
 use flotilla_proxy::GenerationStats;
-use flotilla_raft_store::GenerationId;
+use flotilla_raft_store::{GenerationId, PortId};
 use flotilla_spec::AppName;
 
 use super::member::port;
@@ -12,7 +12,7 @@ use crate::{
     cluster::{
         observed::{
             AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
-            Readiness, Resolution, TargetReport,
+            Readiness, Resolution, Rotation, TargetReport,
         },
         reports::{GenerationReports, Report},
     },
@@ -70,6 +70,7 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
             taken_ports: report.taken_ports.iter().copied().map(u32::from).collect(),
             probes: report.probes.iter().map(probe_to_pb).collect(),
             repairs: report.repairs,
+            can_respond: Some(report.can_respond),
         });
     let removed = removed
         .iter()
@@ -90,7 +91,8 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
         disk_trouble: report.disk.problem.clone(),
         takes_no_changes: report.disk.is_unwritable,
         should_not_lead: report.disk.is_degraded,
-        told_drain: report.confirmed_drains.iter().map(ToString::to_string).collect(),
+        told_drain: Vec::new(),
+        rotation: Some(rotation_to_pb(&report.rotation)),
         extensions: report.extensions.iter().cloned().collect(),
         tallies: report
             .stats
@@ -105,6 +107,8 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
         let app = AppName::parse(&report.app).map_err(|err| MalformedMessage(err.to_string()))?;
         let digest =
             report.digest.try_into().map_err(|_| MalformedMessage("digest is not 32 bytes".to_owned()))?;
+        let has_target =
+            report.targets.is_empty() || report.targets.iter().any(|target| target.available > 0);
         let targets = report.targets.into_iter().map(target).collect::<Result<_, _>>()?;
         let probes = report.probes.into_iter().map(probe).collect::<Result<_, _>>()?;
         let readiness = readiness(report.readiness)?;
@@ -119,6 +123,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
                 digest,
                 in_use: report.pins,
                 targets,
+                can_respond: report.can_respond.unwrap_or(has_target),
                 taken_ports: report.taken_ports.into_iter().map(port).collect::<Result<_, _>>()?,
                 probes,
                 repairs: report.repairs,
@@ -138,9 +143,6 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
             GenerationReports::Delta { sequence, changed: generations, removed }
         }
     };
-    let confirmed_drains = report.told_drain.iter().map(|app| AppName::parse(app));
-    let confirmed_drains =
-        confirmed_drains.collect::<Result<_, _>>().map_err(|err| MalformedMessage(err.to_string()))?;
     let (mut stats, mut baselines) = (BTreeMap::new(), BTreeMap::new());
     for parsed in report.tallies.into_iter().map(generation_stats) {
         let (key, counters, entry_baseline) = parsed?;
@@ -164,10 +166,34 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
             is_unwritable: report.takes_no_changes,
             is_degraded: report.should_not_lead,
         },
-        confirmed_drains,
+        rotation: rotation(report.rotation.unwrap_or_default())?,
         extensions: Arc::new(report.extensions.into_iter().collect()),
         generations,
     })
+}
+
+fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
+    let Rotation { ref incomplete_ports, is_polled, is_rising, wants_to_stop } = *rotation;
+    let numbers = |is_udp| {
+        let ports = incomplete_ports.iter().filter(|port| port.is_udp == is_udp);
+        ports.map(|port| port.number.into()).collect()
+    };
+    v1::Rotation {
+        incomplete_tcp_ports: numbers(false),
+        incomplete_udp_ports: numbers(true),
+        is_polled,
+        is_rising,
+        wants_to_stop,
+    }
+}
+
+fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
+    let v1::Rotation { incomplete_tcp_ports, incomplete_udp_ports, is_polled, is_rising, wants_to_stop } =
+        rotation;
+    let tcp = incomplete_tcp_ports.into_iter().map(|number| port(number).map(PortId::tcp));
+    let udp = incomplete_udp_ports.into_iter().map(|number| port(number).map(PortId::udp));
+    let incomplete_ports = Arc::new(tcp.chain(udp).collect::<Result<_, _>>()?);
+    Ok(Rotation { incomplete_ports, is_polled, is_rising, wants_to_stop })
 }
 
 pub fn generation_stats_to_pb(

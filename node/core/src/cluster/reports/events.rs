@@ -166,6 +166,7 @@ mod tests {
             in_use: 0,
             targets: Vec::new(),
             taken_ports: Vec::new(),
+            can_respond: true,
             probes: vec![probe],
             repairs,
         };

@@ -10,14 +10,15 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    App, AppChanged, ApplyApp, Availability, Balancer, Change, Command, DeferredBalancer, Fleet,
-    GenerationId, HistoryEntry, NodeId, Outcome, Reply, RestoreApp, RestoreChange, RolloutState, ScaledBy,
-    SchemaVersion, TargetOverride, TargetSetting, Timestamp,
+    App, AppChanged, ApplyApp, Availability, Change, Command, Fleet, GenerationId, HistoryEntry, NodeId,
+    Outcome, Reply, RestoreApp, RolloutState, ScaledBy, SchemaVersion, TargetOverride, TargetSetting,
+    Timestamp,
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
 use crate::{coordinator::pace, security::recovery::Keyring};
 
+mod balancers;
 mod keys;
 mod ports;
 mod teams;
@@ -121,6 +122,11 @@ pub(super) fn plan(
 /// command that restores it.
 pub(super) fn supports_history(fleet: &Fleet) -> bool {
     fleet.supported_schema_version() >= SchemaVersion::V0_2
+}
+
+/// Whether a backup was written by this cluster, possibly before a recovery gave it a new id.
+pub(super) fn is_same_cluster(fleet: &Fleet, backup: &Fleet) -> bool {
+    fleet.cluster.id == backup.cluster.id || fleet.cluster.formerly.contains(&backup.cluster.id)
 }
 
 struct RestorePlanner<'a> {
@@ -268,52 +274,6 @@ impl RestorePlanner<'_> {
             Ok(_) => self.plan.overrides.push(item),
             Err(reason) => self.add_missing(&item, reason),
         }
-    }
-
-    fn restore_balancers(&mut self) {
-        let backup = self.backup;
-        let active = backup.balancers.iter().map(|(name, balancer)| {
-            (name, balancer.as_ref(), balancer.bound_node().map(|node| backup.node_name(node)))
-        });
-        let deferred = backup.deferred_balancers.iter();
-        let deferred = deferred.map(|(name, one)| (name, &one.balancer, Some(one.node.clone())));
-        let active = active.filter(|(name, ..)| !backup.deferred_balancers.contains_key(*name));
-        for (name, balancer, node) in active.chain(deferred) {
-            if let Err(reason) = self.restore_balancer(name, balancer, node) {
-                self.add_missing(&format!("balancer {name}"), reason);
-            }
-        }
-    }
-
-    /// Restores a load balancer's settings from the backup. `node` is the name of the node that the balancer is bound
-    /// to, because node ids differ between clusters.
-    fn restore_balancer(&mut self, name: &str, saved: &Balancer, node: Option<String>) -> Result<(), String> {
-        let is_missing = |app: &&AppName| is_absent(&self.fleet, app) && !is_absent(self.backup, app);
-        if let Some(app) = saved.apps.iter().find(is_missing) {
-            return Err(format!("it is for app {app}, which is not restored"));
-        }
-        let balancer = match node.map(|node| self.fleet.member_named(&node).ok_or(node)) {
-            None => saved.clone(),
-            Some(Ok(member)) => saved.bound_to(member),
-            Some(Err(node)) => return self.defer_balancer(name, saved, node),
-        };
-        if self.fleet.balancers.get(name).is_none_or(|current| **current != balancer) {
-            self.attempt(Change::PutBalancer { name: name.to_owned(), balancer, replace: true })?;
-            self.plan.balancers.push(name.to_owned());
-        }
-        Ok(())
-    }
-
-    fn defer_balancer(&mut self, name: &str, saved: &Balancer, node: String) -> Result<(), String> {
-        let reason = format!("it becomes active when node {node} joins");
-        let deferred = DeferredBalancer { node, balancer: saved.clone() };
-        if self.fleet.deferred_balancers.get(name) != Some(&deferred) {
-            self.attempt(Change::Restore(RestoreChange::DeferBalancer { name: name.to_owned(), deferred }))
-                .map_err(|error| format!("its node is not a member, and {error}"))?;
-            self.plan.balancers.push(name.to_owned());
-        }
-        self.warn(&format!("balancer {name}"), reason);
-        Ok(())
     }
 
     /// Applies a change to the private copy of the cluster state on which a restore from a backup is planned. If the

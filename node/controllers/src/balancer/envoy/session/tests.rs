@@ -8,7 +8,7 @@ use crate::balancer::desired;
 fn services(endpoints: &[(u8, EndpointState)]) -> BTreeMap<String, Arc<Service>> {
     let service = Service {
         name: "web".to_owned(),
-        app: AppName::parse("web").unwrap(),
+        app: AppName::parse("web").ok(),
         port: 8080,
         protocol: Protocol::Tcp,
         proxy_protocol: ProxyMode::Off,

@@ -16,7 +16,7 @@ fn settings() -> Haproxy {
 fn service(endpoints: &[(u8, EndpointState)]) -> Service {
     Service {
         name: "web".to_owned(),
-        app: AppName::parse("web").unwrap(),
+        app: AppName::parse("web").ok(),
         port: 8080,
         protocol: Protocol::Tcp,
         proxy_protocol: ProxyMode::Off,
@@ -54,14 +54,28 @@ fn backend(rows: &[&str]) -> Backends {
     [("web".to_owned(), rows.iter().map(server).collect())].into()
 }
 
+const LEADER: Authority = Authority::Leader { term: 1 };
+
+/// Plans the backend `web` for a fleet with the nodes n1 and n2.
+fn plan_with(
+    settings: &Haproxy,
+    authority: Authority,
+    memory: &Memory,
+    wanted: &Service,
+    existing: &[&str],
+) -> Plan {
+    let target = Target { settings, authority, members: &["n1", "n2"].into() };
+    plan(target, memory, &[("web".to_owned(), wanted)].into(), &backend(existing))
+}
+
 #[track_caller]
 fn check(endpoints: &[(u8, EndpointState)], existing: &[&str], commands: &[&str], deletions: &[&str]) {
-    let plan = plan(&settings(), &[service(endpoints)], &backend(existing), |_| WeightSource::Fleet);
+    let plan = plan_with(&settings(), LEADER, &Memory::default(), &service(endpoints), existing);
     assert_eq!(plan.commands, commands);
     assert_eq!(plan.deletions, deletions);
 }
 
-use EndpointState::{Down, Drain, Ready, Unknown};
+use EndpointState::{Down, Drain, Ready, Silent, Unknown};
 
 const FREE: [&str; 2] = ["flotilla1 127.0.0.1:1 1 5", "flotilla2 127.0.0.1:1 1 5"];
 
@@ -162,27 +176,64 @@ fn a_new_leader_removes_no_server_until_all_nodes_have_reported() {
 #[test]
 fn an_applied_plan_leaves_nothing_to_do() {
     let wanted = service(&[(1, Ready), (2, Drain)]);
-    let done = backend(&["flotilla1 10.0.0.1:8080 100 0", "flotilla2 10.0.0.2:8080 100 8"]);
-    let plan = plan(&settings(), &[wanted], &done, |_| WeightSource::Fleet);
+    let done = ["flotilla1 10.0.0.1:8080 100 0", "flotilla2 10.0.0.2:8080 100 8"];
+    let plan = plan_with(&settings(), LEADER, &Memory::default(), &wanted, &done);
     assert!(plan.commands.is_empty() && plan.servers.iter().all(status::Server::is_in_sync));
 }
 
 #[test]
-fn ports_of_one_app_do_not_share_a_backend() {
-    let service = Service { name: "web-8443".to_owned(), port: 8443, ..service(&[]) };
-    for (template, name) in
-        [("{app}", "web-8443"), ("be_{app}", "be_web-8443"), ("{app}_{port}", "web_8443"), ("x", "x")]
+fn the_server_of_a_member_is_kept_while_it_has_no_endpoint() {
+    check(
+        &[(1, Ready)],
+        &["flotilla-n1 10.0.0.1:8080 100 0", "flotilla-n2 10.0.0.2:8080 100 0"],
+        &["set server web/flotilla-n2 state maint"],
+        &[],
+    );
+}
+
+#[test]
+fn a_silent_node_is_taken_out_once_and_may_enable_its_server_again() {
+    let (wanted, mut memory) = (service(&[(1, Silent)]), Memory::default());
+    for (admin, expected) in
+        [(0, &["set server web/flotilla1 state maint"][..]), (1, &[]), (0, &[]), (0, &[])]
     {
-        assert_eq!(backend_name(template, &service), name);
+        let plan = plan_with(
+            &settings(),
+            LEADER,
+            &memory,
+            &wanted,
+            &[&format!("flotilla1 10.0.0.1:8080 100 {admin}")],
+        );
+        assert_eq!(plan.commands, expected);
+        memory.taken_out = plan.taken_out;
     }
+    let back =
+        plan_with(&settings(), LEADER, &memory, &service(&[(1, Ready)]), &["flotilla1 10.0.0.1:8080 100 0"]);
+    assert!(back.taken_out.is_empty(), "its next absence counts again");
+}
+
+#[test]
+fn without_a_leader_a_node_changes_only_its_own_server_or_a_free_slot() {
+    let commands = |existing: &[&str]| {
+        plan_with(&settings(), Authority::OwnServers, &Memory::default(), &service(&[(1, Ready)]), existing)
+            .commands
+    };
+    let other = "flotilla2 10.0.0.2:8080 100 0";
+    assert_eq!(commands(&["flotilla1 10.0.0.1:8080 100 1", other]), ["set server web/flotilla1 state ready"]);
+    assert_eq!(commands(&[FREE[0], other])[0], "set server web/flotilla1 addr 10.0.0.1 port 8080");
+    assert_eq!(commands(&[other])[0], "add server web/flotilla-n1 10.0.0.1:8080 weight 100 check inter 1s");
 }
 
 #[test]
 fn a_backend_with_a_static_algorithm_keeps_its_configured_weights() {
     let wanted = service(&[(1, Ready), (2, Ready)]);
     let existing =
-        backend(&["flotilla1 10.0.0.1:8080 1 0", "flotilla2 10.0.0.2:8080 0 0", "flotilla3 127.0.0.1:1 1 5"]);
-    let plan = plan(&settings(), &[wanted], &existing, |_| WeightSource::ConfigFile);
+        ["flotilla1 10.0.0.1:8080 1 0", "flotilla2 10.0.0.2:8080 0 0", "flotilla3 127.0.0.1:1 1 5"];
+    let memory = Memory {
+        static_backends: [("web".to_owned(), tokio::time::Instant::now())].into(),
+        ..Memory::default()
+    };
+    let plan = plan_with(&settings(), LEADER, &memory, &wanted, &existing);
     assert_eq!(plan.commands, ["set server web/flotilla2 weight 1", "set server web/flotilla2 state ready"]);
 }
 
@@ -192,7 +243,7 @@ fn an_added_server_matches_the_proxy_protocol_mode_and_replaces_one_that_does_no
     let check = |mode, options: &str, existing: &[&str], commands: &[&str], deletions: &[&str]| {
         let settings = Haproxy { options: options.to_owned(), ..settings() };
         let wanted = Service { proxy_protocol: mode, ..service(&[(1, Ready)]) };
-        let plan = plan(&settings, &[wanted], &backend(existing), |_| WeightSource::Fleet);
+        let plan = plan_with(&settings, LEADER, &Memory::default(), &wanted, existing);
         let enables = |command: &&String| !command.starts_with("enable");
         assert_eq!(plan.commands.iter().filter(enables).collect::<Vec<_>>(), commands);
         assert_eq!(plan.deletions, deletions);

@@ -1,4 +1,6 @@
-use flotilla_raft_store::{BalancerKind, Haproxy, Member, Step, Transition, WallClockOffset, codec};
+use flotilla_raft_store::{
+    Balancer, BalancerKind, Haproxy, Member, Step, Transition, WallClockOffset, codec,
+};
 
 use super::*;
 use crate::testing::{TestLog, app, member, spec};
@@ -302,6 +304,55 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
         assert_eq!(manual_scale(&fleet.apps[&app("admin")]), replicas);
         assert_eq!(fleet.balancers["edge"].bound_node(), Some(n2));
     }
+}
+
+#[test]
+fn another_cluster_gets_the_balancers_inactive_until_it_activates_them() {
+    let mut old = TestCluster::new();
+    old.deploy("web", "80", "");
+    let kind = BalancerKind::Nginx { node: LOCAL_NODE };
+    let balancer = Balancer { apps: BTreeSet::new(), min_interval: std::time::Duration::ZERO, kind };
+    let put = Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false };
+    old.0.apply(put.clone()).unwrap();
+    let mut backup = old.0.fleet.clone();
+    backup.cluster.id = flotilla_raft_store::ClusterId("other".into());
+
+    let mut new = TestCluster::new();
+    for _ in 0..2 {
+        let plan = new.restore(&backup);
+        assert!(
+            warnings(&plan)[0].ends_with("run `flotilla balancer activate edge`"),
+            "{:?}",
+            warnings(&plan)
+        );
+    }
+    new.join("n2");
+    assert!(new.0.fleet.balancers.is_empty());
+    assert_eq!(codec::decode_fleet(&codec::encode_fleet(&new.0.fleet)).as_ref(), Ok(&new.0.fleet));
+
+    // A backup of this cluster does not activate it either.
+    let mut later = TestCluster::new();
+    later.restore(&new.0.fleet);
+    assert!(later.0.fleet.balancers.is_empty() && later.0.fleet.deferred_balancers["edge"].is_inactive());
+
+    new.0.apply(put).unwrap();
+    assert!(warnings(&new.restore(&backup)).is_empty());
+    assert_eq!((new.0.fleet.balancers.len(), new.0.fleet.deferred_balancers.len()), (1, 0));
+}
+
+#[test]
+fn a_trial_restore_sends_no_access_logs_to_other_machines() {
+    let mut old = TestCluster::new();
+    for (name, port, output) in [("a", "80", "syslog:udp:10.0.0.5:514"), ("b", "81", "file:b.log")] {
+        let spec = spec(name, port, &format!(r#","log":{{"output":"{output}"}}"#));
+        old.0.apply(Change::ApplyApps { apps: vec![apply(spec)] }).unwrap();
+        old.complete(name);
+    }
+    let mut new = TestCluster::new();
+    new.restore(&crate::api::grpc::restore::trial::without_outside_effects(old.0.fleet.clone()));
+    let output = |fleet: &Fleet, name| fleet.apps[&app(name)].spec.log.clone().unwrap().output;
+    assert_eq!(output(&new.0.fleet, "a"), flotilla_spec::LogOutput::Stdout);
+    assert_eq!(output(&new.0.fleet, "b"), output(&old.0.fleet, "b"));
 }
 
 #[test]

@@ -1,0 +1,93 @@
+use flotilla_raft_store::{Change, Transition};
+
+use super::*;
+use crate::{
+    balancer::testing::{Scenario, shared},
+    testing::app,
+};
+
+const ME: NodeId = NodeId(3);
+const OTHERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+/// The apps `a` and `b` share port 80 on the other nodes, and `a` has port 81 to itself.
+fn on_other_nodes() -> Scenario {
+    let mut scenario = Scenario::default();
+    for (name, listen) in [("a", format!("{}, 81", shared(80, "a.example"))), ("b", shared(80, "b.example"))]
+    {
+        scenario.apply(name, &listen, "", &OTHERS);
+        scenario.roll_out(name);
+    }
+    scenario
+}
+
+fn place(scenario: &mut Scenario, name: &str) {
+    let generation = scenario.log.fleet.apps[&app(name)].wanted;
+    scenario.coordinate(Transition::Place { app: app(name), generation, node: ME });
+}
+
+fn load(awaited: &mut AwaitedApps, name: &str, now: Instant) {
+    awaited.mark_loaded(&[app(name)].into(), now);
+    awaited.observe(&app(name), Vec::new(), false, now);
+}
+
+/// Returns the deferred and the incomplete ports.
+fn ports(awaited: &AwaitedApps, scenario: &Scenario, now: Instant) -> (Vec<u16>, Vec<u16>) {
+    let incomplete = awaited.incomplete_ports().into_iter().map(|port| port.number);
+    (awaited.deferred_ports(&scenario.log.fleet, ME, now).into_iter().collect(), incomplete.collect())
+}
+
+#[test]
+fn a_joining_node_opens_a_shared_port_with_its_last_app_or_after_a_time() {
+    let (mut scenario, mut awaited, now) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
+    place(&mut scenario, "a");
+    ["a", "b"].into_iter().for_each(|name| awaited.track(&scenario.log.fleet, ME, &app(name), false, now));
+    assert_eq!(ports(&awaited, &scenario, now), (vec![80], vec![80, 81]));
+    load(&mut awaited, "a", now);
+    load(&mut awaited, "b", now);
+    assert_eq!(ports(&awaited, &scenario, now), (vec![80], vec![80]));
+    assert_eq!(ports(&awaited, &scenario, now + ASSIGNMENT_WAIT), (vec![], vec![80]));
+    place(&mut scenario, "b");
+    awaited.track(&scenario.log.fleet, ME, &app("b"), false, now);
+    assert!(awaited.reason(now).is_some());
+    load(&mut awaited, "b", now);
+    assert_eq!((ports(&awaited, &scenario, now), awaited.reason(now)), ((vec![], vec![]), None));
+}
+
+#[test]
+fn a_cordoned_node_that_lacks_an_app_keeps_the_port_open_and_reports_it() {
+    let (mut scenario, mut awaited, now) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
+    place(&mut scenario, "a");
+    scenario.log.apply(Change::SetAvailability { node: ME, availability: Availability::Cordoned }).unwrap();
+    awaited.track(&scenario.log.fleet, ME, &app("b"), false, now);
+    assert_eq!((ports(&awaited, &scenario, now), awaited.reason(now)), ((vec![], vec![80]), None));
+}
+
+#[test]
+fn a_new_app_is_awaited_only_by_a_starting_node() {
+    let (mut scenario, now) = (on_other_nodes(), Instant::now());
+    place(&mut scenario, "a");
+    let generation = scenario.apply("c", &shared(80, "c.example"), "", &[ME]);
+    scenario.shift("c", generation, &[ME]);
+    for (is_starting, expected) in [(false, vec![]), (true, vec![80])] {
+        let mut awaited = AwaitedApps::default();
+        awaited.track(&scenario.log.fleet, ME, &app("c"), is_starting, now);
+        assert_eq!(ports(&awaited, &scenario, now), (expected.clone(), expected));
+    }
+}
+
+#[test]
+fn a_port_is_incomplete_during_the_first_lookups_and_while_an_app_fails() {
+    let (mut scenario, mut awaited, now) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
+    ["a", "b"].into_iter().for_each(|name| place(&mut scenario, name));
+    awaited.track(&scenario.log.fleet, ME, &app("b"), true, now);
+    awaited.mark_loaded(&[app("b")].into(), now);
+    for (failed, after, expected) in [
+        (None, Duration::ZERO, vec![80]),
+        (None, FIRST_LOOKUP_WAIT, vec![]),
+        (Some(PortId::tcp(80)), FIRST_LOOKUP_WAIT, vec![80]),
+        (None, FIRST_LOOKUP_WAIT, vec![]),
+    ] {
+        awaited.observe(&app("b"), failed.into_iter().collect(), true, now + after);
+        assert_eq!(ports(&awaited, &scenario, now), (vec![], expected));
+    }
+}

@@ -1,0 +1,173 @@
+//! Renders Envoy's configuration as JSON. That has no comments, so what the user should know is in the notes.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::{
+    Export, client_address_note,
+    layout::{Backend, Frontend, Layout, Server},
+    pretty,
+};
+use crate::balancer::desired::{EndpointState, Service};
+
+const TYPES: &str = "type.googleapis.com/envoy";
+
+/// Renders a static bootstrap.
+pub(super) fn complete(layout: &Layout<'_>) -> Export {
+    let (frontends, lost_routes): (Vec<_>, Vec<_>) =
+        layout.frontends.iter().map(|frontend| frontend.without_host_header("Envoy")).unzip();
+    let document = json!({
+        "static_resources": {
+            "listeners": frontends.iter().map(listener).collect::<Vec<_>>(),
+            "clusters": layout.backends.iter().map(cluster).collect::<Vec<_>>(),
+        }
+    });
+    let notes = layout.backends.iter().filter_map(|backend| note(backend.service));
+    let notes = notes.chain(lost_routes.into_iter().flatten()).chain(layout.unchecked.clone());
+    Export { text: pretty(&document), notes: notes.collect() }
+}
+
+/// Renders a file that Envoy loads through `path_config_source`.
+pub(super) fn load_assignments<'a>(services: impl Iterator<Item = &'a Service>) -> Export {
+    let (mut resources, mut notes) = (Vec::new(), Vec::new());
+    for service in services {
+        let mut assignment = load_assignment(&Backend::current(service));
+        assignment["@type"] = json!(format!("{TYPES}.config.endpoint.v3.ClusterLoadAssignment"));
+        resources.push(assignment);
+        notes.extend(note(service).filter(|_| service.is_primary()));
+    }
+    Export { text: pretty(&json!({ "resources": resources })), notes }
+}
+
+fn note(service: &Service) -> Option<String> {
+    Some(client_address_note(service).join(" ")).filter(|note| !note.is_empty())
+}
+
+fn listener(Frontend { port, routes, default, .. }: &Frontend<'_>) -> Value {
+    if port.is_udp() {
+        return udp_listener(port);
+    }
+    let chain = |cluster: &str| {
+        json!({
+            "filters": [{
+                "name": "envoy.filters.network.tcp_proxy",
+                "typed_config": {
+                    "@type": format!("{TYPES}.extensions.filters.network.tcp_proxy.v3.TcpProxy"),
+                    "stat_prefix": cluster,
+                    "cluster": cluster,
+                    "idle_timeout": "900s",
+                    "max_connect_attempts": 3,
+                },
+            }],
+        })
+    };
+    let mut hosts = BTreeMap::<&str, Vec<&str>>::new();
+    for (host, backend) in routes {
+        hosts.entry(&backend.name).or_default().push(host);
+    }
+    let routed = hosts.into_iter().map(|(cluster, hosts)| {
+        let mut chain = chain(cluster);
+        chain["filter_chain_match"] = json!({ "server_names": hosts });
+        chain
+    });
+    let mut listener = json!({
+        "name": port.name,
+        "address": { "socket_address": { "address": "0.0.0.0", "port_value": port.port } },
+        "filter_chains": routed.chain([chain(&default.name)]).collect::<Vec<_>>(),
+    });
+    if !routes.is_empty() {
+        listener["listener_filters"] = json!([{
+            "name": "envoy.filters.listener.tls_inspector",
+            "typed_config": { "@type": format!("{TYPES}.extensions.filters.listener.tls_inspector.v3.TlsInspector") },
+        }]);
+    }
+    listener
+}
+
+fn udp_listener(service: &Service) -> Value {
+    let type_url = |kind: &str| format!("{TYPES}.extensions.filters.udp.udp_proxy.v3.{kind}");
+    let route = json!({ "@type": type_url("Route"), "cluster": service.name });
+    json!({
+        "name": service.name,
+        "address": { "socket_address": {
+            "protocol": "UDP", "address": "0.0.0.0", "port_value": service.port,
+        } },
+        "listener_filters": [{
+            "name": "envoy.filters.udp_listener.udp_proxy",
+            "typed_config": {
+                "@type": type_url("UdpProxyConfig"),
+                "stat_prefix": service.name,
+                "matcher": { "on_no_match": { "action": { "name": "route", "typed_config": route } } },
+                "idle_timeout": "60s",
+            },
+        }],
+    })
+}
+
+fn cluster(backend: &Backend<'_>) -> Value {
+    let mut cluster = json!({
+        "name": backend.service.name,
+        "type": "STATIC",
+        "lb_policy": "LEAST_REQUEST",
+        "connect_timeout": "2s",
+        // Otherwise Envoy sends to nodes that drain or are down as soon as fewer than half of them are healthy.
+        "common_lb_config": { "healthy_panic_threshold": { "value": 0.0 } },
+        "load_assignment": load_assignment(backend),
+    });
+    let plain = json!({
+        "name": "envoy.transport_sockets.raw_buffer",
+        "typed_config": { "@type": format!("{TYPES}.extensions.transport_sockets.raw_buffer.v3.RawBuffer") },
+    });
+    if let Some(path) = &backend.check {
+        cluster["health_checks"] = json!([{
+            // Otherwise one 503 marks a node down, which is before its replacement is up if an app moves.
+            "http_health_check": { "path": path, "retriable_statuses": [{ "start": 503, "end": 504 }] },
+            "timeout": "2s",
+            "interval": "1s",
+            // Otherwise Envoy checks only once a minute until the first client arrives.
+            "no_traffic_interval": "1s",
+            "unhealthy_threshold": 2,
+            "healthy_threshold": 1,
+            "transport_socket_match_criteria": { "check": true },
+        }]);
+        // The admin port takes no PROXY header.
+        cluster["transport_socket_matches"] =
+            json!([{ "name": "check", "match": { "check": true }, "transport_socket": plain }]);
+    }
+    if backend.service.accepts_proxy_protocol() {
+        cluster["transport_socket"] = json!({
+            "name": "envoy.transport_sockets.upstream_proxy_protocol",
+            "typed_config": {
+                "@type": format!("{TYPES}.extensions.transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport"),
+                "config": { "version": "V2" },
+                "transport_socket": plain,
+            },
+        });
+    }
+    cluster
+}
+
+fn load_assignment(Backend { service, servers, .. }: &Backend<'_>) -> Value {
+    let socket = |address: std::net::SocketAddr| json!({ "socket_address": { "address": address.ip().to_string(), "port_value": address.port() } });
+    let host = |Server { endpoint, admin }: &Server| {
+        let status = match endpoint.state {
+            EndpointState::Ready | EndpointState::Unknown => "HEALTHY",
+            EndpointState::Drain => "DRAINING",
+            EndpointState::Down | EndpointState::Silent => "UNHEALTHY",
+        };
+        let mut host = json!({
+            "endpoint": { "address": socket(endpoint.address) },
+            "health_status": status,
+            "load_balancing_weight": endpoint.weight,
+        });
+        if let Some(admin) = admin {
+            host["endpoint"]["health_check_config"] =
+                json!({ "address": socket(*admin), "port_value": admin.port() });
+        }
+        host
+    };
+    let hosts: Vec<Value> = servers.iter().map(host).collect();
+    let groups = if hosts.is_empty() { json!([]) } else { json!([{ "lb_endpoints": hosts }]) };
+    json!({ "cluster_name": service.name, "endpoints": groups })
+}

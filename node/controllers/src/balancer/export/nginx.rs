@@ -1,0 +1,132 @@
+//! Renders the configuration of nginx's stream module, which has no active health checks.
+
+use std::fmt::Write as _;
+
+use super::{
+    Export, client_address_comment,
+    layout::{Backend, Frontend, Layout},
+};
+use crate::balancer::desired::{Endpoint, EndpointState, Service};
+
+const HEAD: &str = "\
+# Written by `flotilla balancer export nginx`. Export it again when a node or a port is added.
+# Check it with: nginx -t -c FILE. Debian has the stream module apart: put
+# `load_module /usr/lib/nginx/modules/ngx_stream_module.so;` first.
+worker_processes auto;
+worker_rlimit_nofile 100000;
+
+events {
+    worker_connections 50000;
+}
+
+stream {
+";
+
+pub(super) fn complete(layout: &Layout<'_>) -> Export {
+    let (frontends, notes): (Vec<_>, Vec<_>) =
+        layout.frontends.iter().map(|frontend| frontend.without_host_header("nginx")).unzip();
+    let mut body = String::new();
+    if frontends.iter().any(|frontend| !frontend.routes.is_empty()) {
+        body += "# For host names of any length.\nmap_hash_bucket_size 512;\n";
+    }
+    for backend in &layout.backends {
+        body += &client_address_comment(backend.service, "");
+        // nginx finds a node that is down by itself, and the file must not keep it out after its return.
+        let state_of = |endpoint: &Endpoint| match endpoint.state {
+            EndpointState::Silent => EndpointState::Ready,
+            state @ (EndpointState::Ready
+            | EndpointState::Drain
+            | EndpointState::Down
+            | EndpointState::Unknown) => state,
+        };
+        body += &upstream(backend, state_of);
+    }
+    body.extend(frontends.iter().map(server));
+    let body: String = body.lines().flat_map(|line| ["    ", line, "\n"]).collect();
+    Export { text: format!("{HEAD}{body}}}\n"), notes: notes.into_iter().flatten().collect() }
+}
+
+pub(in crate::balancer) fn upstreams<'a>(services: impl Iterator<Item = &'a Service>) -> String {
+    let render = |service: &Service| {
+        let name = &service.name;
+        let comment = match service.accepts_proxy_protocol() {
+            true => format!(
+                "# `{name}` takes PROXY headers: `proxy_protocol on;` in the server with `proxy_pass {name};`.\n"
+            ),
+            false => client_address_comment(service, ""),
+        };
+        comment + &upstream(&Backend::current(service), |endpoint| endpoint.state)
+    };
+    services.map(render).collect()
+}
+
+/// nginx rejects an upstream without servers, so this has one that is marked down.
+pub(in crate::balancer) fn empty_upstream(name: &str) -> String {
+    format!("upstream {name} {{\n    least_conn;\n    server 127.0.0.1:1 down;\n}}\n")
+}
+
+fn upstream(backend: &Backend<'_>, state_of: impl Fn(&Endpoint) -> EndpointState) -> String {
+    let service = backend.service;
+    if backend.servers.is_empty() {
+        return empty_upstream(&service.name);
+    }
+    let (mut servers, mut backups) = (String::new(), String::new());
+    for endpoint @ Endpoint { address, weight, .. } in backend.servers.iter().map(|server| &server.endpoint) {
+        let down = match state_of(endpoint) {
+            EndpointState::Ready | EndpointState::Unknown => "",
+            EndpointState::Drain | EndpointState::Down | EndpointState::Silent => " down",
+        };
+        let _infallible =
+            writeln!(servers, "    server {address} weight={weight} max_fails=1 fail_timeout=5s{down};");
+        // nginx skips a restarted node until `fail_timeout` has passed, even if the others have stopped meanwhile.
+        if down.is_empty() {
+            let _infallible = writeln!(backups, "    server {address} max_fails=0 backup;");
+        }
+    }
+    format!("upstream {} {{\n    least_conn;\n{servers}{backups}}}\n", service.name)
+}
+
+fn server(Frontend { port: service, routes, default, .. }: &Frontend<'_>) -> String {
+    let (name, port) = (&service.name, service.port);
+    if service.is_udp() {
+        return format!(
+            "server {{
+    # With `proxy_responses 1;` each datagram with one answer goes its own way, as DNS wants it.
+    listen {port} udp reuseport;
+    proxy_pass {name};
+    proxy_timeout 1m;
+}}
+"
+        );
+    }
+    let (map, pass) = match routes.is_empty() {
+        true => (String::new(), format!("proxy_pass {};", default.name)),
+        false => {
+            // A backslash keeps a host from being read as a parameter of `map`.
+            let escape = |host: &str| {
+                if ["default", "hostnames", "include", "volatile"].contains(&host) { "\\" } else { "" }
+            };
+            let lines = routes
+                .iter()
+                .map(|(host, backend)| format!("    {}{host} {};\n", escape(host), backend.name));
+            let map = format!(
+                "# Not all apps of this port run on the same nodes.\nmap $ssl_preread_server_name ${name} {{\n    \
+                 hostnames;\n{}    default {};\n}}\n",
+                lines.collect::<Vec<_>>().concat(),
+                default.name
+            );
+            (map, format!("ssl_preread on;\n    proxy_pass ${name};"))
+        }
+    };
+    let header = if service.accepts_proxy_protocol() { "    proxy_protocol on;\n" } else { "" };
+    format!(
+        "{map}server {{
+    listen {port} backlog=4096;
+    {pass}
+{header}    proxy_connect_timeout 2s;
+    proxy_next_upstream on;
+    proxy_timeout 15m;
+}}
+"
+    )
+}

@@ -1,0 +1,166 @@
+use std::time::Duration;
+
+use flotilla_raft_store::{Change, DrainPhase, Member, NodeId};
+
+use super::*;
+use crate::balancer::testing::{Scenario, member, shared};
+
+const PROGRAMS: [Program; 3] = [Program::Haproxy, Program::Nginx, Program::Envoy];
+
+fn listener(mode: &str) -> String {
+    format!(r#"{{"port":8080,"proxy_protocol":"{mode}","trusted_proxies":["10.0.0.9"]}}"#)
+}
+
+/// The app `web`, whose node n2 drains and whose node n3 has no targets.
+fn impaired() -> Scenario {
+    let mut scenario = Scenario::default();
+    scenario.deploy("web", &listener("require"), "");
+    scenario.drain(NodeId(2), DrainPhase::Quiet);
+    scenario.fail_targets(NodeId(3), "web");
+    scenario
+}
+
+fn whole(scenario: &Scenario, program: Program) -> Export {
+    complete(program, &scenario.log.fleet, &scenario.services().services)
+}
+
+#[track_caller]
+fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part}\nis not in\n{text}");
+}
+
+#[test]
+fn a_list_of_servers_has_the_state_of_each_under_both_names() {
+    let scenario = impaired();
+    let [haproxy, nginx, envoy] = PROGRAMS
+        .map(|program| servers_only(program, &scenario.log.fleet, &scenario.services().services).text);
+    let backend = |name| {
+        format!(
+            "
+backend {name}
+    balance leastconn
+    default-server check inter 1s fall 2 rise 1
+    server flotilla-n1.proxy 10.0.0.1:8080 weight 100 send-proxy-v2
+    server flotilla-n2.proxy 10.0.0.2:8080 weight 0 send-proxy-v2
+    server flotilla-n3.proxy 10.0.0.3:8080 weight 100 disabled send-proxy-v2
+"
+        )
+    };
+    assert_eq!(haproxy, backend("tcp_8080") + &backend("web"));
+    let upstream = |name| {
+        format!(
+            "# `{name}` takes PROXY headers: `proxy_protocol on;` in the server with `proxy_pass {name};`.
+upstream {name} {{
+    least_conn;
+    server 10.0.0.1:8080 weight=100 max_fails=1 fail_timeout=5s;
+    server 10.0.0.2:8080 weight=100 max_fails=1 fail_timeout=5s down;
+    server 10.0.0.3:8080 weight=100 max_fails=1 fail_timeout=5s down;
+    server 10.0.0.1:8080 max_fails=0 backup;
+}}
+"
+        )
+    };
+    assert_eq!(nginx, upstream("tcp_8080") + &upstream("web"));
+    let envoy: Value = serde_json::from_str(&envoy).unwrap();
+    let hosts = &envoy["resources"][1]["endpoints"][0]["lb_endpoints"];
+    let statuses: Vec<&Value> = (0..3).map(|host| &hosts[host]["health_status"]).collect();
+    assert_eq!(statuses, ["HEALTHY", "DRAINING", "UNHEALTHY"]);
+}
+
+#[test]
+fn a_complete_file_checks_every_node_and_depends_on_neither_their_state_nor_the_apps_of_a_port() {
+    let mut scenario = impaired();
+    assert_has(
+        &whole(&scenario, Program::Haproxy).text,
+        "
+frontend tcp_8080
+    bind :8080
+    default_backend tcp_8080
+
+backend tcp_8080
+    balance leastconn
+    option httpchk GET /readyz?port=8080
+    http-check send-state
+    http-check connect port 7401
+    default-server check inter 1s fall 2 rise 1
+    default-server observe layer4 error-limit 1 on-error fail-check
+    retries 3
+    server flotilla-n1.proxy 10.0.0.1:8080 weight 100 send-proxy-v2
+    server flotilla-n2.proxy 10.0.0.2:8080 weight 100 send-proxy-v2
+    server flotilla-n3.proxy 10.0.0.3:8080 weight 100 send-proxy-v2
+",
+    );
+    scenario = Scenario::default();
+    scenario.deploy("web", &shared(80, "web.example"), "");
+    let before = PROGRAMS.map(|program| whole(&scenario, program));
+    scenario.deploy("blog", &shared(80, "blog.example"), "");
+    scenario.report(NodeId(2)).age = Duration::from_secs(60);
+    assert_eq!(PROGRAMS.map(|program| whole(&scenario, program)), before);
+}
+
+#[test]
+fn an_admin_port_on_loopback_cannot_be_checked_and_a_note_says_so() {
+    let mut scenario = impaired();
+    let local = Member { admin_address: "127.0.0.1:7401".to_owned(), ..member("n1") };
+    scenario.log.apply(Change::UpdateMember { node: NodeId(1), member: local }).unwrap();
+    for program in [Program::Haproxy, Program::Envoy] {
+        let Export { text, notes } = whole(&scenario, program);
+        assert!(!text.contains("readyz"), "{text}");
+        assert_has(&notes.concat(), "Set `[admin] listen = \"10.0.0.1:7401\"`");
+    }
+}
+
+#[test]
+fn only_an_app_on_some_of_the_nodes_of_its_port_has_a_backend_of_its_own() {
+    let tls = |host: &str| format!(r#"{{"port":443,"protocol":"http","tls":{{}},"hosts":["{host}"]}}"#);
+    let mut scenario = Scenario::default();
+    scenario.deploy("web", &format!("{}, {}", tls("www.example.com"), shared(80, "www.example.com")), "");
+    let listen = format!("{}, {}", tls("*.example.com"), shared(80, "shop.example.com"));
+    scenario.apply("shop", &listen, r#","placement":{"replicas":1}"#, &[NodeId(2)]);
+    scenario.roll_out("shop");
+    let [haproxy, nginx, envoy] = PROGRAMS.map(|program| whole(&scenario, program));
+    assert_has(
+        &haproxy.text,
+        "    use_backend tcp_443 if { req.ssl_sni -i www.example.com }
+    use_backend tcp_443.shop if { req.ssl_sni -i -m end .example.com }\n",
+    );
+    assert_has(&haproxy.text, "use_backend tcp_80.shop if { req.hdr(host),field(1,:) -i shop.example.com }");
+    assert_has(&haproxy.text, "GET /readyz?port=443&app=shop");
+    assert_has(&nginx.text, "*.example.com tcp_443.shop;");
+    assert_has(&envoy.text, "server_names");
+    for Export { text, notes } in [nginx, envoy] {
+        assert!(!text.contains("tcp_443.web"), "{text}");
+        assert_has(&notes.concat(), "Not all apps on port 80 run on the same nodes");
+    }
+}
+
+#[test]
+fn udp_services_are_exported_only_for_nginx_and_envoy() {
+    let mut scenario = Scenario::default();
+    scenario.deploy("dns", r#""udp:53", 53"#, "");
+    let [haproxy, nginx, envoy] = PROGRAMS.map(|program| whole(&scenario, program).text);
+    assert!(
+        haproxy.contains("# `udp_53` is left out: it is UDP") && !haproxy.contains("backend udp"),
+        "{haproxy}"
+    );
+    assert!(nginx.contains("listen 53 udp reuseport;") && nginx.contains("upstream udp_53 {"), "{nginx}");
+    assert!(envoy.contains("udp_proxy.v3.Route") && envoy.contains("tcp_proxy.v3.TcpProxy"), "{envoy}");
+}
+
+#[test]
+fn proxy_headers_are_sent_if_accepted_and_otherwise_a_note_explains_how_to_enable_them() {
+    for (mode, sends) in [("off", false), ("accept", true), ("require", true)] {
+        let mut scenario = Scenario::default();
+        scenario.deploy("web", &listener(mode), "");
+        let exports = PROGRAMS.map(|program| whole(&scenario, program));
+        let headers = [" send-proxy-v2\n", "proxy_protocol on;", "upstream_proxy_protocol"];
+        for (Export { text, notes }, header) in exports.iter().zip(headers) {
+            assert_eq!(text.contains(header), sends, "{mode}: {text}");
+            let has_advice = (text.clone() + &notes.concat())
+                .contains("To pass the client's: `proxy_protocol = \"accept\"`");
+            assert_eq!(has_advice, !sends, "{mode}: {text}");
+        }
+        // Panic mode is off, so draining or down nodes get no traffic, however many there are.
+        assert_has(&exports[2].text, "healthy_panic_threshold");
+    }
+}

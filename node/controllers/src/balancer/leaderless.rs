@@ -1,0 +1,94 @@
+//! Keeps a node that serves in the managed balancers while it has no leader, whatever the last leader left there.
+//!
+//! A node that may only be cut off from the leader changes nothing but its own servers. Where it alone can reach a
+//! balancer, and for the Envoy that connects to it, it presumes that all nodes serve what they are assigned. The
+//! balancer's own checks and retries then find those that do not.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_raft_store::{Balancer, BalancerKind, LastKnownGood};
+use tracing::{debug, info};
+
+use super::{
+    Balancers,
+    desired::{self, EndpointState, Service, Services},
+    sync::Authority,
+};
+
+/// Number of heartbeats without a leader after which a node acts. An election takes fewer.
+const DELAY_HEARTBEATS: u32 = 8;
+const INTERVAL: Duration = Duration::from_millis(500);
+
+pub async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
+    let mut served = state.local.served.clone();
+    loop {
+        let has_managed =
+            |served: &LastKnownGood| served.fleet.balancers.values().any(|one| one.kind.is_managed());
+        served.wait_for(has_managed).await?;
+        tokio::time::sleep(INTERVAL).await;
+        let status = state.replica.leader_status();
+        let is_alone =
+            status.leader.is_none() && status.since.elapsed() >= state.replica.heartbeat * DELAY_HEARTBEATS;
+        let presumed = if is_alone { presume(&state) } else { None };
+        state.presumed.send_if_modified(|current| {
+            let new =
+                presumed.clone().filter(|presumed| presumed.has_all_nodes).map(|presumed| presumed.services);
+            let new = new.unwrap_or_default();
+            let has_changed = *current != new;
+            *current = new;
+            has_changed
+        });
+        let Some(presumed) = presumed else { continue };
+        let balancers = served.borrow().fleet.balancers.clone();
+        let updates = balancers.iter().map(|(name, settings)| update(&state, name, settings, &presumed));
+        futures_util::future::join_all(updates).await;
+    }
+}
+
+#[derive(Clone)]
+struct Presumed {
+    services: Arc<Services>,
+    /// False if the store lags behind the last known good state, which has the assignments of this node only.
+    has_all_nodes: bool,
+}
+
+/// Returns `None` until this node has loaded its apps.
+fn presume(state: &Balancers) -> Option<Presumed> {
+    let (snapshot, applied) = (state.local.snapshot(), state.replica.fleet());
+    let (status, LastKnownGood { identity, fleet: served }) = (snapshot.status()?, &snapshot.served);
+    let has_all_nodes = applied.index >= served.index && applied.cluster.id == served.cluster.id;
+    let fleet = if has_all_nodes { &applied } else { served };
+    let services =
+        desired::compute(fleet, |node| (node == identity.node).then_some(status), EndpointState::Ready);
+    Some(Presumed { services: Arc::new(services), has_all_nodes })
+}
+
+async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &Presumed) {
+    let me = state.replica.me();
+    let mut services = presumed.services.for_apps(&settings.apps);
+    let authority = match (&settings.kind, settings.bound_node()) {
+        (_, Some(node)) if node != me => return,
+        (_, Some(_)) if presumed.has_all_nodes => Authority::Sole,
+        (BalancerKind::Haproxy(_), _) => {
+            // The other nodes may have no targets either, and the last server must not be removed for that.
+            let is_own =
+                |endpoint: &desired::Endpoint| endpoint.node == me && endpoint.state != EndpointState::Down;
+            services.iter_mut().for_each(|service: &mut Service| service.endpoints.retain(is_own));
+            Authority::OwnServers
+        }
+        (
+            BalancerKind::Nginx { .. }
+            | BalancerKind::Envoy { .. }
+            | BalancerKind::AgentCheck { .. }
+            | BalancerKind::TcpCheck { .. },
+            _,
+        ) => return,
+    };
+    match state.local_syncer.reconcile(&state.replica.fleet(), authority, name, settings, &services).await {
+        Ok(outcome) if outcome.changes > 0 && outcome.problems.is_empty() => {
+            info!(balancer = name, changes = outcome.changes, "updated the balancer without a leader");
+        }
+        Ok(_) => {}
+        Err(error) => debug!(balancer = name, ?error, "failed to update the balancer without a leader"),
+    }
+}

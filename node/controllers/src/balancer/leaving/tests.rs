@@ -1,0 +1,102 @@
+use std::sync::Arc;
+
+use flotilla_raft_store::{DrainPhase, PortId};
+
+use super::*;
+use crate::{balancer::testing::Scenario, cluster::observed::NodeLoad};
+
+const N1: NodeId = NodeId(1);
+const N2: NodeId = NodeId(2);
+
+/// The app `web` on n1 and n2, which have served for long.
+fn two_replicas() -> Scenario {
+    let mut scenario = Scenario::default();
+    scenario.apply("web", "80", r#","placement":{"replicas":2}"#, &[N1, N2]);
+    scenario.roll_out("web");
+    scenario.observed.reports.values_mut().for_each(|report| report.live_for = Duration::from_secs(60));
+    scenario
+}
+
+fn leaving(scenario: &Scenario) -> LeavingNode<'_> {
+    LeavingNode { fleet: &scenario.log.fleet, observed: &scenario.observed, node: N1 }
+}
+
+fn manage(scenario: &mut Scenario, routes: Option<&[(NodeId, Route)]>) {
+    let routes =
+        routes.map(|routes| Arc::new([("tcp_80".to_owned(), routes.iter().copied().collect())].into()));
+    scenario.observed.balancers =
+        Arc::new(vec![ObservedBalancer { name: "edge".to_owned(), apps: BTreeSet::new(), routes }]);
+}
+
+#[test]
+fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
+    let (absent, not_up) =
+        ("no other node serves `web` yet", "no other node of `web` is seen to be up in the balancers yet");
+    type Setup<'a> = &'a dyn Fn(&mut Scenario);
+    let cases: [(Setup<'_>, &str); 13] = [
+        (&|_| {}, ""),
+        (&|it| it.report(N2).age = Duration::from_secs(5), absent),
+        (&|it| it.report(N2).stopping = true, absent),
+        (&|it| it.fail_targets(N2, "web"), absent),
+        (&|it| it.report(N2).rotation.incomplete_ports = Arc::new([PortId::tcp(80)].into()), absent),
+        // Nobody will come.
+        (&|it| it.drain(N2, DrainPhase::LameDuck), ""),
+        // A balancer that cannot be observed gets time.
+        (&|it| it.report(N2).live_for = Duration::from_secs(1), not_up),
+        (
+            &|it| {
+                it.report(N2).live_for = Duration::from_secs(1);
+                it.report(N1).load =
+                    Arc::new(NodeLoad { quiet_for: UNOBSERVED_DELAY, ..NodeLoad::default() });
+            },
+            "",
+        ),
+        (&|it| it.report(N1).rotation.is_polled = true, not_up),
+        (&|it| manage(it, None), "the state of balancer edge is unknown"),
+        (
+            &|it| manage(it, Some(&[(N1, Route::Up), (N2, Route::Possible)])),
+            "balancer edge has no other node of `tcp_80` up yet",
+        ),
+        (&|it| manage(it, Some(&[(N1, Route::Up), (N2, Route::Up)])), ""),
+        // A node that is not up has nothing to hand over.
+        (&|it| [N1, N2].into_iter().for_each(|node| it.fail_targets(node, "web")), ""),
+    ];
+    for (number, (change, expected)) in cases.into_iter().enumerate() {
+        let mut scenario = two_replicas();
+        change(&mut scenario);
+        assert_eq!(leaving(&scenario).stop_blockers().concat(), expected, "case {number}");
+    }
+}
+
+#[test]
+fn a_polled_node_waits_until_the_checks_of_another_have_risen() {
+    let mut scenario = two_replicas();
+    [N1, N2].into_iter().for_each(|node| scenario.report(node).rotation.is_polled = true);
+    scenario.report(N2).rotation.is_rising = true;
+    assert_eq!(
+        (leaving(&scenario).stop_blockers().len(), leaving(&scenario).drain_blockers(|_| true).len()),
+        (1, 1)
+    );
+    scenario.report(N2).rotation.is_rising = false;
+    assert_eq!(
+        (leaving(&scenario).stop_blockers().len(), leaving(&scenario).drain_blockers(|_| true).len()),
+        (0, 0)
+    );
+}
+
+#[test]
+fn a_node_has_not_left_while_a_balancer_may_route_to_it_or_is_unknown() {
+    let mut scenario = two_replicas();
+    assert!(leaving(&scenario).routing_blockers().is_empty());
+    for (routes, expected) in [
+        (None, "the state of balancer edge is unknown"),
+        (Some(&[(N1, Route::Possible)][..]), "balancer edge still sends it sessions of `tcp_80`"),
+        (Some(&[(N2, Route::Up)]), ""),
+    ] {
+        manage(&mut scenario, routes);
+        assert_eq!(leaving(&scenario).routing_blockers().concat(), expected);
+    }
+    manage(&mut scenario, None);
+    Arc::make_mut(&mut scenario.observed.balancers)[0].apps.insert(crate::testing::app("mail"));
+    assert!(leaving(&scenario).routing_blockers().is_empty(), "the balancer is for another app");
+}

@@ -1,0 +1,111 @@
+use std::sync::Arc;
+
+use flotilla_raft_store::{Change, DrainPhase, Transition};
+
+use super::{Health::*, *};
+use crate::{
+    balancer::testing::{NODES, Scenario, shared},
+    testing::app,
+};
+
+const ME: NodeId = NodeId(1);
+
+fn readiness(scenario: &Scenario) -> NodeReadiness<'_> {
+    NodeReadiness {
+        fleet: &scenario.log.fleet,
+        node: ME,
+        status: Some((&scenario.observed.reports[&ME]).into()),
+    }
+}
+
+#[test]
+fn an_app_is_ready_while_it_serves_can_respond_and_stays() {
+    let mut scenario = Scenario::default();
+    let health = |scenario: &Scenario| readiness(scenario).of_app(&app("web"));
+    scenario.apply("web", "80", "", &NODES);
+    scenario.report_assignments();
+    assert_eq!(health(&scenario), None);
+    scenario.roll_out("web");
+    assert_eq!(health(&scenario), Some(Ready));
+    scenario.report(ME).stopping = true;
+    assert_eq!(health(&scenario), Some(Drain));
+    scenario.fail_targets(ME, "web");
+    assert_eq!(health(&scenario), Some(Down));
+    scenario.deploy("web", "81", "");
+    assert_eq!(health(&scenario), Some(Ready), "the old generation drains beside the new one");
+    scenario.drain(ME, DrainPhase::Quiet);
+    assert_eq!(health(&scenario), Some(Drain));
+}
+
+#[test]
+fn an_app_that_leaves_the_node_drains_until_it_is_removed() {
+    let mut scenario = Scenario::default();
+    scenario.deploy("web", "80", "");
+    scenario.log.apply(Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
+    let health = |scenario: &Scenario| readiness(scenario).of_app(&app("web"));
+    assert_eq!(health(&scenario), Some(Drain), "before the node has applied the change");
+    scenario.report_assignments();
+    assert_eq!(health(&scenario), Some(Drain));
+    let generation = scenario.log.fleet.apps[&app("web")].wanted;
+    scenario.coordinate(Transition::Assign {
+        node: ME,
+        app: app("web"),
+        generation,
+        desired: Desired::Remove,
+    });
+    assert_eq!(health(&scenario), None);
+}
+
+#[test]
+fn a_port_is_ready_while_all_its_apps_are_loaded_and_one_can_respond() {
+    let mut scenario = Scenario::default();
+    scenario.deploy("web", &shared(80, "web.example"), "");
+    scenario.deploy("blog", &shared(80, "blog.example"), "");
+    let port = PortId::tcp(80);
+    assert_eq!(
+        [port, PortId::tcp(81), PortId::udp(80)].map(|port| readiness(&scenario).of_port(port)),
+        [Some(Ready), None, None]
+    );
+    scenario.fail_targets(ME, "blog");
+    assert_eq!(readiness(&scenario).of_port(port), Some(Ready));
+    assert_eq!(readiness(&scenario).of_app_on(&app("blog"), port), Some(Down));
+    scenario.fail_targets(ME, "web");
+    assert_eq!(readiness(&scenario).of_port(port), Some(Down));
+    scenario.report_assignments();
+    scenario.report(ME).rotation.incomplete_ports = Arc::new([port].into());
+    assert_eq!(readiness(&scenario).of_port(port), Some(Down));
+    assert_eq!(readiness(&scenario).of_app(&app("web")), Some(Ready));
+}
+
+#[test]
+fn a_redirect_needs_no_target_and_http3_is_a_udp_port() {
+    let mut scenario = Scenario::default();
+    let listen = r#"{"port":80,"protocol":"http","redirect_https":true}, {"port":443,"protocol":"http","tls":{"http3":true}}"#;
+    scenario.deploy("web", listen, "");
+    scenario.fail_targets(ME, "web");
+    let ports = [PortId::tcp(80), PortId::tcp(443), PortId::udp(443)];
+    assert_eq!(ports.map(|port| readiness(&scenario).of_port(port)), [Some(Ready), Some(Down), Some(Down)]);
+    assert_eq!(readiness(&scenario).of_app(&app("web")), Some(Down));
+}
+
+#[test]
+fn an_app_awaits_challenges_while_their_port_is_open_and_it_serves_nowhere() {
+    use challenge::tests::{issue, set_issuer};
+    let mut scenario = Scenario::default();
+    let https = r#"{"port":443,"protocol":"http","hosts":["shop.example"],"tls":{"acme":true}}"#;
+    let generation = scenario.apply("shop", https, "", &NODES);
+    set_issuer(&mut scenario.log.fleet);
+    scenario.report_assignments();
+    let health = |scenario: &Scenario| {
+        [readiness(scenario).of_app(&app("shop")), readiness(scenario).of_port(PortId::tcp(443))]
+    };
+    assert_eq!(health(&scenario), [None; 2]);
+    scenario.report(ME).applied_index = u64::MAX;
+    assert_eq!(health(&scenario), [Some(Challenge); 2]);
+    let waiting = scenario.log.fleet.clone();
+    scenario.shift("shop", generation, &[NodeId(2)]);
+    assert_eq!(health(&scenario), [None; 2]);
+    scenario.log.fleet = waiting;
+    issue(&mut scenario.log.fleet);
+    assert_eq!(health(&scenario), [None; 2]);
+}
