@@ -159,7 +159,7 @@ async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
         export("envoy", "exported.json").await,
     ];
     with_module(&exported[1]);
-    let [haproxy, nginx, envoy] = ["haproxy.cfg", "nginx.conf", "envoy.yaml"]
+    let [haproxy, nginx, envoy, xds] = ["haproxy.cfg", "nginx.conf", "envoy.yaml", "envoy-xds.yaml"]
         .map(|name| shipped_file(name).to_str().unwrap().to_owned());
     for (program, arguments) in [
         ("haproxy", ["-db", "-f", &haproxy]),
@@ -167,6 +167,7 @@ async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
         ("nginx", ["-gdaemon off;", "-c", &nginx]),
         ("nginx", ["-gdaemon off;", "-c", &exported[1]]),
         ("envoy", ["--disable-hot-restart", "-c", &envoy]),
+        ("envoy", ["--disable-hot-restart", "-c", &xds]),
         ("envoy", ["--disable-hot-restart", "-c", &exported[2]]),
     ] {
         let Some(program) = peers::program(program) else { continue };

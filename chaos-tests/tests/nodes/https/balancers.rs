@@ -128,7 +128,7 @@ async fn the_shipped_envoy_forwards_the_first_tls_challenge() {
     let Some(envoy) = peers::program("envoy") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let node = fleet.node(0).cluster_address().ip().to_string();
-    let shipped = include_str!("../../../../deploy/load-balancer/envoy.yaml").lines();
+    let shipped = include_str!("../../../../deploy/load-balancer/envoy-xds.yaml").lines();
     let lines: Vec<_> =
         shipped.filter(|line| !line.contains("10.0.0.12") && !line.contains("10.0.0.13")).collect();
     let config = lines
