@@ -1,5 +1,5 @@
 #!/bin/sh
-# Creates the cluster and deploys all apps. Run it once, in this directory, when the three nodes and the balancer run.
+# Creates the cluster and deploys all apps. Run it once, in this directory, when the three nodes and the balancers run.
 set -eux
 export FLOTILLA_ADDR=10.0.0.11,10.0.0.12,10.0.0.13
 
@@ -18,8 +18,6 @@ flotilla secret put staff-ca -f secrets/staff-ca.pem
 flotilla secret put staff-crl -f secrets/staff-crl.pem
 flotilla secret put backend-ca -f secrets/backend-ca.pem
 flotilla secret put acme-ca -f secrets/acme-ca.pem
-
-flotilla balancer add haproxy edge --address 10.0.0.9:9999
 
 # The first app with an internal certificate creates the internal CA. Internal clients and the servers of `orders` need it.
 flotilla app apply -f apps/admin.toml

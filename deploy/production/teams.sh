@@ -8,7 +8,7 @@ flotilla team add shop --host shop.example.com --host api.example.com --port 443
   --cert shop --secret backend-ca --max-apps 10 --max-hosts 20 --max-connections 20000
 flotilla team assign shop --app shop --app api --secret api-key
 
-flotilla team add office --host files.example.com --host chat.example.com --port 443 --target-net 10.0.1.0/24 \
+flotilla team add office --host files.example.com --host chat.example.com --port 443 --port 8080 --target-net 10.0.1.0/24 \
   --cert shop --max-apps 10 --max-secrets 10 --max-connections 5000 --max-filter-memory 256MiB --max-cache-memory 64MiB
 flotilla team assign office --app files --app chat --app reports --secret users --secret chat
 

@@ -79,7 +79,7 @@ fn the_alerts_pass_their_tests_and_link_to_sections_of_the_manual() {
 #[test]
 fn haproxy_accepts_its_examples() {
     let Some(haproxy) = peers::program("haproxy") else { return };
-    for file in ["load-balancer/haproxy.cfg", "compose/haproxy.cfg"] {
+    for file in ["load-balancer/haproxy.cfg", "compose/haproxy.cfg", "production/balancer/haproxy.cfg"] {
         assert_succeeds(Command::new(&haproxy).arg("-c").arg("-f").arg(deploy_path(file)));
     }
 }
@@ -101,11 +101,11 @@ fn nginx_accepts_its_example() {
 }
 
 #[test]
-fn envoy_accepts_its_example() {
+fn envoy_accepts_its_examples() {
     let Some(envoy) = peers::program("envoy") else { return };
-    assert_succeeds(
-        Command::new(envoy).args(["--mode", "validate", "-c"]).arg(deploy_path("load-balancer/envoy.yaml")),
-    );
+    for file in ["load-balancer/envoy.yaml", "load-balancer/envoy-xds.yaml"] {
+        assert_succeeds(Command::new(&envoy).args(["--mode", "validate", "-c"]).arg(deploy_path(file)));
+    }
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn every_balancer_example_quotes_the_listener_of_the_shipped_app() {
     let app = fs::read_to_string(deploy_path("load-balancer/web.toml")).unwrap();
     let listen = app.lines().find(|line| line.starts_with("listen = ")).unwrap();
     assert!(listen.contains("proxy_protocol") && listen.contains("trusted_proxies"), "{listen}");
-    for name in ["haproxy.cfg", "nginx.conf", "envoy.yaml", "README.md"] {
+    for name in ["haproxy.cfg", "nginx.conf", "envoy.yaml", "envoy-xds.yaml", "README.md"] {
         let text = fs::read_to_string(deploy_path(&format!("load-balancer/{name}"))).unwrap();
         assert!(
             text.lines().any(|line| line.trim_start_matches("# ") == listen),
@@ -150,6 +150,17 @@ fn systemd_accepts_the_unit_and_the_drop_in_for_a_local_nginx() {
     let unit = unit.replace("/usr/bin/flotilla", PROGRAM);
     let file = directory.path().join("flotilla.service");
     fs::write(&file, unit).unwrap();
+    assert_succeeds(Command::new(analyze).arg("verify").arg(file));
+}
+
+#[test]
+fn systemd_accepts_the_unit_of_udp_sync() {
+    let Some(analyze) = peers::program("systemd-analyze") else { return };
+    let directory = tempfile::tempdir().unwrap();
+    let unit = fs::read_to_string(deploy_path("production/balancer/udp-sync.service")).unwrap();
+    let script = deploy_path("production/balancer/udp-sync").canonicalize().unwrap();
+    let file = directory.path().join("udp-sync.service");
+    fs::write(&file, unit.replace("/usr/local/bin/udp-sync", script.to_str().unwrap())).unwrap();
     assert_succeeds(Command::new(analyze).arg("verify").arg(file));
 }
 

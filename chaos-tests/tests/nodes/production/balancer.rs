@@ -1,23 +1,23 @@
-//! The external load balancer's machine in the test deployment. It uses the configuration that ships with the project:
-//! HAProxy for TCP, nftables for UDP.
+//! The two load balancers of the test deployment, with the configuration that ships with the project: HAProxy for TCP,
+//! nftables for UDP, and keepalived for the addresses that they share.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, Ipv4Addr},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use flotilla_chaos_tests::{poll::eventually, process::SOON};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    process::Child,
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
 };
+use tokio::process::Child;
 
 use super::{
     clients::Transport,
-    shell::{self, sh},
+    shell::{self, sh, try_sh},
     site::{Site, WORK},
 };
 
@@ -39,67 +39,124 @@ const FLOW_LOG: &str = "
         }
     }";
 
+pub(super) struct Balancers {
+    pub(super) machines: [Balancer; 2],
+}
+
 pub(super) struct Balancer {
+    name: &'static str,
+    /// Both machines write to the same file.
     log: PathBuf,
-    _processes: [Child; 2],
+    haproxy: Child,
+    _helpers: [Child; 2],
 }
 
 impl Balancer {
-    pub(super) async fn start(site: &Site) -> Self {
-        site.add_machine("lb", &format!("{PRIVATE}/16 {UDP_SOURCE}/16 {PUBLIC}/24")).await;
+    async fn start(site: &Site, name: &'static str, address: &str) -> Self {
+        site.add_machine(name, address).await;
         // Small socket buffers pass backpressure from slow clients on to the nodes, as larger downloads would.
         sh(&format!(
-            "ip netns exec lb sh -ec '
-                 echo 1 > /proc/sys/net/ipv4/ip_forward
+            "ip netns exec {name} sh -ec '
+                 sysctl -p {WORK}/balancer/sysctl.conf
                  echo 4096 32768 32768 | tee /proc/sys/net/ipv4/tcp_rmem > /proc/sys/net/ipv4/tcp_wmem
                  nft -f {WORK}/balancer/nftables.conf
                  echo \"{FLOW_LOG}\" | nft -f -'"
         ))
         .await;
-        let start = |capability: &str, command: &str, log: &str| {
-            let user = shell::unprivileged(USER, capability);
-            shell::spawn(
-                &format!("cd {WORK}/balancer; exec ip netns exec lb {user} {command}"),
-                &site.log(log),
-            )
-        };
-        let haproxy = start("net_bind_service", "haproxy -db -f haproxy.cfg", "haproxy");
-        eventually("HAProxy starts", SOON, async || TcpStream::connect((PRIVATE, 9999)).await).await;
-        let udp_sync = start("net_admin", "./udp-sync", "udp-sync");
-        Self { log: site.log("haproxy"), _processes: [haproxy, udp_sync] }
+        let log = site.log("haproxy");
+        let udp_sync = format!("{} {WORK}/balancer/udp-sync", shell::unprivileged(USER, "net_admin"));
+        let keepalived = format!(
+            "keepalived -nlP -f {WORK}/balancer/keepalived.conf -p /run/{name}.pid -r /run/{name}-vrrp.pid"
+        );
+        let helpers = [udp_sync, keepalived]
+            .map(|command| shell::spawn(&format!("exec ip netns exec {name} {command}"), &site.log(name)));
+        Self { name, haproxy: spawn_haproxy(name, &log), log, _helpers: helpers }
     }
 
     /// Runs a command of HAProxy's runtime API.
-    pub(super) async fn command(&self, command: &str) -> String {
-        let mut stream = TcpStream::connect((PRIVATE, 9999)).await.unwrap();
-        stream.write_all(format!("{command}\n").as_bytes()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
-        response
+    async fn command(&self, command: &str) -> Result<String, String> {
+        try_sh(&format!("echo {command} | ip netns exec {} socat - tcp:127.0.0.1:9999", self.name)).await
     }
 
-    /// Returns the nodes to which HAProxy sends new connections, for each backend.
-    pub(super) async fn tcp_nodes(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
-        let statistics = self.command("show stat -1 4 -1").await;
-        let mut rows = statistics.lines().map(|line| line.split(',').collect::<Vec<_>>());
-        let header = rows.next().unwrap();
-        let [status, address] =
-            ["status", "addr"].map(|name| header.iter().position(|column| *column == name).unwrap());
+    async fn worker(&self) -> Result<String, String> {
+        let info = self.command("show info").await?;
+        info.lines().find(|line| line.starts_with("Pid:")).map(str::to_owned).ok_or(info)
+    }
+
+    pub(super) async fn reload(&self) {
+        let before = self.worker().await.unwrap();
+        let master = Pid::from_raw(self.haproxy.id().unwrap().try_into().unwrap());
+        kill(master, Signal::SIGUSR2).unwrap();
+        eventually("HAProxy has a new worker", SOON, async || {
+            self.worker().await.and_then(|worker| if worker == before { Err(worker) } else { Ok(()) })
+        })
+        .await;
+    }
+
+    /// Kills HAProxy's master, with which its workers end.
+    pub(super) async fn kill(&mut self) {
+        self.haproxy.kill().await.unwrap();
+    }
+
+    pub(super) fn restart(&mut self) {
+        self.haproxy = spawn_haproxy(self.name, &self.log);
+    }
+
+    /// Returns the nodes that are up in each backend that HAProxy checks.
+    pub(super) async fn backends(&self) -> Result<BTreeMap<String, BTreeSet<IpAddr>>, String> {
         let mut backends: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
-        for row in rows.filter(|row| row.len() > address) {
-            let nodes = backends.entry(row[0].to_owned()).or_default();
-            if row[status].starts_with("UP") {
-                nodes.insert(row[address].split(':').next().unwrap().parse().unwrap());
+        for line in self.command("show servers state").await?.lines() {
+            if let [_, backend, _, _, address, state, ..] = line.split(' ').collect::<Vec<_>>()[..]
+                && (backend.starts_with("tcp_") || backend.starts_with("udp_"))
+            {
+                let nodes = backends.entry(backend.to_owned()).or_default();
+                nodes.extend((state == "2").then(|| address.parse::<IpAddr>().unwrap()));
             }
         }
-        backends
+        Ok(backends)
     }
 
     /// Returns the nodes to which the load balancer sends new UDP flows for a port.
     pub(super) async fn udp_nodes(&self, port: u16) -> BTreeSet<IpAddr> {
-        let rules = sh("ip netns exec lb nft list chain ip flotilla udp_nodes").await;
+        let rules = sh(&format!("ip netns exec {} nft list chain ip flotilla udp_nodes", self.name)).await;
         let rule = rules.lines().find(|rule| rule.contains(&format!("dport {port} "))).unwrap_or_default();
         rule.split([' ', ',']).filter_map(|word| word.parse().ok()).collect()
+    }
+
+    async fn has_addresses(&self) -> bool {
+        sh(&format!("ip -n {} address", self.name)).await.contains(&PUBLIC.to_string())
+    }
+}
+
+fn spawn_haproxy(machine: &str, log: &Path) -> Child {
+    let user = shell::unprivileged(USER, "net_bind_service");
+    shell::spawn(
+        &format!("exec ip netns exec {machine} {user} haproxy -W -db -f {WORK}/balancer/haproxy.cfg"),
+        log,
+    )
+}
+
+impl Balancers {
+    pub(super) async fn start(site: &Site) -> Self {
+        let (first, second) = tokio::join!(
+            Balancer::start(site, "lb1", "10.0.0.4/16"),
+            Balancer::start(site, "lb2", "10.0.0.5/16")
+        );
+        let balancers = Self { machines: [first, second] };
+        balancers.active().await;
+        balancers
+    }
+
+    /// Waits until exactly one machine has the shared addresses, and returns its index.
+    pub(super) async fn active(&self) -> usize {
+        eventually("one balancer has the addresses", SOON, async || {
+            match (self.machines[0].has_addresses().await, self.machines[1].has_addresses().await) {
+                (true, false) => Ok(0),
+                (false, true) => Ok(1),
+                (both, _) => Err(if both { "both have" } else { "neither has" }),
+            }
+        })
+        .await
     }
 
     /// Returns the node that received the latest TCP connection or UDP flow from a client's source port, and the load
@@ -107,7 +164,7 @@ impl Balancer {
     pub(super) async fn node_of(&self, transport: Transport, port: u16) -> (Option<IpAddr>, String) {
         match transport {
             Transport::Tcp => {
-                let log = fs::read_to_string(&self.log).unwrap();
+                let log = fs::read_to_string(&self.machines[0].log).unwrap();
                 let client = format!(":{port}");
                 let is_match =
                     |line: &&str| line.split(' ').next().is_some_and(|source| source.ends_with(&client));
@@ -116,7 +173,9 @@ impl Balancer {
                 (node, line.to_owned())
             }
             Transport::Udp => {
-                let script = format!("ip netns exec lb nft get element ip test flows '{{ {port} }}' || true");
+                let name = self.machines[self.active().await].name;
+                let script =
+                    format!("ip netns exec {name} nft get element ip test flows '{{ {port} }}' || true");
                 let node = sh(&script).await.split_whitespace().find_map(|word| word.parse().ok());
                 (node, format!("UDP flow from port {port} to {node:?}"))
             }

@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
 
 use super::{
-    balancer::Balancer,
+    balancer::Balancers,
     clients::{self, Credentials},
     dashboard::Dashboard,
     machine::{Machine, State},
@@ -28,7 +28,7 @@ pub(super) struct Deployment {
     pub(super) traffic: Traffic,
     /// The test machines that run the nodes `n1` to `n4`.
     pub(super) nodes: Vec<Machine>,
-    pub(super) balancer: Balancer,
+    pub(super) balancers: Balancers,
     pub(super) targets: Targets,
     pub(super) pki: Pki,
     pub(super) credentials: Arc<Credentials>,
@@ -86,7 +86,7 @@ impl Deployment {
         pki::write_users(1);
         pki::write_api_key();
         pki::write_client_secrets();
-        let (targets, balancer) = tokio::join!(Targets::start(&site, &pki), Balancer::start(&site));
+        let (targets, balancers) = tokio::join!(Targets::start(&site, &pki), Balancers::start(&site));
         let release = if site.released.is_some() { "0.2" } else { "a" };
         let mut nodes = Vec::new();
         for number in 1..=3 {
@@ -98,7 +98,7 @@ impl Deployment {
         nodes.push(Machine::create(&site, 4, "a").await);
 
         if site.released.is_some() {
-            super::steps::work_around_released(&balancer).await;
+            super::steps::work_around_released();
         }
         let log = site.log("setup");
         sh(&format!(
@@ -137,7 +137,7 @@ impl Deployment {
             users: 1,
             has_quorum: true,
         };
-        let placement = oracle::converge(&nodes, &balancer, &expected).await;
+        let placement = oracle::converge(&nodes, &balancers, &expected).await;
         if site.released.is_none() {
             clients::sign_in(&credentials).await;
             dashboard.sign_in(&nodes[0]).await;
@@ -147,7 +147,7 @@ impl Deployment {
         Self {
             traffic,
             nodes,
-            balancer,
+            balancers,
             targets,
             pki,
             credentials,

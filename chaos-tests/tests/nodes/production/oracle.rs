@@ -27,7 +27,7 @@ use super::{
     traffic::{Killed, Totals},
 };
 
-/// For each app, the names of the nodes that run it, and the app's first listening port on each of them.
+/// For each app, the names of the nodes that run it, and the app's highest port on each of them.
 pub(super) type Placement = BTreeMap<&'static str, BTreeMap<String, u16>>;
 
 pub(super) struct Verdict {
@@ -39,11 +39,11 @@ pub(super) struct Verdict {
 /// is down or a canary rollout is pending.
 pub(super) async fn check(deployment: &mut Deployment) {
     deployment.nodes.iter_mut().for_each(Machine::assert_alive);
-    let Deployment { nodes, balancer, expected, traffic, .. } = deployment;
-    deployment.placement = converge(nodes, balancer, expected).await;
+    let Deployment { nodes, balancers, expected, traffic, .. } = deployment;
+    deployment.placement = converge(nodes, balancers, expected).await;
     traffic.end_outages(|killed| match killed {
         Killed::Node(address) => nodes.iter().any(|node| node.address == address && node.is_running()),
-        Killed::App(_) => true,
+        Killed::App(_) | Killed::Balancer => true,
     });
     let result = probe_all(deployment).await;
     result.unwrap_or_else(|error| panic!("the fleet reports that all is as expected, but {error:#}"));
@@ -66,7 +66,7 @@ pub(super) async fn after_step(deployment: &mut Deployment, expected_errors: &[&
         })
         .await;
     }
-    let (requests, mut problems) = deployment.traffic.take_results(&deployment.balancer).await;
+    let (requests, mut problems) = deployment.traffic.take_results(&deployment.balancers).await;
     problems.extend(deployment.logs.unexpected_lines(&deployment.nodes, expected_errors));
     Verdict { requests, problems }
 }

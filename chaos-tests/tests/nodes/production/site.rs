@@ -1,6 +1,6 @@
 //! The network and files of the production deployment test. They exist only in Linux namespaces that the test creates.
 //!
-//! The load balancer and each node have their own network namespace. One bridge connects them to the test's namespace,
+//! Each load balancer and each node has its own network namespace. One bridge connects them to the test's namespace,
 //! which has the addresses of the operator, the clients and the upstream targets.
 
 use std::{
@@ -20,13 +20,16 @@ use crate::PROGRAM;
 pub(super) const WORK: &str = "/run/site/production";
 pub(super) const NODE_ADDRESSES: &str = "10.0.0.11,10.0.0.12,10.0.0.13";
 
-const PROGRAMS: [&str; 12] = [
+const PROGRAMS: [&str; 15] = [
     "consul",
     "kube-apiserver",
     "etcd",
     "ip",
     "setpriv",
     "haproxy",
+    "keepalived",
+    "sysctl",
+    "logrotate",
     "nft",
     "socat",
     "jq",
@@ -52,7 +55,7 @@ const NETWORK: &str = "
     # Without an address of its own a bridge takes that of a port, and ARP entries go stale when a machine is added.
     ip link add site address 02:00:00:00:00:01 type bridge
     ip link set site up
-    for address in 10.0.0.100/16 10.0.0.8/16 10.0.2.100/16 203.0.113.100/24; do ip address add $address dev site; done
+    for address in 10.0.0.100/16 10.0.0.6/16 10.0.2.100/16 203.0.113.100/24; do ip address add $address dev site; done
     ip route add local 10.0.1.0/24 dev lo
     ip address add 10.0.1.53/32 dev lo
     # Clients bind the ports below this range themselves.

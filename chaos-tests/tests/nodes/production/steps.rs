@@ -1,6 +1,7 @@
 //! Test steps that perform the operations in the runbook. Each starts and ends with three healthy nodes, so that they
 //! can run in any order.
 
+mod balancers;
 mod disasters;
 mod discovery;
 mod disks;
@@ -35,7 +36,7 @@ const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed
 const STORE_DAMAGED: &[&str] = &["the store is damaged"];
 
 #[rustfmt::skip]
-pub(super) static RUNBOOK: [Step; 21] = [
+pub(super) static RUNBOOK: [Step; 25] = [
     Step { name: "apply",              run: |d| Box::pin(rollouts::apply(d)),              expected_errors: &[] },
     Step { name: "canary",             run: |d| Box::pin(rollouts::canary(d)),             expected_errors: &[] },
     Step { name: "automatic-rollback", run: |d| Box::pin(rollouts::automatic_rollback(d)), expected_errors: &[] },
@@ -43,6 +44,10 @@ pub(super) static RUNBOOK: [Step; 21] = [
     Step { name: "join-and-drain",     run: |d| Box::pin(rollouts::join_and_drain(d)),     expected_errors: &[] },
     Step { name: "restrictions",       run: |d| Box::pin(restrictions::ban_pause_and_maintenance(d)), expected_errors: &[] },
     Step { name: "stop",               run: |d| Box::pin(restarts::stop(d)),               expected_errors: &[] },
+    Step { name: "restart-all",        run: |d| Box::pin(restarts::restart_all(d)),        expected_errors: &[] },
+    Step { name: "balancer-reload",    run: |d| Box::pin(balancers::reload(d)),            expected_errors: &[] },
+    Step { name: "balancer-failover",  run: |d| Box::pin(balancers::fail_over(d)),         expected_errors: &[] },
+    Step { name: "log-rotation",       run: |d| Box::pin(disks::rotate_logs(d)),           expected_errors: &[] },
     Step { name: "kill",               run: |d| Box::pin(restarts::kill(d)),               expected_errors: &[] },
     Step { name: "upgrade",            run: |d| Box::pin(restarts::upgrade(d)),            expected_errors: &[] },
     Step { name: "renewal",            run: |d| Box::pin(keys::renew_certificates(d)),     expected_errors: &[] },

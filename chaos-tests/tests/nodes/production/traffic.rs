@@ -11,7 +11,7 @@ use flotilla_chaos_tests::poll::eventually;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    balancer::Balancer,
+    balancer::Balancers,
     clients::{CLIENTS, Client, Credentials, PAUSE, Route, Session, Transport},
 };
 
@@ -44,6 +44,8 @@ pub(super) enum Killed {
     Node(IpAddr),
     /// An outage, caused by the test, of every node that serves the named app.
     App(&'static str),
+    /// HAProxy on the machine that has the shared addresses.
+    Balancer,
 }
 
 struct Outage {
@@ -93,18 +95,19 @@ impl Traffic {
 
     /// Returns the totals of the background test traffic since the last call, and a description of each failed request
     /// that no deliberate outage explains.
-    pub(super) async fn take_results(&mut self, balancer: &Balancer) -> (Totals, Vec<String>) {
+    pub(super) async fn take_results(&mut self, balancers: &Balancers) -> (Totals, Vec<String>) {
         let (sent, failures) = {
             let mut results = self.results.lock().unwrap();
             (std::mem::take(&mut results.sent), std::mem::take(&mut results.failures))
         };
         let (mut totals, mut problems) = (Totals { sent, ..Totals::default() }, Vec::new());
         for failure in failures {
-            if self.overlaps(Killed::App(failure.app), &failure) {
+            if self.overlaps(Killed::App(failure.app), &failure) || self.overlaps(Killed::Balancer, &failure)
+            {
                 totals.on_killed_nodes += 1;
                 continue;
             }
-            let (node, record) = balancer.node_of(failure.source.0, failure.source.1).await;
+            let (node, record) = balancers.node_of(failure.source.0, failure.source.1).await;
             if node.is_some_and(|node| self.overlaps(Killed::Node(node), &failure)) {
                 totals.on_killed_nodes += 1;
                 continue;

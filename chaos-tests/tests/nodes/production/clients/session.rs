@@ -24,9 +24,9 @@ use crate::production::{
 
 const PUBLIC_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 100);
 const PRIVATE_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
-/// The address of the test deployment's standby load balancer. Nodes accept PROXY protocol headers from this address.
-/// Test clients that connect directly to a node use it as their source address, so that they can send such a header.
-const STANDBY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 8);
+/// An unused address in the range of the load balancers. Test clients that connect directly to a node use it as their
+/// source address, so that they can send a PROXY header.
+const TRUSTED: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 6);
 /// The number of requests, messages or body chunks in each session of a background test client.
 const ROUNDS: usize = 7;
 
@@ -126,7 +126,7 @@ impl Session {
         let ((client, frontend), port) = (self.frontend(), self.next_port(Transport::Tcp));
         let (from, to) = match self.route {
             Route::Balancer => (client, frontend),
-            Route::Node(node) => (STANDBY, node),
+            Route::Node(node) => (TRUSTED, node),
         };
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;

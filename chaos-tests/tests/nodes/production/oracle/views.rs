@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::Placement;
 use crate::production::{
-    balancer::Balancer,
+    balancer::Balancers,
     clients::CLIENTS,
     deployment::{ExpectedState, try_flotilla, wait_until},
     machine::{Machine, State},
@@ -27,7 +27,7 @@ const NO_LEADER: i32 = 4;
 /// and returns the nodes and ports on which each app is served.
 pub(in crate::production) async fn converge(
     nodes: &[Machine],
-    balancer: &Balancer,
+    balancers: &Balancers,
     expected: &ExpectedState,
 ) -> Placement {
     match expected.has_quorum {
@@ -37,14 +37,13 @@ pub(in crate::production) async fn converge(
     let placement = wait_until("`app ports`, /readyz and the balancer agree", async || {
         let placement = app_ports(nodes).await?;
         readyz(nodes, &placement).await?;
-        balancer_state(nodes, balancer, &placement).await?;
+        balancer_state(nodes, balancers, &placement).await?;
         anyhow::Ok(placement)
     })
     .await;
     if expected.has_quorum {
         tokio::join!(
             wait_until("`app list` agrees", async || app_list(nodes, &placement, expected).await),
-            wait_until("`balancer describe` agrees", balancer_describe),
             wait_until("all replicas hold the same state", async || replicas(nodes).await),
         );
     }
@@ -124,7 +123,8 @@ async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
         let serving = items(&ports["items"]).filter(|port| port["app"] == app && port["desired"] == "serve");
         let assigned =
             serving.map(|port| (text(&port["node"]).to_owned(), port["port"].to_string().parse().unwrap()));
-        let assigned: BTreeMap<String, u16> = assigned.collect();
+        // Sorted, so that a port which the fleet has allocated is the one that is kept.
+        let assigned: BTreeMap<String, u16> = assigned.collect::<BTreeSet<_>>().into_iter().collect();
         let is_assigned = |node: &Machine| assigned.contains_key(&node.name);
         let is_complete = match app {
             "reports" => assigned.len() == 2,
@@ -159,21 +159,21 @@ async fn readyz(nodes: &[Machine], placement: &Placement) -> Result<()> {
 }
 
 /// Compares the nodes that should receive traffic with the live state of HAProxy and nftables.
-async fn balancer_state(nodes: &[Machine], balancer: &Balancer, placement: &Placement) -> Result<()> {
-    for (backend, found) in balancer.tcp_nodes().await {
-        let wanted = serving_nodes(nodes, placement, backend.trim_end_matches("-80"));
-        ensure!(found == wanted, "backend {backend} uses {found:?}, expected {wanted:?}");
+async fn balancer_state(nodes: &[Machine], balancers: &Balancers, placement: &Placement) -> Result<()> {
+    for balancer in &balancers.machines {
+        let backends = balancer.backends().await.map_err(anyhow::Error::msg)?;
+        ensure!(backends.len() == 9, "the backends are {backends:?}");
+        for (backend, found) in backends {
+            // All other apps run on every node.
+            let wanted =
+                serving_nodes(nodes, placement, if backend == "tcp_8080" { "reports" } else { "www" });
+            ensure!(found == wanted, "backend {backend} uses {found:?}, expected {wanted:?}");
+        }
+        for (port, app) in [(53, "dns"), (443, "www")] {
+            let (found, wanted) = (balancer.udp_nodes(port).await, serving_nodes(nodes, placement, app));
+            ensure!(found == wanted, "UDP port {port} goes to {found:?}, expected {wanted:?}");
+        }
     }
-    for (port, app) in [(53, "dns"), (443, "www")] {
-        let (found, wanted) = (balancer.udp_nodes(port).await, serving_nodes(nodes, placement, app));
-        ensure!(found == wanted, "UDP port {port} goes to {found:?}, expected {wanted:?}");
-    }
-    Ok(())
-}
-
-async fn balancer_describe() -> Result<()> {
-    let edge = json("balancer describe edge").await?;
-    ensure!(edge["state"] == "in sync" && items(&edge["problems"]).count() == 0, "{edge}");
     Ok(())
 }
 
@@ -271,11 +271,16 @@ async fn status_command(nodes: &[Machine], placement: &Placement, expected: &Exp
 }
 
 /// Verifies that `flotilla check` succeeds if and only if the test cluster has a quorum and no node is down or has a
-/// failing disk.
+/// failing disk, and that it does not warn about the shipped apps.
 async fn check_command(nodes: &[Machine], expected: &ExpectedState) -> Result<()> {
     let is_broken =
         !expected.has_quorum || nodes.iter().any(|node| matches!(node.state, State::Down | State::BadDisk));
-    let output = try_flotilla("check -o short").await;
+    let output = try_flotilla("check -o json").await;
     ensure!((output.code == Some(0)) != is_broken, "{output}");
+    let report = if is_broken { Value::Null } else { output.json() };
+    let mut checks = items(&report["sections"]).flat_map(|section| items(&section["checks"]));
+    let is_about_a_spec = |check: &&Value| ["W0715", "W0716"].contains(&text(&check["code"]));
+    let warning = checks.find(is_about_a_spec).filter(|_| has_0_3_settings());
+    ensure!(warning.is_none(), "the sample's own apps cause a warning: {warning:?}");
     Ok(())
 }

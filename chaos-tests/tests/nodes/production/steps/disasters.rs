@@ -55,7 +55,7 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     // A backup contains the serving version, not the apply that failed after it.
     deployment.expected.is_rolled_back = false;
     // The new cluster has its own data key, from which the key of session cookies is derived.
-    oracle::converge(&deployment.nodes, &deployment.balancer, &deployment.expected).await;
+    oracle::converge(&deployment.nodes, &deployment.balancers, &deployment.expected).await;
     clients::sign_in_again(&deployment.credentials).await;
     deployment.dashboard.sign_in_again(&deployment.nodes[0]).await;
 

@@ -1,4 +1,4 @@
-//! Test steps that restart a node on a disk that is full, read-only, corrupt or outdated.
+//! Test steps that restart a node on a disk that is full, read-only, corrupt or outdated, and rotate its logs.
 
 use nix::sys::signal::Signal;
 
@@ -8,6 +8,7 @@ use crate::production::{
     machine::State,
     oracle,
     shell::sh,
+    site::WORK,
 };
 
 /// Test step: fills the leader's disk while the node runs.
@@ -59,4 +60,19 @@ pub(super) async fn restored_from_snapshot(deployment: &mut Deployment) {
     sh(&format!("cp -a {snapshot}/. {disk}; rm -r {snapshot}")).await;
     // It serves the version of the snapshot until it has rejoined.
     deployment.start_empty_node(index).await;
+}
+
+/// Rotates the access logs with the shipped file. The probes after the step must be logged in new files.
+pub(super) async fn rotate_logs(deployment: &mut Deployment) {
+    for node in &deployment.nodes[..3] {
+        let (root, disk) = (node.root(), node.disk());
+        // The nodes' user has no name here.
+        sh(&format!(
+            "sed '/^ *su /d; s|/var/lib/flotilla|{disk}|' {WORK}/nodes/logrotate.conf > {root}/logrotate.conf
+             chmod 644 {root}/logrotate.conf
+             logrotate -f -s {root}/logrotate.state {root}/logrotate.conf
+             test -s {disk}/logs/www.log.1"
+        ))
+        .await;
+    }
 }

@@ -3,7 +3,6 @@
 use std::{fs, path::PathBuf};
 
 use crate::production::{
-    balancer::Balancer,
     clients,
     deployment::{Deployment, Role, create_teams, flotilla, wait_until},
     machine::{Machine, State},
@@ -19,6 +18,15 @@ pub(super) async fn stop(deployment: &mut Deployment) {
     deployment.start_node(index, State::Up).await;
 }
 
+/// Restarts one node after another, and waits for no load balancer in between.
+pub(super) async fn restart_all(deployment: &mut Deployment) {
+    let first = deployment.choose(Role::Leader).await;
+    for index in (0..3).map(|offset| (first + offset) % 3) {
+        deployment.nodes[index].stop().await;
+        deployment.start_node(index, State::Up).await;
+    }
+}
+
 pub(super) async fn kill(deployment: &mut Deployment) {
     let index = deployment.choose(Role::Leader).await;
     deployment.kill(&[index]).await;
@@ -27,6 +35,7 @@ pub(super) async fn kill(deployment: &mut Deployment) {
 }
 
 /// Blocks the cluster port between all nodes, which stay reachable for clients, and restarts one node.
+/// HAProxy is reloaded meanwhile.
 pub(super) async fn without_quorum(deployment: &mut Deployment) {
     let index = deployment.choose(Role::Leader).await;
     let partition = "table ip partition { chain input { type filter hook input priority 0; \
@@ -36,6 +45,7 @@ pub(super) async fn without_quorum(deployment: &mut Deployment) {
     deployment.nodes[index].stop().await;
     deployment.start_node(index, State::Up).await;
     oracle::check(deployment).await;
+    super::balancers::reload(deployment).await;
     sh("for node in n1 n2 n3; do ip netns exec $node nft delete table ip partition; done").await;
     deployment.expected.has_quorum = true;
 }
@@ -71,9 +81,7 @@ fn remove_0_3_settings(file: &str) {
 
 /// Adapts the test deployment to Flotilla 0.2, which cannot read a certificate or header from a secret and supports
 /// neither route policies nor revocation lists. Renames the UDP listener field `responses` to its old name, `answers`.
-/// Also adds a node to HAProxy's backend so that the first ACME challenge reaches the cluster, because 0.2 does not do
-/// that itself.
-pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
+pub(in crate::production) fn work_around_released() {
     fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
     site::edit("apps/admin.toml", ADMIN_CLIENTS[0], ADMIN_CLIENTS[1]);
@@ -84,13 +92,11 @@ pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     site::edit("apps/dns.toml", ":*", ":53");
     site::edit("apps/api.toml", API_KEY_SECRET, crate::production::pki::API_KEY);
     site::edit("apps/dns.toml", "responses = 1", "answers = 1");
-    balancer.command("add server www-80/acme 10.0.0.11:80; enable server www-80/acme").await;
 }
 
 /// Upgrades the test cluster from an earlier release node by node, checking the mixed-version cluster after each node,
 /// and then applies the spec files that ship with the project.
 pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
-    deployment.balancer.command("disable server www-80/acme").await;
     let first = deployment.choose(Role::Follower).await;
     for index in (0..3).map(|offset| (first + offset) % 3) {
         let node = &mut deployment.nodes[index];
@@ -119,7 +125,7 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
     }
     flotilla("app apply -f apps/").await;
     create_teams().await;
-    oracle::converge(&deployment.nodes, &deployment.balancer, &deployment.expected).await;
+    oracle::converge(&deployment.nodes, &deployment.balancers, &deployment.expected).await;
     clients::sign_in(&deployment.credentials).await;
     deployment.dashboard.sign_in(&deployment.nodes[0]).await;
 }

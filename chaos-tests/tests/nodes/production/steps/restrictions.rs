@@ -16,7 +16,7 @@ pub(super) async fn ban_pause_and_maintenance(deployment: &mut Deployment) {
     sh(&format!("ip address replace {VISITOR}/24 dev site")).await;
     flotilla(&format!("ban add {VISITOR} --for 10m")).await;
     assert!(visit().await.is_err());
-    try_flotilla("ban add 10.0.0.9").await.assert_exit(1).assert_contains("E0331");
+    try_flotilla("ban add 10.0.0.4").await.assert_exit(1).assert_contains("E0331");
     flotilla(&format!("ban remove {VISITOR}")).await;
     assert_eq!(visit().await.unwrap(), "User-agent: *\nAllow: /\n200");
 
