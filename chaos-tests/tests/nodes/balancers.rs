@@ -6,5 +6,8 @@ mod delay;
 mod envoy;
 mod export;
 mod haproxy;
+mod matrix;
 mod nginx;
+mod ownership;
+mod ports;
 pub(crate) mod support;

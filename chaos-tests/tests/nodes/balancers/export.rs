@@ -2,25 +2,115 @@
 
 use std::{
     fs,
+    hash::BuildHasher as _,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
 };
 
 use flotilla_chaos_tests::{
-    peers,
+    origin, peers,
     poll::eventually,
     process::{SOON, TestFleet},
+    simulation::random::Random,
     spec,
 };
 
-use super::support::{Process, fleet_with_web};
+use super::support::{Process, fleet_with_web, nginx_module};
 use crate::PROGRAM;
 
-fn assert_succeeds(command: &mut Command) {
+/// Runs a load balancer's own check of a configuration, if the program is installed.
+fn assert_accepted(fleet: &TestFleet, format: &str, text: &str) {
+    let Some(program) = peers::program(format) else { return };
+    let mut command = Command::new(program);
+    match format {
+        "haproxy" => command.args(["-c", "-f", &fleet.file("checked.cfg", text)]),
+        "nginx" => {
+            let settings = format!("pid {}; error_log stderr;", fleet.directory().join("pid").display());
+            // `nginx -t` binds the ports, which other tests may want.
+            let text = text.replace("listen ", &format!("listen {}:", fleet.spare_address(9)));
+            command.args([
+                "-t",
+                "-g",
+                &settings,
+                "-c",
+                &fleet.file("checked.conf", &(nginx_module() + &text)),
+            ])
+        }
+        _ => command.args(["--mode", "validate", "-c", &fleet.file("checked.json", text)]),
+    };
     let output = command.output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&text));
+    let errors = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{format}: {}\n{text}", String::from_utf8_lossy(&errors));
+}
+
+/// Returns a valid app that shares some of its ports with other apps, and has others alone.
+fn random_app(random: &Random, number: u16, target: &origin::Http) -> String {
+    let name = format!(
+        "{}{number}",
+        random.pick(&["web", "tcp-", "default-", "a-very-long-name-for-an-app-", "x-udp-"])
+    );
+    let (own, proxied) = (9000 + number, "proxy_protocol = 'accept', trusted_proxies = ['10.0.0.9']");
+    let web = [
+        "'http:8080'".to_owned(),
+        format!("{{ port = 8081, protocol = 'http', {proxied} }}"),
+        "{ port = 8443, protocol = 'http', tls = { internal = true } }".to_owned(),
+        format!("{{ port = 8444, protocol = 'http', tls = {{ internal = true, http3 = true }}, {proxied} }}"),
+        "{ port = 0, protocol = 'http' }".to_owned(),
+    ];
+    let plain = [
+        own.to_string(),
+        format!("'udp:{own}'"),
+        "0".to_owned(),
+        "{ port = 0, protocol = 'udp' }".to_owned(),
+    ];
+    let (choices, hosts) = match random.chance(70) {
+        true => {
+            let domain = format!(
+                "{name}.{}example",
+                random.pick(&["", "a-label-that-makes-the-name-of-the-host-long."])
+            );
+            (&web[..], format!("hosts = ['{}{domain}', 'h{number}']", random.pick(&["", "*.", "www."])))
+        }
+        false => (&plain[..], String::new()),
+    };
+    let mut listen: Vec<_> = choices.iter().filter(|_| random.chance(40)).cloned().collect();
+    if listen.is_empty() {
+        listen.push(random.pick(choices));
+    }
+    listen.sort_by_cached_key(|_| random.next());
+    let placement = random.pick(&["", "", "placement = { replicas = 1 }", "placement = { replicas = 2 }"]);
+    spec::app(
+        &name,
+        &listen.join(", "),
+        &[target.address()],
+        &format!("check = 'none'\n{hosts}\n{placement}"),
+    )
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn the_exports_of_generated_apps_are_accepted_by_their_load_balancers() {
+    let (fleet, target) = (TestFleet::start(PROGRAM, 3).await, origin::Http::start("target"));
+    let random = Random::new(std::hash::RandomState::new().hash_one(0));
+    for round in 0..8 {
+        let apps: String = (0..4).map(|app| random_app(&random, round * 4 + app, &target)).collect();
+        eprintln!("{apps}");
+        fleet.apply(&apps).await.assert_exit(0);
+        // All apps so far, and then a new one alone.
+        let names =
+            apps.lines().filter_map(|line| line.strip_prefix("name = ")).map(|name| name.trim_matches('"'));
+        for filter in [Vec::new()].into_iter().chain(names.take(1).map(|name| vec!["--app", name])) {
+            for format in ["haproxy", "nginx", "envoy"] {
+                let export = fleet.cli([&["balancer", "export", format], &filter[..]].concat()).await;
+                let text = export.assert_exit(0).stdout;
+                // HAProxy rejects a file without a listener, which is all that there is for UDP.
+                if format != "haproxy" || text.contains("\nfrontend ") {
+                    assert_accepted(&fleet, format, &text);
+                }
+            }
+        }
+    }
 }
 
 #[tokio::test]
@@ -35,21 +125,8 @@ async fn exported_configs_are_accepted_by_their_load_balancers() {
         }
         (file, text)
     };
-    if let Some(haproxy) = peers::program("haproxy") {
-        assert_succeeds(Command::new(haproxy).args(["-c", "-f", &export("haproxy", "exported.cfg").await.0]));
-    }
-    let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
-    if let Some(nginx) = peers::program("nginx") {
-        let (file, text) = export("nginx", "exported.conf").await;
-        if module.exists() {
-            std::fs::write(&file, format!("load_module {};\n{text}", module.display())).unwrap();
-        }
-        let settings = format!("pid {}; error_log stderr;", fleet.directory().join("pid").display());
-        assert_succeeds(Command::new(nginx).args(["-t", "-g", &settings, "-c", &file]));
-    }
-    if let Some(envoy) = peers::program("envoy") {
-        let (file, _) = export("envoy", "exported.json").await;
-        assert_succeeds(Command::new(envoy).args(["--mode", "validate", "-c", &file]));
+    for format in ["haproxy", "nginx", "envoy"] {
+        assert_accepted(&fleet, format, &export(format, "exported").await.1);
     }
     let services: serde_json::Value = serde_json::from_str(&export("json", "services.json").await.1).unwrap();
     assert_eq!(services["items"][0]["endpoints"][2]["state"], "ready", "{services:#}");

@@ -1,7 +1,7 @@
 //! Tests nginx as an external load balancer on the same host as a node, which updates it through an included
 //! configuration file.
 
-use std::{path::Path, process::Command};
+use std::process::Command;
 
 use flotilla_chaos_tests::{
     load::Load,
@@ -16,10 +16,8 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::support::{Process, wait_for_balancer, wait_until_forwarding};
+use super::support::{Process, nginx_module, wait_for_balancer, wait_until_forwarding};
 use crate::PROGRAM;
-
-const MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
 #[tokio::test]
 async fn nginx_tracks_the_nodes_through_verified_reloads() {
@@ -45,7 +43,7 @@ async fn nginx_tracks_the_nodes_through_verified_reloads() {
     fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
 
     let frontend = std::net::SocketAddr::from((fleet.spare_address(9), 8080));
-    let module = if Path::new(MODULE).exists() { format!("load_module {MODULE};\n") } else { String::new() };
+    let module = nginx_module();
     fleet.file("upstreams.conf", "upstream web { server 127.0.0.1:1 down; }\n");
     let config = format!(
         "{module}pid {};\nerror_log stderr;\ndaemon off;\nworker_processes 1;\nevents {{}}\nstream {{\n    include \

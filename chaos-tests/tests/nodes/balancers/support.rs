@@ -36,20 +36,36 @@ impl Process {
         Self { child: spawned.unwrap(), log }
     }
 
+    pub(crate) fn pid(&self) -> Pid {
+        Pid::from_raw(i32::try_from(self.child.id()).unwrap())
+    }
+
     pub(crate) fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), signal).unwrap();
+        kill(self.pid(), signal).unwrap();
+    }
+
+    pub(crate) fn has_exited(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_some()
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // SIGTERM makes the balancer stop its workers too.
-        let _result = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGTERM);
-        drop(self.child.wait());
+        if !self.has_exited() {
+            // SIGTERM makes the balancer stop its workers too.
+            let _result = kill(self.pid(), Signal::SIGTERM);
+            drop(self.child.wait());
+        }
         if std::thread::panicking() {
             eprintln!("---- balancer log\n{}", std::fs::read_to_string(&self.log).unwrap_or_default());
         }
     }
+}
+
+/// Returns the line that loads nginx's stream module, unless it is built in.
+pub(crate) fn nginx_module() -> String {
+    let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
+    if module.exists() { format!("load_module {};\n", module.display()) } else { String::new() }
 }
 
 /// Starts three nodes that serve the test app `web` on port 8080.

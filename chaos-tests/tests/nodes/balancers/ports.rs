@@ -1,0 +1,87 @@
+//! Tests what a load balancer learns about a port, and the names under which it knows one.
+
+use std::time::Duration;
+
+use flotilla_chaos_tests::{
+    client::get,
+    load::Load,
+    origin, peers,
+    poll::eventually,
+    process::{SOON, TestFleet},
+    spec,
+};
+use http::StatusCode;
+
+use super::{
+    haproxy::{self, ALL_READY},
+    support::wait_for_balancer,
+};
+use crate::PROGRAM;
+
+async fn wait_for_readyz(fleet: &TestFleet, query: &str, expected: u16) {
+    eventually(&format!("/readyz?{query} is {expected}"), SOON, async || {
+        match get(fleet.node(0).admin_address(), &format!("/readyz?{query}")).await? {
+            (status, _) if status == expected => Ok(()),
+            (status, reason) => Err(format!("{status}: {reason}")),
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_shared_port_is_ready_while_one_of_its_apps_can_respond() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let [shop, blog] = ["shop", "blog"].map(origin::Http::start);
+    let app = |name: &str, origin: &origin::Http| {
+        let more = format!("hosts = ['{name}.test']\ncheck = {{ path = '/healthz', interval = '100ms' }}");
+        spec::app(name, "'http:8080'", &[origin.address()], &more)
+    };
+    fleet.apply(&(app("shop", &shop) + &app("blog", &blog))).await.assert_exit(0);
+    for (query, expected) in
+        [("port=8080", 200), ("port=8081", 503), ("port=udp:8080", 503), ("port=https", 400)]
+    {
+        wait_for_readyz(&fleet, query, expected).await;
+    }
+
+    shop.fail_with(StatusCode::INTERNAL_SERVER_ERROR);
+    wait_for_readyz(&fleet, "port=8080&app=shop", 503).await;
+    wait_for_readyz(&fleet, "port=8080", 200).await;
+    blog.fail_with(StatusCode::INTERNAL_SERVER_ERROR);
+    wait_for_readyz(&fleet, "port=8080", 503).await;
+    fleet.cli(["app", "maintenance", "blog", "on"]).await.assert_exit(0);
+    wait_for_readyz(&fleet, "port=8080", 200).await;
+}
+
+#[tokio::test]
+async fn a_backend_name_of_version_0_3_keeps_its_meaning() {
+    if peers::program("haproxy").is_none() {
+        return;
+    }
+    let (fleet, echo) = (TestFleet::start(PROGRAM, 3).await, origin::Echo::start("echo"));
+    let app = |name, listen| spec::app(name, listen, &[echo.address()], "");
+    fleet.apply(&app("web", "8080, 8443")).await.assert_exit(0);
+    fleet.apply(&app("web-8443", "9000")).await.assert_exit(1).assert_contains("E0323");
+    fleet.apply(&app("web", "8080")).await.assert_exit(0);
+
+    let haproxy = haproxy::start(&fleet, 4).unwrap();
+    haproxy::add(&fleet, &haproxy).await;
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
+    // The backend `web` would then send the clients of port 8080 to port 8081.
+    fleet.apply(&app("web", "8081, 8080")).await.assert_exit(1).assert_contains("E0323");
+    fleet.apply(&app("web", "8080, 8081")).await.assert_exit(0);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_keep_alive_client_does_not_hold_a_drain() {
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 3).await, origin::Http::start("web"));
+    fleet.apply(&spec::app("web", "'http:8080'", &[origin.address()], "")).await.assert_exit(0);
+    let load = Load::http_keep_alive([fleet.node(1).port(8080)], "/").clients(1).per_second(20).start();
+    eventually("the client is connected", SOON, async || {
+        (load.finished() > 0).then_some(()).ok_or("not yet")
+    })
+    .await;
+    // Half of the deadline is for the load balancers. The client's requests are no sign that one still sends clients.
+    let drain = fleet.cli(["node", "drain", "n2", "--deadline", "1h", "--quiet-for", "1s"]);
+    tokio::time::timeout(Duration::from_secs(120), drain).await.unwrap().assert_exit(0);
+}
