@@ -10,13 +10,13 @@
 //! App names contain neither `_` nor `.`, so the first three kinds are unique. The last are the names of version 0.3.
 //! They depend on the order of `listen` and can equal the name of another app, so [`check`] guards their meaning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_raft_store::{Fleet, PortId};
 use flotilla_spec::{AppName, AppSpec, Protocol};
 
-/// For each name that a managed balancer has a backend for, that balancer.
-pub type NamesInUse = BTreeMap<String, String>;
+/// For each managed balancer, the names that it has a backend for.
+pub type NamesInUse = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the name of a port with all its apps.
 pub(super) fn of_port(port: PortId) -> String {
@@ -64,9 +64,11 @@ pub fn check(
         if let Some(after) = after {
             check_new_names(fleet, changes, &current, after)?;
         }
-        for before in current.iter().filter(|_| !in_use.is_empty()) {
-            (0..before.listen.len())
-                .try_for_each(|entry| check_kept(fleet, in_use, before, entry, *after))?;
+        for balancer in in_use {
+            for before in &current {
+                (0..before.listen.len())
+                    .try_for_each(|entry| check_kept(fleet, balancer, before, entry, *after))?;
+            }
         }
     }
     Ok(())
@@ -102,7 +104,7 @@ fn check_new_names(
 /// Checks that a balancer that reaches the listener `before.listen[entry]` by a name of its app keeps reaching that port.
 fn check_kept(
     fleet: &Fleet,
-    in_use: &NamesInUse,
+    (balancer, in_use): (&String, &BTreeSet<String>),
     before: &AppSpec,
     entry: usize,
     after: Option<&AppSpec>,
@@ -116,7 +118,7 @@ fn check_kept(
         format!("rename the backend `{name}` to `{better}` there first")
     };
     let is_kept = after.is_some_and(|after| has_listener(after, &own_name));
-    if let (Some(balancer), Some(after)) = (in_use.get(&name), after) {
+    if let Some(after) = after.filter(|_| in_use.contains(&name)) {
         let successor = (0..after.listen.len()).find(|entry| legacy(after, *entry) == name);
         let successor = successor.map(|entry| identity(after, entry));
         // A name may follow a port that moves to a new number.
@@ -133,9 +135,9 @@ fn check_kept(
             ));
         }
     }
-    let used = [&name, &own_name].into_iter().find_map(|name| in_use.get_key_value(name));
+    let used = [&name, &own_name].into_iter().find(|name| in_use.contains(*name));
     match used {
-        Some((name, balancer)) if !is_kept && is_only_name(fleet, in_use, before, port) => Err(format!(
+        Some(name) if !is_kept && is_only_name(fleet, in_use, before, port) => Err(format!(
             "other apps on port {port} get their clients through the backend `{name}` of balancer {balancer}: {}",
             advice(name)
         )),
@@ -143,10 +145,10 @@ fn check_kept(
     }
 }
 
-/// Whether other apps share a port of `spec`, and no balancer has a name for the port or for one of them.
-fn is_only_name(fleet: &Fleet, in_use: &NamesInUse, spec: &AppSpec, port: PortId) -> bool {
+/// Whether other apps share a port of `spec`, and the balancer has no name for the port or for one of them.
+fn is_only_name(fleet: &Fleet, in_use: &BTreeSet<String>, spec: &AppSpec, port: PortId) -> bool {
     let owners = fleet.members.keys().filter_map(|node| fleet.ports.get(&(*node, port)));
-    let apps: std::collections::BTreeSet<_> = owners.flat_map(|owners| &owners.apps).collect();
+    let apps: BTreeSet<_> = owners.flat_map(|owners| &owners.apps).collect();
     let others = apps.into_iter().filter(|app| **app != spec.name).flat_map(|app| specs_of(fleet, app));
     let mut names = others
         .flat_map(|other| {
@@ -157,9 +159,7 @@ fn is_only_name(fleet: &Fleet, in_use: &NamesInUse, spec: &AppSpec, port: PortId
                 .flat_map(move |entry| [legacy(other, entry), identity(other, entry)])
         })
         .peekable();
-    names.peek().is_some()
-        && !in_use.contains_key(&of_port(port))
-        && !names.any(|name| in_use.contains_key(&name))
+    names.peek().is_some() && !in_use.contains(&of_port(port)) && !names.any(|name| in_use.contains(&name))
 }
 
 /// Returns a name for a listener that does not depend on its position among the fixed ports.

@@ -189,14 +189,10 @@ impl BalancerStatuses {
     /// Returns the names for which a balancer had a backend when it was last observed.
     pub fn names_in_use(&self) -> NamesInUse {
         let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut names = NamesInUse::new();
-        for (balancer, status) in states.iter() {
-            for server in status.servers.iter().filter(|server| server.observed != ObservedState::Absent) {
-                if !names.contains_key(&server.service) {
-                    names.insert(server.service.clone(), balancer.clone());
-                }
-            }
-        }
-        names
+        let names = states.iter().map(|(balancer, status)| {
+            let present = status.servers.iter().filter(|server| server.observed != ObservedState::Absent);
+            (balancer.clone(), present.map(|server| server.service.clone()).collect())
+        });
+        names.collect()
     }
 }

@@ -7,7 +7,10 @@ use crate::{
 /// Checks a change of one app, where an empty `listen` deletes it. `expected` is part of the error, or empty.
 #[track_caller]
 fn check_change(scenario: &Scenario, used: &[&str], (name, listen): (&str, &str), expected: &str) {
-    let in_use = used.iter().map(|name| ((*name).to_owned(), "edge".to_owned())).collect();
+    // The names of another balancer do not help the clients of this one.
+    let balancers = [("edge", used), ("other", &["tcp_80", "tcp_8080", "tcp_8443"])];
+    let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+    let in_use = balancers.map(|(balancer, used)| (balancer.to_owned(), names(used))).into();
     let after = (!listen.is_empty()).then(|| spec(name, listen, ""));
     let error =
         check(&scenario.log.fleet, &[(&app(name), after.as_ref())].into(), &in_use).err().unwrap_or_default();
