@@ -10,7 +10,8 @@ use crate::{
 
 /// Stop placing new apps on a node
 ///
-/// The node keeps its current apps and their traffic.
+/// The node keeps its current apps and their traffic. It still gets an app that runs on all nodes and shares one of its
+/// ports, because load balancers send it the clients of that port.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node cordon n3")]

@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{Availability, Fleet, GenerationId, NodeId, PortId};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, Replicas};
 use tokio::time::Instant;
 
-use crate::balancer::readiness::ports_of;
+use crate::{balancer::readiness::ports_of, coordinator::placement};
 
 /// How long a shared port stays closed for an app that the leader has not assigned. There may be no leader, or no free
 /// port for the app.
@@ -34,8 +34,6 @@ struct AwaitedApp {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The app runs on all nodes, but this one is cordoned and will not get it.
-    Excluded,
     Unassigned,
     Loading,
     /// The app serves, but may have no endpoint yet.
@@ -59,16 +57,12 @@ impl AwaitedApps {
             .newest_serving_generation(me, app)
             .map(|generation| assigned_ports(fleet, me, app, generation));
         let required = required_ports(fleet, me, app);
-        let is_cordoned =
-            fleet.members.get(&me).is_some_and(|member| member.availability == Availability::Cordoned);
         match (assigned, required, self.0.get(app).map(|awaited| awaited.stage)) {
             (Some(_), _, Some(Stage::Resolving | Stage::Failed)) => {}
             (Some(ports), required, stage) if is_starting || required.is_some() || stage.is_some() => {
                 self.set(app, ports, Stage::Loading, now);
             }
-            (None, Some(ports), _) => {
-                self.set(app, ports, if is_cordoned { Stage::Excluded } else { Stage::Unassigned }, now);
-            }
+            (None, Some(ports), _) => self.set(app, ports, Stage::Unassigned, now),
             (Some(_) | None, _, _) => drop(self.0.remove(app)),
         }
     }
@@ -95,7 +89,7 @@ impl AwaitedApps {
         now: Instant,
     ) {
         match self.0.get(app).map(|awaited| (awaited.stage, awaited.since)) {
-            Some((Stage::Excluded | Stage::Unassigned | Stage::Loading, _)) => {}
+            Some((Stage::Unassigned | Stage::Loading, _)) => {}
             Some(_) | None if !failed_ports.is_empty() => self.set(app, failed_ports, Stage::Failed, now),
             Some((Stage::Resolving, since)) if is_resolving && now - since < FIRST_LOOKUP_WAIT => {}
             Some((Stage::Resolving | Stage::Failed, _)) => drop(self.0.remove(app)),
@@ -143,7 +137,7 @@ impl AwaitedApp {
         match self.stage {
             Stage::Loading => true,
             Stage::Unassigned => now - self.since < ASSIGNMENT_WAIT,
-            Stage::Excluded | Stage::Resolving | Stage::Failed => false,
+            Stage::Resolving | Stage::Failed => false,
         }
     }
 }
@@ -171,9 +165,7 @@ pub(super) fn assigned_ports(
 /// Returns the fixed ports of an app that serves on all nodes like this one; `None` for any other app.
 fn required_ports(fleet: &Fleet, me: NodeId, app: &AppName) -> Option<Vec<PortId>> {
     let spec = fleet.serving_spec(fleet.apps.get(app).filter(|app| !app.deleted)?)?;
-    let member = fleet.members.get(&me)?;
-    let is_required =
-        member.wants_traffic() && member.matches(&spec.placement) && fleet.replicas(spec) == Replicas::All;
+    let is_required = fleet.replicas(spec) == Replicas::All && placement::may_run(fleet, spec, me, false);
     let fixed = spec.listen.iter().filter(|listen| listen.port != 0);
     is_required.then(|| fixed.flat_map(|listen| ports_of(listen, listen.port)).collect())
 }

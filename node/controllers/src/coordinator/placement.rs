@@ -14,8 +14,8 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_raft_store::{Assignment, Availability, Desired, Fleet, GenerationId, Member, NodeId};
-use flotilla_spec::{AppName, AppSpec, Placement, Replicas, Spread};
+use flotilla_raft_store::{Assignment, Availability, Desired, Fleet, GenerationId, Member, NodeId, PortId};
+use flotilla_spec::{AppName, AppSpec, Listen, Placement, Replicas, Spread};
 use imbl::OrdMap;
 
 mod rebalance;
@@ -110,9 +110,7 @@ pub fn place_among(
         .members
         .iter()
         .map(|(node, member)| (*node, member.as_ref()))
-        .filter(|(node, member)| {
-            is_eligible(&spec.placement, member, current.contains(node)) && !nodes.lost.contains(node)
-        })
+        .filter(|(node, _)| may_run(fleet, spec, *node, current.contains(node)) && !nodes.lost.contains(node))
         .collect();
     match fleet.replicas(spec) {
         Replicas::All => eligible.into_keys().collect(),
@@ -142,6 +140,20 @@ pub fn is_eligible(placement: &Placement, member: &Member, has_app: bool) -> boo
         Availability::Draining | Availability::Left => false,
     };
     available && member.matches(placement)
+}
+
+/// Like [`is_eligible`], but a cordoned node also gets an app that runs on all nodes and shares one of its ports, because
+/// load balancers send it the clients of every app on that port.
+pub fn may_run(fleet: &Fleet, spec: &AppSpec, node: NodeId, has_app: bool) -> bool {
+    let Some(member) = fleet.members.get(&node) else { return false };
+    let has_port = |listen: &Listen| fleet.ports.contains_key(&(node, PortId::of(listen, listen.port)));
+    let shares_a_port = || {
+        member.availability == Availability::Cordoned
+            && fleet.replicas(spec) == Replicas::All
+            && spec.listen.iter().any(has_port)
+            && fleet.choose_ports(node, spec).is_ok()
+    };
+    is_eligible(&spec.placement, member, has_app || shares_a_port())
 }
 
 /// Ranks the nodes that are eligible to run an app, to decide where the app is placed.

@@ -5,9 +5,9 @@
 //! A node does not count as serving just because the app is assigned to it. The node may be down, may have rejected the
 //! app's configuration, or may have no available upstream target.
 
-use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{ops::RangeInclusive, time::Duration};
 
-use flotilla_raft_store::{App, Desired, Fleet, GenerationId, Member, NodeId};
+use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId};
 use flotilla_spec::{AppName, Replicas};
 
 use crate::{
@@ -93,11 +93,11 @@ pub(super) fn evaluate(
 
 /// Returns the number of nodes on which the app may be placed.
 pub(super) fn count_eligible_nodes(fleet: &Fleet, name: &AppName, app: &App) -> usize {
-    let is_eligible = |(node, member): &(&NodeId, &Arc<Member>)| {
+    let is_eligible = |node: &&NodeId| {
         let is_assigned = fleet.assignments_of(**node, name).next().is_some();
-        placement::is_eligible(&fleet.current_spec(app).placement, member, is_assigned)
+        placement::may_run(fleet, fleet.current_spec(app), **node, is_assigned)
     };
-    fleet.members.iter().filter(is_eligible).count()
+    fleet.members.keys().filter(is_eligible).count()
 }
 
 /// Lists the disk problems of nodes and the problems of degraded apps, for the cluster summary.
@@ -256,7 +256,7 @@ mod tests {
         let check = |second: (GenerationReport, Duration), leader_for, serving, problem: &str| {
             let observed_node = |(reported, age): (GenerationReport, Duration)| ObservedNode {
                 age,
-                generations: [(key.clone(), Arc::new(reported))].into_iter().collect(),
+                generations: [(key.clone(), std::sync::Arc::new(reported))].into_iter().collect(),
                 ..ObservedNode::default()
             };
             let reports =

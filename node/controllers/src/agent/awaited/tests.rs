@@ -1,4 +1,4 @@
-use flotilla_raft_store::{Change, Transition};
+use flotilla_raft_store::{Availability, Change, Transition};
 
 use super::*;
 use crate::{
@@ -54,12 +54,19 @@ fn a_joining_node_opens_a_shared_port_with_its_last_app_or_after_a_time() {
 }
 
 #[test]
-fn a_cordoned_node_that_lacks_an_app_keeps_the_port_open_and_reports_it() {
-    let (mut scenario, mut awaited, now) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
-    place(&mut scenario, "a");
-    scenario.log.apply(Change::SetAvailability { node: ME, availability: Availability::Cordoned }).unwrap();
-    awaited.track(&scenario.log.fleet, ME, &app("b"), false, now);
-    assert_eq!((ports(&awaited, &scenario, now), awaited.reason(now)), ((vec![], vec![80]), None));
+fn a_cordoned_node_awaits_only_the_apps_of_ports_that_it_has() {
+    for (has_port, expected) in [(false, vec![]), (true, vec![80])] {
+        let (mut scenario, mut awaited, now) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
+        if has_port {
+            place(&mut scenario, "a");
+        }
+        scenario
+            .log
+            .apply(Change::SetAvailability { node: ME, availability: Availability::Cordoned })
+            .unwrap();
+        awaited.track(&scenario.log.fleet, ME, &app("b"), false, now);
+        assert_eq!(ports(&awaited, &scenario, now).1, expected);
+    }
 }
 
 #[test]

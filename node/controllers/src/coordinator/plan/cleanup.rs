@@ -127,10 +127,7 @@ fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
         entry.filter(|entry| !view.is_excluded(entry.node))
     };
     let has = |node: NodeId| replicas().any(|entry| entry.node == node);
-    let is_eligible = |node: NodeId| {
-        let member = view.fleet.members.get(&node);
-        member.is_some_and(|member| placement::is_eligible(&record.spec.placement, member, has(node)))
-    };
+    let is_eligible = |node: NodeId| placement::may_run(view.fleet, &record.spec, node, has(node));
     let count = replicas().count();
     let enough = match view.fleet.replicas(&record.spec) {
         Replicas::Count(wanted) => u32::try_from(count) == Ok(wanted),

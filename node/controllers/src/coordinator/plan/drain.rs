@@ -151,11 +151,11 @@ pub fn stranded_apps(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> V
 /// Whether another live node has the app, or can be given it.
 fn is_placeable(&LeavingNode { fleet, observed, node }: &LeavingNode<'_>, app: &AppName) -> bool {
     let Some(record) = fleet.apps.get(app).filter(|record| !record.deleted) else { return false };
-    fleet.members.iter().any(|(other, member)| {
+    fleet.members.keys().any(|other| {
         let has_app = fleet.newest_serving_generation(*other, app).is_some();
         *other != node
             && observed.live(*other).is_some()
-            && placement::is_eligible(&fleet.current_spec(record).placement, member, has_app)
+            && placement::may_run(fleet, fleet.current_spec(record), *other, has_app)
     })
 }
 

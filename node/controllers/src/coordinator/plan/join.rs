@@ -91,9 +91,9 @@ fn missing_nodes(
     preferred: &BTreeSet<NodeId>,
 ) -> Vec<NodeId> {
     let (mut eligible, mut placed) = (0, 0);
-    for (node, member) in &view.fleet.members {
+    for node in view.fleet.members.keys() {
         let has_app = current.contains(node) || preferred.contains(node);
-        if placement::is_eligible(&spec.placement, member, has_app) && !view.observed.is_lost(*node) {
+        if placement::may_run(view.fleet, spec, *node, has_app) && !view.observed.is_lost(*node) {
             eligible += 1;
             placed += usize::from(current.contains(node));
         }
