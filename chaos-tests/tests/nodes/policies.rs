@@ -404,11 +404,18 @@ async fn the_paths_of_an_app_that_is_missing_on_a_node_do_not_go_to_the_app_with
     let Some(mut site) = Site::with_nodes(2).await else { return };
     let base =
         site.spec("hosts = ['shop.test/staff']\naccess.allow = ['10.0.0.0/8']").replace("'web'", "'staff'");
-    let staff = |settings: &str| format!("{base}\n{settings}");
+    let staff = |settings: &str| format!("{base}\nplacement.require.staff = 'yes'\n{settings}");
+    site.fleet.node_mut(0).stop().await;
+    site.fleet.node_mut(0).settings_mut().extra_config = "[labels]\nstaff = 'yes'".to_owned();
+    site.fleet.node_mut(0).start().await;
+    eventually("the fleet knows the label", SOON, async || {
+        let nodes = site.fleet.cli(["node", "list", "-o", "wide"]).await;
+        if nodes.stdout.contains("staff=yes") { Ok(()) } else { Err(nodes) }
+    })
+    .await;
     // Without `hosts`, this app takes every request on a node where it is alone.
     site.apply("").await;
     site.fleet.apply(&staff("placement.replicas = 1")).await.assert_exit(2).assert_contains("every node");
-    site.fleet.cli(["node", "cordon", "n2"]).await.assert_exit(0);
     site.fleet.apply(&staff("")).await.assert_exit(0);
     site.fleet.cli(["app", "scale", "staff", "1"]).await.assert_exit(2).assert_contains("every node");
     site.check("/staff", &[], 403, &[]).await;

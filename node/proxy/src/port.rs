@@ -202,7 +202,7 @@ impl PortBindings {
 
     /// Finds the app for a host name as sent by the client (not yet normalized).
     fn for_host(&self, name: Option<&str>) -> Option<&Arc<PortBinding>> {
-        name.and_then(|name| self.hosts.find_for_handshake(name)).or(self.catch_all.as_ref())
+        name.map_or(Ok(None), |name| self.hosts.find_for_handshake(name)).ok()?.or(self.catch_all.as_ref())
     }
 
     fn for_handshake(&self, name: ServerName<'_>) -> Option<&Arc<PortBinding>> {

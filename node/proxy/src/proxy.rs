@@ -427,7 +427,7 @@ impl Proxy {
 
     /// Replaces the set of reserved path prefixes. Each entry is a listen address and a prefix such as
     /// `shop.example/api`. While no app serves a reserved prefix, its requests get a 503 instead of going to the app
-    /// that serves the rest of that host.
+    /// that serves the rest of that host. An entry without a path reserves a whole host in the same way.
     pub fn reserve_path_prefixes(&self, prefixes: &BTreeSet<(SocketAddr, String)>) {
         self.0.state().reserve_path_prefixes(prefixes);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_chaos_tests::{
-    client::get,
+    client::{get, get_with_host},
     load::Load,
     origin, peers,
     poll::eventually,
@@ -50,6 +50,35 @@ async fn a_shared_port_is_ready_while_one_of_its_apps_can_respond() {
     wait_for_readyz(&fleet, "port=8080", 503).await;
     fleet.cli(["app", "maintenance", "blog", "on"]).await.assert_exit(0);
     wait_for_readyz(&fleet, "port=8080", 200).await;
+}
+
+#[tokio::test]
+async fn the_clients_of_an_app_never_reach_the_app_without_hosts() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    let origins = ["rest", "new", "placed"].map(|name| (name, origin::Http::start(name)));
+    let app = |index: usize, more: &str| {
+        spec::app(origins[index].0, "'http:8080'", &[origins[index].1.address()], more)
+    };
+    fleet.apply(&app(0, "")).await.assert_exit(0);
+    // A load balancer sends a cordoned node the clients of every app on its ports.
+    fleet.cli(["node", "cordon", "n2"]).await.assert_exit(0);
+    let apps =
+        app(1, "hosts = ['new.test']") + &app(2, "hosts = ['*.placed.test']\nplacement = { replicas = 1 }");
+    fleet.apply(&apps).await.assert_exit(0);
+    for (host, expected) in
+        [("other.test", ["rest"; 3]), ("new.test", ["new"; 3]), ("a.placed.test", ["503", "503", "placed"])]
+    {
+        eventually(&format!("{host} gets {expected:?}"), SOON, async || {
+            let mut found = Vec::new();
+            for node in fleet.port(8080) {
+                let (status, body) = get_with_host(node, host, "/").await?;
+                found.push(if status == 200 { body.trim().to_owned() } else { status.as_str().to_owned() });
+            }
+            found.sort();
+            if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

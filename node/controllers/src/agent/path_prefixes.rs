@@ -1,28 +1,27 @@
-//! Finds the URL path prefixes that a node must reserve for the apps that own them, on host names that several apps
-//! share. A prefix is reserved even if the node does not run its app. Performs no I/O.
+//! Finds the hosts and URL path prefixes that a node must reserve for the apps that own them, even if it does not run
+//! those apps. Performs no I/O.
 //!
-//! An app can be absent from a node because of its placement rules, a cordon, or a failure to start. Without the
-//! reservation, requests for its paths would go to the app that serves the whole host. That app may have the same
-//! upstream targets but different access rules.
+//! An app can be absent from a node because of its placement rules, or a failure to start. Without the reservation, its
+//! requests would go to an app with a less specific claim. That app may have the same upstream targets but different
+//! access rules.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use flotilla_raft_store::{App, Fleet, NodeId};
-use flotilla_spec::{AppSpec, split_claim};
+use flotilla_spec::{ANY_HOST, AppSpec, Protocol, Replicas, split_claim};
 
 use super::translate::{NodeSettings, listen_address};
 
-/// A set of hosts with a URL path prefix, such as `shop.example/api`, each with the listen address on which it is
-/// served.
+/// A set of claims such as `shop.example` or `shop.example/api`, each with the listen address on which it is served.
 pub(super) type Prefixes = BTreeSet<(SocketAddr, String)>;
 
-/// Whether any app that serves a URL path prefix of a host has changed between two cluster states. The cost depends
+/// Whether any app whose claims are reserved has changed between two cluster states. The cost depends
 /// only on the number of changed apps.
 pub(super) fn may_differ(fleet: &Fleet, node: NodeId, before: &Fleet) -> bool {
     let has_prefix = |name| {
         [fleet, before]
             .iter()
-            .any(|fleet| fleet.apps.get(&name).is_some_and(|app| has_path_prefix(fleet, app)))
+            .any(|fleet| fleet.apps.get(&name).is_some_and(|app| needs_reservation(fleet, app, node)))
     };
     fleet.apps_changed_on(node, before).into_iter().any(has_prefix)
 }
@@ -39,20 +38,29 @@ pub(super) fn reserved(
     previous: &Prefixes,
 ) -> Prefixes {
     let mut reserved = Prefixes::new();
-    for app in fleet.apps.values().filter(|app| !app.deleted && has_path_prefix(fleet, app)) {
+    for app in fleet.apps.values().filter(|app| !app.deleted && needs_reservation(fleet, app, node)) {
         reserved.extend(reserved_by(fleet, app, node, settings));
         if !fleet.has_failed_apply(app) {
-            reserved
-                .extend(prefixes(&app.spec, settings).into_iter().filter(|prefix| previous.contains(prefix)));
+            reserved.extend(
+                prefixes(fleet, &app.spec, node, settings)
+                    .into_iter()
+                    .filter(|prefix| previous.contains(prefix)),
+            );
         }
     }
     reserved
 }
 
-/// Whether the latest or the currently serving version of an app serves a URL path prefix of a host, such as
-/// `shop.example/api`.
-fn has_path_prefix(fleet: &Fleet, app: &App) -> bool {
-    fleet.specs_in_use(app).any(|spec| spec.has_path_prefix())
+fn needs_reservation(fleet: &Fleet, app: &App, node: NodeId) -> bool {
+    fleet.specs_in_use(app).any(|spec| spec.has_path_prefix() || runs_on_some_nodes(fleet, spec, node))
+}
+
+/// Whether an app runs in the region of `node`, but not on all nodes there. Another region has its own load balancer,
+/// and may serve the same hosts with other apps.
+fn runs_on_some_nodes(fleet: &Fleet, spec: &AppSpec, node: NodeId) -> bool {
+    let (regions, member) = (&spec.placement.regions, fleet.members.get(&node));
+    (fleet.replicas(spec) != Replicas::All || !spec.placement.require.is_empty())
+        && (regions.is_empty() || member.is_some_and(|member| regions.contains(&member.region)))
 }
 
 /// Returns the URL path prefixes that `node` reserves for `app`, so that requests for them are not routed to another
@@ -62,8 +70,9 @@ fn has_path_prefix(fleet: &Fleet, app: &App) -> bool {
 /// can then take them over without a failed request.
 fn reserved_by(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) -> Prefixes {
     let name = &app.spec.name;
-    let prefixes_of =
-        |id| fleet.generation(name, id).ok().map(|generation| prefixes(&generation.spec, settings));
+    let prefixes_of = |id| {
+        fleet.generation(name, id).ok().map(|generation| prefixes(fleet, &generation.spec, node, settings))
+    };
     let serving = app.serving.and_then(prefixes_of).unwrap_or_default();
     let newer = fleet.newest_serving_generation(node, name).filter(|id| Some(*id) > app.serving);
     match newer.and_then(prefixes_of) {
@@ -72,10 +81,12 @@ fn reserved_by(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) 
     }
 }
 
-fn prefixes(spec: &AppSpec, settings: &NodeSettings) -> Prefixes {
-    let claims = spec.listen.iter().flat_map(|listen| {
+fn prefixes(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings) -> Prefixes {
+    let shared = spec.listen.iter().filter(|listen| listen.port != 0 && listen.protocol == Protocol::Http);
+    let claims = shared.flat_map(|listen| {
         let address = SocketAddr::new(listen_address(listen, settings), listen.port);
-        listen.hosts.iter().map(move |claim| (address, claim.clone()))
+        flotilla_spec::claims(spec, listen).into_iter().map(move |claim| (address, claim))
     });
-    claims.filter(|(_, claim)| !split_claim(claim).1.is_empty()).collect()
+    let has_hosts = runs_on_some_nodes(fleet, spec, node);
+    claims.filter(|(_, claim)| !split_claim(claim).1.is_empty() || has_hosts && claim != ANY_HOST).collect()
 }

@@ -544,15 +544,20 @@ impl Port {
         let mut routed = self.owners.values().filter(|port_owner| port_owner.stage.is_routed());
         let Some(first) = routed.next() else { return };
         let is_http = first.binding.active.load().as_ref().is_some_and(|active| active.protocol.is_http());
-        let has_reserved_paths = is_http && !self.reserved.is_empty();
-        let bindings = if self.routed_count == 1 && first.takes_all_alone && !has_reserved_paths {
+        // A host needs no reservation where no other app would get it, and those of thousands of apps would take long.
+        let has_fallback = self.catch_all.is_some() || self.names.has_wildcards();
+        let is_needed = |claim: &&HostClaim| {
+            is_http && (matches!(claim, HostClaim::Path(_)) || has_fallback && !first.routed.contains(claim))
+        };
+        let mut reserved = self.reserved.iter().filter(is_needed).peekable();
+        let bindings = if self.routed_count == 1 && first.takes_all_alone && reserved.peek().is_none() {
             PortBindings::exclusive(&first.binding)
         } else {
             // Each HTTP request selects its app by host, so any app can do the handshake. A TCP session would reach the
             // wrong app.
             let open = [first].into_iter().chain(routed).find(|port_owner| !port_owner.is_restricted);
             let mut hosts = self.names.clone();
-            self.reserved.iter().for_each(|claim| hosts.reserve(claim));
+            reserved.for_each(|claim| hosts.reserve(claim));
             PortBindings {
                 exclusive: None,
                 no_sni_default: (is_http || self.routed_count == 1)

@@ -48,7 +48,7 @@ impl FixedResponse {
     pub(crate) fn for_path(error: PathError) -> Self {
         match error {
             PathError::Ambiguous => Self::new(400, "the path is ambiguous\n"),
-            PathError::Reserved => Self::new(503, "the app for this path does not run on this node\n"),
+            PathError::Reserved => Self::new(503, "the app for this request does not run on this node\n"),
         }
     }
 

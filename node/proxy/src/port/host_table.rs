@@ -18,17 +18,19 @@ use crate::http::{
 
 const SHARDS: usize = 256;
 
-/// The apps that serve parts of one host name, keyed by path prefix. `None` marks a prefix that is reserved for an app
-/// that does not serve it on this port, so that no other app gets its requests.
-type PathPrefixes = BTreeMap<Box<str>, Option<Arc<PortBinding>>>;
+/// The app that has a claim. `None` marks one that is reserved for an app that does not serve it on this port, so that no
+/// other app gets its requests.
+type Owner = Option<Arc<PortBinding>>;
+/// The apps that serve parts of one host name, keyed by path prefix.
+type PathPrefixes = BTreeMap<Box<str>, Owner>;
 
 #[derive(Clone, Default)]
 pub(crate) struct HostTable {
-    exact: ShardedMap<Arc<PortBinding>>,
+    exact: ShardedMap<Owner>,
     /// The apps for wildcard host names like `*.example.com`, keyed by `example.com`.
-    by_suffix: ShardedMap<Arc<PortBinding>>,
+    by_suffix: ShardedMap<Owner>,
     /// The apps that serve host names with a trailing wildcard, keyed by the part before it: `api` for `api.*`.
-    by_prefix: ShardedMap<Arc<PortBinding>>,
+    by_prefix: ShardedMap<Owner>,
     /// The apps that serve a path prefix of a host, such as `example.com/api`, keyed by the host name (`example.com`).
     by_path: ShardedMap<PathPrefixes>,
 }
@@ -39,8 +41,7 @@ pub(crate) enum PathError {
     /// The request path could be routed to different apps on the shared port, depending on how an upstream server
     /// interprets it.
     Ambiguous,
-    /// The request path is under a path prefix that is reserved for an app, but that app is not serving the prefix on
-    /// this port.
+    /// The host or path prefix of the request is reserved for an app that is not serving it on this port.
     Reserved,
 }
 
@@ -61,25 +62,40 @@ impl HostTable {
         self.set(claim, None);
     }
 
-    /// Reserves a path prefix of a host in the routing table. Requests under that prefix then go only to an app that
-    /// serves exactly this prefix, and never fall back to an app with a less specific match.
+    /// Reserves a host or a path prefix. Its requests then go only to an app with exactly this claim, and never fall back
+    /// to an app with a less specific one.
     pub(crate) fn reserve(&mut self, claim: &HostClaim) {
-        let HostClaim::Path(claim) = claim else { return };
-        let (name, prefix) = flotilla_spec::split_claim(claim);
-        let prefixes = self.by_path.get(name);
-        if prefixes.is_none_or(|prefixes| !prefixes.contains_key(prefix)) {
-            let mut prefixes = prefixes.cloned().unwrap_or_default();
-            prefixes.insert(prefix.into(), None);
-            self.by_path.set(name, Some(prefixes));
+        let (map, name) = match claim {
+            HostClaim::Any => return,
+            HostClaim::Exact(name) => (&mut self.exact, name),
+            HostClaim::Suffix(name) => (&mut self.by_suffix, name),
+            HostClaim::Prefix(name) => (&mut self.by_prefix, name),
+            HostClaim::Path(claim) => {
+                let (name, prefix) = flotilla_spec::split_claim(claim);
+                let prefixes = self.by_path.get(name);
+                if prefixes.is_none_or(|prefixes| !prefixes.contains_key(prefix)) {
+                    let mut prefixes = prefixes.cloned().unwrap_or_default();
+                    prefixes.insert(prefix.into(), None);
+                    self.by_path.set(name, Some(prefixes));
+                }
+                return;
+            }
+        };
+        if map.get(name).is_none() {
+            map.set(name, Some(None));
         }
+    }
+
+    pub(crate) fn has_wildcards(&self) -> bool {
+        self.by_suffix.len + self.by_prefix.len > 0
     }
 
     fn set(&mut self, claim: &HostClaim, binding: Option<Arc<PortBinding>>) {
         match claim {
             HostClaim::Any => {}
-            HostClaim::Exact(name) => self.exact.set(name, binding),
-            HostClaim::Suffix(name) => self.by_suffix.set(name, binding),
-            HostClaim::Prefix(name) => self.by_prefix.set(name, binding),
+            HostClaim::Exact(name) => self.exact.set(name, binding.map(Some)),
+            HostClaim::Suffix(name) => self.by_suffix.set(name, binding.map(Some)),
+            HostClaim::Prefix(name) => self.by_prefix.set(name, binding.map(Some)),
             HostClaim::Path(claim) => {
                 let (name, prefix) = flotilla_spec::split_claim(claim);
                 let mut prefixes = self.by_path.get(name).cloned().unwrap_or_default();
@@ -92,27 +108,29 @@ impl HostTable {
 
     /// Finds the app that serves all paths of `host`, which may be in upper or lower case and have a port. An exact
     /// name is preferred, then the longest wildcard suffix, then the longest wildcard prefix.
-    pub(crate) fn find(&self, host: &str) -> Option<&Arc<PortBinding>> {
+    fn find(&self, host: &str) -> Result<Option<&Arc<PortBinding>>, PathError> {
         let mut lower = [0; HOST_BYTES_MAX];
-        let host = normalize_host(without_port(host), &mut lower)?;
-        if let Some(binding) = self.exact.get(host) {
-            return Some(binding);
-        }
+        let Some(host) = normalize_host(without_port(host), &mut lower) else { return Ok(None) };
         let dots = || host.match_indices('.').map(|(dot, _)| dot).filter(|&dot| dot > 0);
         let by_suffix = || dots().find_map(|dot| self.by_suffix.get(&host[dot + 1..]));
         let by_prefix = || dots().rev().find_map(|dot| self.by_prefix.get(&host[..dot]));
-        by_suffix().or_else(by_prefix)
+        let owner = self.exact.get(host).or_else(by_suffix).or_else(by_prefix);
+        owner.map(|owner| owner.as_ref().ok_or(PathError::Reserved)).transpose()
     }
 
     /// Finds the app whose TLS settings are used for a handshake with the server name `host`. That is the app that
     /// serves the whole host, or else the first app that serves a path prefix of the host. In the second case, apps
     /// that verify client certificates are chosen last, because their settings would reject the clients of the other
     /// apps.
-    pub(crate) fn find_for_handshake(&self, host: &str) -> Option<&Arc<PortBinding>> {
+    pub(crate) fn find_for_handshake(&self, host: &str) -> Result<Option<&Arc<PortBinding>>, PathError> {
         let verifies_clients = |binding: &&Arc<PortBinding>| {
             binding.active.load().as_ref().is_some_and(|active| active.verifies_clients())
         };
-        self.find(host).or_else(|| self.path_prefixes(host)?.values().flatten().min_by_key(verifies_clients))
+        let with_prefix = || self.path_prefixes(host)?.values().flatten().min_by_key(verifies_clients);
+        match self.find(host) {
+            found @ Ok(Some(_)) => found,
+            other @ (Ok(None) | Err(_)) => with_prefix().map_or(other, |binding| Ok(Some(binding))),
+        }
     }
 
     /// Finds the app that serves a request on a shared port: the one with the longest matching path prefix for the
@@ -122,12 +140,12 @@ impl HostTable {
         host: &str,
         path: &str,
     ) -> Result<Option<&Arc<PortBinding>>, PathError> {
-        let Some(prefixes) = self.path_prefixes(host) else { return Ok(self.find(host)) };
+        let Some(prefixes) = self.path_prefixes(host) else { return self.find(host) };
         let app_of = |path: &str| {
             let mut ends = path.match_indices('/').map(|(slash, _)| slash).chain([path.len()]).rev();
             match ends.find_map(|end| prefixes.get(&path[..end])) {
                 Some(app) => app.as_ref().map(Some).ok_or(PathError::Reserved),
-                None => Ok(self.find(host)),
+                None => self.find(host),
             }
         };
         let app = app_of(&path::normalize(path))?;
@@ -197,7 +215,22 @@ mod tests {
 
     #[track_caller]
     fn check(table: &HostTable, host: &str, app: &str) {
-        assert_eq!(table.find(host).map_or("", |binding| &*binding.app), app, "{host}");
+        assert_eq!(table.find(host).unwrap().map_or("", |binding| &*binding.app), app, "{host}");
+    }
+
+    #[test]
+    fn a_reserved_host_goes_to_no_app_with_a_less_specific_claim() {
+        let mut table = host_table("a=*.example.com b=b.example.com c=c.shop.example.com");
+        for claim in ["absent.example.com", "b.example.com", "*.shop.example.com"] {
+            table.reserve(&HostClaim::parse(claim));
+        }
+        for host in ["ABSENT.example.com.:80", "x.shop.example.com"] {
+            assert_eq!(table.find_for_request(host, "/").err(), Some(PathError::Reserved), "{host}");
+            assert_eq!(table.find_for_handshake(host).err(), Some(PathError::Reserved), "{host}");
+        }
+        for (host, app) in [("other.example.com", "a"), ("b.example.com", "b"), ("c.shop.example.com", "c")] {
+            check(&table, host, app);
+        }
     }
 
     #[test]
@@ -276,10 +309,10 @@ mod tests {
                 "{host}{path}"
             );
         }
-        assert_eq!(&*table.find_for_handshake("a.example").unwrap().app, "a.example/");
+        assert_eq!(&*table.find_for_handshake("a.example").unwrap().unwrap().app, "a.example/");
         table.remove(&HostClaim::parse("b.example/Y"));
-        assert_eq!(&*table.find_for_handshake("b.example").unwrap().app, "b.example/x");
+        assert_eq!(&*table.find_for_handshake("b.example").unwrap().unwrap().app, "b.example/x");
         table.remove(&HostClaim::parse("b.example/x"));
-        assert!(table.find_for_handshake("b.example").is_none());
+        assert!(table.find_for_handshake("b.example").unwrap().is_none());
     }
 }
