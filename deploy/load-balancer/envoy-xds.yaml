@@ -37,6 +37,10 @@ static_resources:
     lb_policy: LEAST_REQUEST
     connect_timeout: 2s
     eds_cluster_config: { service_name: tcp_8080, eds_config: { ads: {}, resource_api_version: V3 } }
+    # Without a leader, a node publishes all nodes that should serve. This check finds those that are down.
+    health_checks:
+    - { tcp_health_check: {}, timeout: 2s, interval: 1s, no_traffic_interval: 1s, unhealthy_threshold: 2, healthy_threshold: 1 }
+    ignore_health_on_host_removal: true
     # Otherwise Envoy's panic mode sends traffic to draining or failed nodes once fewer than half are healthy.
     common_lb_config: { healthy_panic_threshold: { value: 0 } }
     transport_socket:
@@ -53,6 +57,7 @@ static_resources:
   - name: fleet
     type: STATIC
     connect_timeout: 1s
+    common_lb_config: { healthy_panic_threshold: { value: 0 } }
     # Otherwise a new Envoy waits for its endpoints whenever it picks a node that is down.
     health_checks:
     - { tcp_health_check: {}, timeout: 1s, interval: 1s, no_traffic_interval: 1s, unhealthy_threshold: 1, healthy_threshold: 1 }

@@ -135,6 +135,7 @@ async fn the_shipped_envoy_forwards_the_first_tls_challenge() {
         .join("\n")
         .replace("127.0.0.1", &balancer_ip(&fleet).to_string())
         .replace("10.0.0.11", &node)
+        .replace("tcp_8080", &format!("tcp_{TLS_PORT}"))
         .replace("0.0.0.0, port_value: 8080", &format!("{}, port_value: {TLS_PORT}", balancer_ip(&fleet)));
     let file = fleet.file("envoy.yaml", &config);
     fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);

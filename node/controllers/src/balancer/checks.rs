@@ -206,8 +206,14 @@ async fn handle_agent_check(
     Ok(())
 }
 
-/// Parses `web`, or the parameters of `/readyz`: `port=443`, `app=web` or `port=443&app=web`.
+/// Parses an app's name, a backend's such as `tcp_443` or `tcp_443.web`, or the parameters of `/readyz`: `port=443`,
+/// `app=web` or `port=443&app=web`.
 fn parse_request(line: &str) -> Option<Subject> {
+    if let Some((transport, rest)) = line.trim().split_once('_') {
+        let (number, app) = rest.split_once('.').map_or((rest, None), |(number, app)| (number, Some(app)));
+        let port = parse_port(&format!("{transport}:{number}"))?;
+        return Some(Subject::new(app.map(AppName::parse).transpose().ok()?, Some(port)));
+    }
     let (mut app, mut port) = (None, None);
     for parameter in line.trim().split('&') {
         match parameter.split_once('=').unwrap_or(("app", parameter)) {
@@ -316,6 +322,8 @@ mod tests {
             ("port=443", Some(Subject::Port(PortId::tcp(443)))),
             ("port=udp:53&app=dns", Some(Subject::AppOnPort(app("dns"), PortId::udp(53)))),
             ("", None),
+            ("tcp_443", Some(Subject::Port(PortId::tcp(443)))),
+            ("udp_53.dns", Some(Subject::AppOnPort(app("dns"), PortId::udp(53)))),
             ("port=https", None),
             ("prot=443", None),
         ] {

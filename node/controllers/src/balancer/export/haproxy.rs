@@ -47,7 +47,7 @@ fn frontend(Frontend { port, has_sni, routes, default }: &Frontend<'_>) -> Strin
     let (is_complete, host) = if *has_sni {
         ("{ req.ssl_hello_type 1 }", "req.ssl_sni")
     } else {
-        ("HTTP", "req.hdr(host),field(1,:)")
+        ("HTTP", "req.hdr(host),field(1,:),rtrim(.)")
     };
     if !routes.is_empty() {
         text += "    # Not all apps of this port run on the same nodes.\n    tcp-request inspect-delay 5s\n";

@@ -43,7 +43,15 @@ pub(super) fn complete(layout: &Layout<'_>) -> Export {
     }
     body.extend(frontends.iter().map(server));
     let body: String = body.lines().flat_map(|line| ["    ", line, "\n"]).collect();
-    Export { text: format!("{HEAD}{body}}}\n"), notes: notes.into_iter().flatten().collect() }
+    let pinned = layout.backends.iter().filter(|backend| backend.service.app.is_some());
+    let pinned = pinned.map(|Backend { service, .. }| {
+        format!(
+            "`{}` lists the nodes that its app runs on now, and nginx cannot follow when the app moves. Keep the file \
+             current with --watch and --exec.",
+            service.name
+        )
+    });
+    Export { text: format!("{HEAD}{body}}}\n"), notes: notes.into_iter().flatten().chain(pinned).collect() }
 }
 
 pub(in crate::balancer) fn upstreams<'a>(services: impl Iterator<Item = &'a Service>) -> String {

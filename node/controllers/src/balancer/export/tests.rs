@@ -124,7 +124,10 @@ fn only_an_app_on_some_of_the_nodes_of_its_port_has_a_backend_of_its_own() {
         "    use_backend tcp_443 if { req.ssl_sni -i www.example.com }
     use_backend tcp_443.shop if { req.ssl_sni -i -m end .example.com }\n",
     );
-    assert_has(&haproxy.text, "use_backend tcp_80.shop if { req.hdr(host),field(1,:) -i shop.example.com }");
+    assert_has(
+        &haproxy.text,
+        "use_backend tcp_80.shop if { req.hdr(host),field(1,:),rtrim(.) -i shop.example.com }",
+    );
     assert_has(&haproxy.text, "GET /readyz?port=443&app=shop");
     assert_has(&nginx.text, "*.example.com tcp_443.shop;");
     assert_has(&envoy.text, "server_names");
