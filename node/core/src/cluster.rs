@@ -5,6 +5,7 @@ pub mod admission;
 pub mod bootstrap;
 pub mod convert;
 pub mod duplicate_identity;
+pub mod eligibility;
 pub mod enable_mtls;
 pub mod handle;
 pub mod join;

@@ -14,7 +14,7 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, Replicas};
 use tokio::time::Instant;
 
-use crate::{balancer::readiness::ports_of, coordinator::placement};
+use crate::{balancer::readiness::ports_of, cluster::eligibility::may_run};
 
 /// How long a shared port stays closed for an app that the leader has not assigned. There may be no leader, or no free
 /// port for the app.
@@ -165,7 +165,7 @@ pub(super) fn assigned_ports(
 /// Returns the fixed ports of an app that serves on all nodes like this one; `None` for any other app.
 fn required_ports(fleet: &Fleet, me: NodeId, app: &AppName) -> Option<Vec<PortId>> {
     let spec = fleet.serving_spec(fleet.apps.get(app).filter(|app| !app.deleted)?)?;
-    let is_required = fleet.replicas(spec) == Replicas::All && placement::may_run(fleet, spec, me, false);
+    let is_required = fleet.replicas(spec) == Replicas::All && may_run(fleet, spec, me, false);
     let fixed = spec.listen.iter().filter(|listen| listen.port != 0);
     is_required.then(|| fixed.flat_map(|listen| ports_of(listen, listen.port)).collect())
 }

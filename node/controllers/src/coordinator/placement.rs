@@ -14,13 +14,15 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_raft_store::{Assignment, Availability, Desired, Fleet, GenerationId, Member, NodeId, PortId};
-use flotilla_spec::{AppName, AppSpec, Listen, Placement, Replicas, Spread};
+use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, Member, NodeId};
+use flotilla_spec::{AppName, AppSpec, Replicas, Spread};
 use imbl::OrdMap;
 
 mod rebalance;
 
 pub(crate) use rebalance::rebalance;
+
+pub use crate::cluster::eligibility::{is_eligible, may_run};
 
 /// The nodes that are live, and those that have been down long enough for their app replicas to be replaced (lost). A
 /// node in neither set is temporarily down.
@@ -129,31 +131,6 @@ pub fn place_among(
 pub fn nodes_of(fleet: &Fleet, app: &AppName) -> BTreeSet<NodeId> {
     let nodes = fleet.assignments.keys().copied();
     nodes.filter(|node| fleet.assignments_of(*node, app).next().is_some()).collect()
-}
-
-/// Whether a node may run an app with these placement rules. A cordoned node, which accepts no new apps, is eligible
-/// only if it already runs the app (`has_app`).
-pub fn is_eligible(placement: &Placement, member: &Member, has_app: bool) -> bool {
-    let available = match member.availability {
-        Availability::Active => true,
-        Availability::Cordoned => has_app,
-        Availability::Draining | Availability::Left => false,
-    };
-    available && member.matches(placement)
-}
-
-/// Like [`is_eligible`], but a cordoned node also gets an app that runs on all nodes and shares one of its ports, because
-/// load balancers send it the clients of every app on that port.
-pub fn may_run(fleet: &Fleet, spec: &AppSpec, node: NodeId, has_app: bool) -> bool {
-    let Some(member) = fleet.members.get(&node) else { return false };
-    let has_port = |listen: &Listen| fleet.ports.contains_key(&(node, PortId::of(listen, listen.port)));
-    let shares_a_port = || {
-        member.availability == Availability::Cordoned
-            && fleet.replicas(spec) == Replicas::All
-            && spec.listen.iter().any(has_port)
-            && fleet.choose_ports(node, spec).is_ok()
-    };
-    is_eligible(&spec.placement, member, has_app || shares_a_port())
 }
 
 /// Ranks the nodes that are eligible to run an app, to decide where the app is placed.

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use flotilla_raft_store::{Assignment, Desired, GenerationId, PortId, Timestamp};
+use flotilla_raft_store::{Assignment, Availability, Desired, GenerationId, PortId, Timestamp};
 use flotilla_spec::AppName;
 use proptest::{collection::vec, prelude::*};
 
