@@ -132,7 +132,8 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
     without.assert_exit(1).assert_contains("flotilla cert import bought");
     let restore = "cluster restore backup --recovery-key fra.key";
     let plan = run(&fleet, &format!("{restore} --dry-run")).await;
-    for part in ["secret pebble", "internal CA", "ACME account", "drain of target", "when node n2 joins"] {
+    for part in ["secret pebble", "internal CA", "ACME account", "drain of target", "balancer activate edge"]
+    {
         assert!(plan.contains(part), "`{part}` is not in {plan}");
     }
     assert_eq!(run(&fleet, "audit").await, audit, "nothing has changed so far");
