@@ -6,7 +6,6 @@
 use std::{
     fs::{self, File},
     net::SocketAddr,
-    path::PathBuf,
     process::{Child, Command, Stdio},
 };
 
@@ -19,7 +18,7 @@ use flotilla_chaos_tests::{
     spec,
 };
 
-use crate::PROGRAM;
+use crate::{PROGRAM, balancers::support::nginx_module};
 
 const DRAIN_ARGS: [&str; 4] = ["--deadline", "20s", "--quiet-for", "2s"];
 
@@ -94,8 +93,7 @@ fn nginx_config(fleet: &TestFleet, without: Option<&str>) -> String {
             format!("    server {}{down};", node.port(8080))
         })
         .collect();
-    let modules = PathBuf::from("/usr/lib/nginx/modules/ngx_stream_module.so");
-    let load = if modules.exists() { format!("load_module {};\n", modules.display()) } else { String::new() };
+    let load = nginx_module();
     format!(
         "{load}daemon off;\npid {};\nerror_log stderr;\nevents {{}}\nstream {{\n  upstream web {{\n{}\n  }}\n  \
          server {{ listen {}; proxy_pass web; }}\n}}\n",

@@ -21,7 +21,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::PROGRAM;
+use crate::{PROGRAM, balancers::support::nginx_module};
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
 const BALANCER: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9)), 8080);
@@ -150,8 +150,7 @@ async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
     };
     let with_module = |file: &str| {
         let text = fs::read_to_string(file).unwrap();
-        let module = "load_module /usr/lib/nginx/modules/ngx_stream_module.so;\n";
-        fs::write(file, format!("{module}{text}")).unwrap();
+        fs::write(file, nginx_module() + &text).unwrap();
     };
     let exported = [
         export("haproxy", "exported.cfg").await,

@@ -173,13 +173,9 @@ async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
         })
         .await;
     };
-    let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
     if let Some(nginx) = peers::program("nginx") {
         let file = export("nginx", "exported.conf").await;
-        if module.exists() {
-            let text = fs::read_to_string(&file).unwrap();
-            fs::write(&file, format!("load_module {};\n{text}", module.display())).unwrap();
-        }
+        fs::write(&file, nginx_module() + &fs::read_to_string(&file).unwrap()).unwrap();
         let pid = fleet.directory().join("pid");
         let settings = format!("daemon off; pid {}; error_log stderr;", pid.display());
         let _nginx =

@@ -1,7 +1,7 @@
 //! Serves endpoints to Envoy over xDS. Every node accepts xDS streams, but a follower forwards them to the leader,
 //! which produces all responses. When leadership changes, the streams end; Envoy keeps its configuration and
 //! reconnects. A node that has long been without a leader serves what it presumes (see `leaderless`), in short streams,
-//! so that Envoy goes on to a node that has a leader if there is one.
+//! so that Envoy reconnects to a node that has a leader if there is one.
 //!
 //! Both state-of-the-world and incremental xDS are served (module `session`), over ADS and EDS. An ACK only shows what
 //! Envoy has accepted. If the address of Envoy's admin interface is known, Envoy's actual state is therefore queried
