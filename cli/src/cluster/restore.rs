@@ -69,16 +69,13 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let (backup, bytes) = backup_file::read(&args.file)?;
     let key = args.recovery_key.as_deref().map(|path| recovery_key::decrypt(&backup, path)).transpose()?;
     let key = key.map(|key| key.to_bytes()).unwrap_or_default();
-    let parts = |dry_run| {
-        let parts = backup::parts_with_key(&bytes, dry_run, key.clone()).into_iter();
-        parts.map(|part| RestoreRequest { trial: args.trial, ..part }).collect()
-    };
+    let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
     let mut client = globals.client();
     if !key.is_empty() {
         // This fails on an insecure cluster, to which the data key would be sent in plaintext.
         recovery_key::current(&client).await?;
     }
-    let plan = send(globals, &client, parts(true)).await?;
+    let plan = send(globals, &client, &args, parts(true)).await?;
     if plan.needs_recovery_key && !args.without_keys {
         let recipient = &backup.head.recovery_recipient;
         let message = format!("the backup needs the recovery key {recipient}; nothing was changed");
@@ -87,7 +84,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             .help("pass its file with --recovery-key KEYFILE")
             .help("if the key is lost, --without-keys restores all but secrets, certificates and users"));
     }
-    let text = |style| format!("{}\n{}", plan_heading(&plan), plan_text(&plan, style));
+    let text = |style| format!("{}\n{}", plan_heading(&plan, &args), plan_text(&plan, style));
     if args.dry_run {
         globals.output.emit("RestorePlan", || as_json(&plan), text)?;
         return Ok(if plan.missing.is_empty() { Exit::Done } else { Exit::Failed });
@@ -104,7 +101,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
     confirm(globals, &text(globals.output.stderr), &plan.cluster_name, args.yes)?;
 
-    let done = send(globals, &client, parts(false)).await?;
+    let done = send(globals, &client, &args, parts(false)).await?;
     let wait = if args.no_wait { Wait::Committed } else { Wait::Serving };
     let exit = match done.apps.is_empty() {
         true => Exit::Done,
@@ -114,7 +111,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     // different one.
     let after = match args.no_wait {
         true => None,
-        false => send(globals, &client, parts(true)).await.ok(),
+        false => send(globals, &client, &args, parts(true)).await.ok(),
     };
     let mut warnings = done.warnings.clone();
     let later = after.into_iter().flat_map(|after| after.warnings);
@@ -134,18 +131,27 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 async fn send(
     globals: &GlobalArgs,
     client: &Client,
+    args: &Args,
     parts: Vec<RestoreRequest>,
 ) -> Result<RestoreReply, Failure> {
-    let restore = async |channel| cluster(channel).restore(stream::iter(parts.clone())).await;
-    let reply = client.write(globals.request_timeout(), restore).await?;
+    let restore = async |channel| {
+        let mut request = tonic::Request::new(stream::iter(parts.clone()));
+        if args.trial {
+            backup::mark_trial(request.metadata_mut());
+        }
+        let response = cluster(channel).restore(request).await?;
+        let is_trial = backup::is_trial(response.metadata());
+        Ok(response.map(|reply| (reply, is_trial)))
+    };
+    let (reply, is_trial) = client.write(globals.request_timeout(), restore).await?;
     if parts.first().is_some_and(|first| !first.backup_key.is_empty()) && !reply.used_recovery_key {
         let message = "a restore with a recovery key needs version 0.3 on all nodes";
         return Err(Failure::new(Exit::Failed, message).code("E0530"));
     }
-    if parts.first().is_some_and(|first| first.trial) && !reply.trial {
+    if args.trial && !is_trial {
         return Err(Failure::new(
             Exit::Failed,
-            "--trial needs version 0.4 on the leader; nothing was changed",
+            "--trial needs version 0.4 on all nodes; nothing was changed",
         )
         .code("E0310"));
     }
@@ -164,9 +170,9 @@ fn changes_anything(plan: &RestoreReply) -> bool {
         || plan.apps.iter().any(|app| app.outcome() != Outcome::Unchanged)
 }
 
-fn plan_heading(plan: &RestoreReply) -> String {
+fn plan_heading(plan: &RestoreReply, args: &Args) -> String {
     let head = plan.head.clone().unwrap_or_default();
-    let relation = match (head.cluster_id == plan.cluster_id, plan.trial) {
+    let relation = match (head.cluster_id == plan.cluster_id, args.trial) {
         (true, _) => "which wrote it",
         (false, true) => "as a trial: without [acme], and with access logs for syslog servers on stdout",
         (false, false) => {

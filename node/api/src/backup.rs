@@ -7,6 +7,7 @@
 
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::v1::{BackupHead, RestoreRequest};
 
@@ -24,6 +25,7 @@ pub const BYTES_MAX: u64 = 512 << 20;
 
 /// Maximum size of the chunk of a backup file that one message carries, in bytes.
 pub const PART_BYTES: usize = 1 << 20;
+const TRIAL_KEY: &str = "flotilla-trial";
 
 /// A parsed backup file whose length and checksum were verified.
 #[derive(Clone, Debug, PartialEq)]
@@ -148,9 +150,19 @@ pub fn parts_with_key(file: &[u8], dry_run: bool, mut backup_key: Vec<u8>) -> Ve
         dry_run,
         data: data.to_vec(),
         backup_key: std::mem::take(&mut backup_key),
-        trial: false,
     };
     file.chunks(PART_BYTES).map(part).collect()
+}
+
+/// Marks a restore request as a trial: it leaves out the ACME settings, and writes access logs for syslog to stdout.
+/// The reply has the same mark, unless it passed a node before version 0.4, which ignores it.
+pub fn mark_trial(metadata: &mut MetadataMap) {
+    metadata.insert(TRIAL_KEY, MetadataValue::from_static("true"));
+}
+
+/// Whether a restore request or its reply has the mark of [`mark_trial`].
+pub fn is_trial(metadata: &MetadataMap) -> bool {
+    metadata.get(TRIAL_KEY).is_some_and(|value| value == "true")
 }
 
 #[cfg(test)]

@@ -197,9 +197,9 @@ impl Cluster for Service {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request)?;
         let caller = CallerContext::new(self.shared.control_plane()?, &request);
-        let upload = restore::Upload::receive(request.into_inner()).await?;
+        let upload = restore::Upload::receive(request).await?;
         if let Leader::Other(channel) = leader {
-            let mut parts = Request::new(futures_util::stream::iter(upload.into_parts()));
+            let mut parts = upload.into_request();
             caller.principal.map(|principal| parts.extensions_mut().insert(principal));
             return forward::until_leader_changes(
                 &replica,
@@ -207,7 +207,7 @@ impl Cluster for Service {
             )
             .await;
         }
-        restore::restore(&caller, upload).await.map(Response::new)
+        restore::restore(&caller, upload).await
     }
 
     async fn set_recovery_key(

@@ -8,8 +8,8 @@ use flotilla_api::{
 };
 use flotilla_raft_store::{App, CertificateChange, Change, Fleet, Reply, SchemaVersion, TrustChange, codec};
 use flotilla_spec::Listen;
-use futures_util::{StreamExt as _, future::try_join_all};
-use tonic::{Code, Status, Streaming};
+use futures_util::{Stream, StreamExt as _, future::try_join_all, stream};
+use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::info;
 
 use self::plan::{Clocks, Plan, RestoreIssue};
@@ -52,12 +52,13 @@ struct Options {
 }
 
 impl Upload {
-    pub(super) async fn receive(mut parts: Streaming<v1::RestoreRequest>) -> Result<Self, Status> {
+    pub(super) async fn receive(request: Request<Streaming<v1::RestoreRequest>>) -> Result<Self, Status> {
         let mut upload = Self::default();
+        upload.options.trial = backup::is_trial(request.metadata());
+        let mut parts = request.into_inner();
         while let Some(part) = parts.next().await {
-            let v1::RestoreRequest { dry_run, data, backup_key, trial } = part?;
+            let v1::RestoreRequest { dry_run, data, backup_key } = part?;
             upload.options.dry_run |= dry_run;
-            upload.options.trial |= trial;
             if upload.backup_key.is_empty() {
                 upload.backup_key = backup_key;
             }
@@ -69,10 +70,13 @@ impl Upload {
         Ok(upload)
     }
 
-    pub(super) fn into_parts(self) -> Vec<v1::RestoreRequest> {
-        let Options { dry_run, trial } = self.options;
-        let parts = backup::parts_with_key(&self.file, dry_run, self.backup_key);
-        parts.into_iter().map(|part| v1::RestoreRequest { trial, ..part }).collect()
+    pub(super) fn into_request(self) -> Request<impl Stream<Item = v1::RestoreRequest> + use<>> {
+        let parts = backup::parts_with_key(&self.file, self.options.dry_run, self.backup_key);
+        let mut request = Request::new(stream::iter(parts));
+        if self.options.trial {
+            backup::mark_trial(request.metadata_mut());
+        }
+        request
     }
 }
 
@@ -129,7 +133,10 @@ fn head(fleet: &Fleet, node: String, is_leader: bool) -> v1::BackupHead {
 
 /// Restores a backup, on the leader. Changes made before an error are kept, and repeating the request resumes the
 /// restore.
-pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1::RestoreReply, Status> {
+pub(super) async fn restore(
+    caller: &CallerContext,
+    upload: Upload,
+) -> Result<Response<v1::RestoreReply>, Status> {
     let (credentials, fleet, Options { dry_run, trial }) =
         (caller.credentials.clone(), caller.fleet(), upload.options);
     let (head, saved, keyring) = run_blocking(move || open(&credentials, &fleet, &upload)).await?;
@@ -157,11 +164,10 @@ pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1
             .collect()
     };
     let fleet = caller.fleet();
-    Ok(v1::RestoreReply {
+    let mut response = Response::new(v1::RestoreReply {
         needs_recovery_key: plan.has_undecrypted && !used_recovery_key && !head.encrypted_key.is_empty(),
         used_recovery_key,
         has_changes,
-        trial,
         head: Some(head),
         cluster_id: fleet.cluster.id.to_string(),
         cluster_name: fleet.cluster.name.clone(),
@@ -174,7 +180,11 @@ pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1
         warnings: to_pb(plan.warnings),
         kept: plan.kept.iter().map(ToString::to_string).collect(),
         without_past: !plan::supports_history(&fleet),
-    })
+    });
+    if trial {
+        backup::mark_trial(response.metadata_mut());
+    }
+    Ok(response)
 }
 
 /// Decodes an uploaded backup file, and checks that the supplied decryption key matches it.
