@@ -270,3 +270,30 @@ async fn wait_for_opened_connections(fleet: &TestFleet, total: u64) -> Vec<u64> 
     })
     .await
 }
+
+#[tokio::test]
+async fn an_envoy_that_starts_gets_endpoints_before_the_leader_is_missed() {
+    if peers::program("envoy").is_none() {
+        return;
+    }
+    let (mut fleet, _echo) = fleet_with_web().await;
+    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
+    let leader = fleet.leader().await;
+    let [killed, left] = [1, 2].map(|offset| (leader + offset) % 3);
+    for node in [leader, left] {
+        let xds = fleet.node(node).port(7403);
+        eventually("the node serves xDS", SOON, async || TcpStream::connect(xds).await.map(drop)).await;
+    }
+    // The follower keeps its leader, whose xDS port accepts connections and never responds.
+    fleet.node_mut(killed).kill();
+    fleet.node(leader).pause();
+    for delta in [false, true] {
+        let envoy = start_with_xds_servers(&fleet, delta, &fleet.nodes()[left..=left]).unwrap();
+        eventually("Envoy has the node that is left", SOON, async || {
+            let (_, clusters) = get(envoy.admin, "/clusters").await?;
+            let endpoint = format!("web::{}", fleet.node(left).port(8080));
+            if clusters.contains(&endpoint) { Ok(()) } else { Err(clusters) }
+        })
+        .await;
+    }
+}

@@ -52,6 +52,11 @@ struct Presumed {
     has_all_nodes: bool,
 }
 
+/// Returns the services of all nodes as far as this node knows them.
+pub(super) fn services(state: &Balancers) -> Option<Arc<Services>> {
+    presume(state).filter(|presumed| presumed.has_all_nodes).map(|presumed| presumed.services)
+}
+
 /// Returns `None` until this node has loaded its apps.
 fn presume(state: &Balancers) -> Option<Presumed> {
     let (snapshot, applied) = (state.local.snapshot(), state.replica.fleet());

@@ -1,6 +1,13 @@
 //! A node's xDS server. The leader serves streams itself; other nodes forward them to the leader.
 
-use std::{collections::BTreeMap, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use flotilla_api::envoy::service::{
     discovery::v3::{
@@ -13,7 +20,10 @@ use flotilla_api::envoy::service::{
     },
 };
 use flotilla_raft_store::{BalancerKind, NodeId};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{
+    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future,
+    stream::{self, BoxStream},
+};
 use openraft::RaftMetrics;
 use tokio::{net::TcpListener, sync::watch};
 use tonic::{
@@ -31,7 +41,7 @@ use crate::{
     balancer::{
         Balancers,
         desired::{Service, Services},
-        fence,
+        fence, leaderless,
         status::Client,
     },
     host::sockets::incoming,
@@ -47,8 +57,27 @@ const STREAMS_MAX: u32 = 1_024;
 const FORWARDED_BY_HEADER: &str = "flotilla-through";
 /// How long a node without a leader keeps a stream.
 const LEADERLESS_STREAM_TIME: Duration = Duration::from_secs(5);
+/// How long a client without endpoints waits for the leader's, before it gets those that this node presumes.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
 
-type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
+
+/// The requests of a client, of which the first has been read already. Ends at the first error.
+struct Requests<T> {
+    first: Option<T>,
+    rest: Streaming<T>,
+}
+
+impl<T: Unpin> Stream for Requests<T> {
+    type Item = T;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
+        match self.first.take() {
+            Some(first) => Poll::Ready(Some(first)),
+            None => self.rest.poll_next_unpin(cx).map(|request| request?.ok()),
+        }
+    }
+}
 
 /// Serves xDS until the future is dropped.
 pub(in crate::balancer) async fn run(
@@ -127,7 +156,7 @@ impl XdsService {
     fn serve_stream<S: Session>(
         &self,
         term: Option<u64>,
-        request: Request<Streaming<S::Request>>,
+        request: Request<Requests<S::Request>>,
         kind: &'static str,
     ) -> ResponseStream<S::Response> {
         let state = self.state.clone();
@@ -150,7 +179,7 @@ impl XdsService {
             guard: SubscriberGuard { state, id },
             balancer: self.balancer.clone(),
         };
-        let responses = futures_util::stream::unfold(Some(responder), Responder::next_response);
+        let responses = stream::unfold(Some(responder), Responder::next_response);
         match term {
             Some(_) => responses.boxed(),
             None => responses.take_until(tokio::time::sleep(LEADERLESS_STREAM_TIME)).boxed(),
@@ -171,7 +200,7 @@ impl Drop for SubscriberGuard {
 }
 
 struct Responder<S: Session> {
-    requests: Streaming<S::Request>,
+    requests: Requests<S::Request>,
     session: S,
     services: watch::Receiver<Arc<Services>>,
     metrics: watch::Receiver<RaftMetrics<NodeId, openraft::BasicNode>>,
@@ -184,7 +213,8 @@ impl<S: Session> Responder<S> {
     async fn next_response(this: Option<Self>) -> Option<(Result<S::Response, Status>, Option<Self>)> {
         let mut this = this?;
         loop {
-            let services = this.visible_services();
+            let services =
+                visible(&this.guard.state, &this.balancer, &this.services.borrow_and_update().clone());
             if let Some(services) = services
                 && let Some(response) = this.session.next_response(&services)
             {
@@ -199,8 +229,8 @@ impl<S: Session> Responder<S> {
             }
             // Cancel-safe: neither the request stream nor the watch channels lose data.
             tokio::select! {
-                request = this.requests.message() => match request {
-                    Ok(Some(request)) => {
+                request = this.requests.next() => match request {
+                    Some(request) => {
                         let before = this.session.stream().acknowledged();
                         this.session.handle_request(request);
                         let stream = this.session.stream();
@@ -210,7 +240,7 @@ impl<S: Session> Responder<S> {
                         }
                         this.report(0);
                     }
-                    Ok(None) | Err(_) => return None,
+                    None => return None,
                 },
                 changed = this.services.changed() => if changed.is_err() { return None },
                 changed = this.metrics.changed(), if this.term.is_some() => {
@@ -220,20 +250,6 @@ impl<S: Session> Responder<S> {
                 }
             }
         }
-    }
-
-    /// Returns the services (app listeners and the nodes that serve them) that this xDS stream sends to its external
-    /// load balancer. Returns `None` if the load balancer has been removed from the cluster, or if the leader has not
-    /// computed the services yet.
-    fn visible_services(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
-        let services = self.services.borrow_and_update().clone();
-        let fleet = self.guard.state.replica.fleet();
-        let settings = fleet.balancers.get(&self.balancer)?;
-        if services.index == 0 {
-            return None;
-        }
-        let visible = services.for_apps(&settings.apps).into_iter();
-        Some(visible.map(|service| (service.name.clone(), Arc::new(service))).collect())
     }
 
     fn report(&self, pushes: u64) {
@@ -255,20 +271,13 @@ impl<S: Session> Responder<S> {
     }
 }
 
-/// Wraps an xDS client's request stream for forwarding to the leader. The stream ends at the first error.
-fn forward_requests<T: Send + 'static>(
-    state: &Balancers,
-    requests: Streaming<T>,
-) -> Result<Request<impl Stream<Item = T> + Send + 'static>, Status> {
-    let forwarded = futures_util::stream::unfold(requests, |mut requests| async {
-        let request = requests.message().await.ok().flatten()?;
-        Some((request, requests))
-    });
-    let mut request = Request::new(forwarded);
-    let me = state.replica.fleet().node_name(state.replica.me());
-    let me = MetadataValue::try_from(me).map_err(|_| Status::internal("the node name is not ASCII"))?;
-    request.metadata_mut().insert(FORWARDED_BY_HEADER, me);
-    Ok(request)
+/// Returns the services that a balancer gets. Returns `None` if the balancer has been removed, or if the services have
+/// not been computed yet.
+fn visible(state: &Balancers, balancer: &str, services: &Services) -> Option<BTreeMap<String, Arc<Service>>> {
+    let fleet = state.replica.fleet();
+    let settings = fleet.balancers.get(balancer).filter(|_| services.index > 0)?;
+    let visible = services.for_apps(&settings.apps).into_iter();
+    Some(visible.map(|service| (service.name.clone(), Arc::new(service))).collect())
 }
 
 type StreamResult<T> = Result<Response<ResponseStream<T>>, Status>;
@@ -279,17 +288,10 @@ impl XdsService {
         request: Request<Streaming<DiscoveryRequest>>,
         kind: &'static str,
     ) -> StreamResult<DiscoveryResponse> {
-        match self.route(&request)? {
-            StreamRoute::Local { term } => {
-                Ok(Response::new(self.serve_stream::<StateOfTheWorld>(term, request, kind)))
-            }
-            StreamRoute::Forward(channel) => {
-                let forwarded = forward_requests(&self.state, request.into_inner())?;
-                let mut client = AggregatedDiscoveryServiceClient::new(channel);
-                let responses = client.stream_aggregated_resources(forwarded).await?.into_inner();
-                Ok(Response::new(responses.take_until(self.leader_changed()).boxed()))
-            }
-        }
+        let forward = |channel, requests| async {
+            AggregatedDiscoveryServiceClient::new(channel).stream_aggregated_resources(requests).await
+        };
+        self.respond::<StateOfTheWorld, _>(request, kind, forward).await
     }
 
     async fn incremental(
@@ -297,17 +299,73 @@ impl XdsService {
         request: Request<Streaming<DeltaDiscoveryRequest>>,
         kind: &'static str,
     ) -> StreamResult<DeltaDiscoveryResponse> {
-        match self.route(&request)? {
-            StreamRoute::Local { term } => {
-                Ok(Response::new(self.serve_stream::<Incremental>(term, request, kind)))
+        let forward = |channel, requests| async {
+            AggregatedDiscoveryServiceClient::new(channel).delta_aggregated_resources(requests).await
+        };
+        self.respond::<Incremental, _>(request, kind, forward).await
+    }
+
+    /// A client that has no endpoints fails all traffic, so it does not wait until the loss of the leader is certain.
+    async fn respond<S: Session, F>(
+        &self,
+        request: Request<Streaming<S::Request>>,
+        kind: &'static str,
+        forward: impl FnOnce(Channel, Request<Requests<S::Request>>) -> F + Send + 'static,
+    ) -> StreamResult<S::Response>
+    where
+        F: Future<Output = Result<Response<Streaming<S::Response>>, Status>> + Send + 'static,
+    {
+        let this = self.clone();
+        let responses = async move {
+            let (metadata, extensions, mut requests) = request.into_parts();
+            let Some(first) = requests.message().await? else { return Ok(stream::empty().boxed()) };
+            let is_starting = S::is_starting(&first) && !metadata.contains_key(FORWARDED_BY_HEADER);
+            let requests = Requests { first: Some(first.clone()), rest: requests };
+            let requests = Request::from_parts(metadata, extensions, requests);
+            let mut responses =
+                this.clone().open::<S, F>(requests, kind, forward).into_stream().try_flatten().boxed();
+            if !is_starting {
+                return Ok(responses);
             }
+            let response = tokio::time::timeout(START_TIMEOUT, responses.next()).await.ok().flatten();
+            if !matches!(response, Some(Ok(_)))
+                && let Some(presumed) = this.presumed_response::<S>(first)
+            {
+                return Ok(stream::once(future::ready(Ok(presumed))).boxed());
+            }
+            Ok::<_, Status>(stream::iter(response).chain(responses).boxed())
+        };
+        Ok(Response::new(responses.into_stream().try_flatten().boxed()))
+    }
+
+    async fn open<S: Session, F>(
+        self,
+        requests: Request<Requests<S::Request>>,
+        kind: &'static str,
+        forward: impl FnOnce(Channel, Request<Requests<S::Request>>) -> F,
+    ) -> Result<ResponseStream<S::Response>, Status>
+    where
+        F: Future<Output = Result<Response<Streaming<S::Response>>, Status>>,
+    {
+        match self.route(&requests)? {
+            StreamRoute::Local { term } => Ok(self.serve_stream::<S>(term, requests, kind)),
             StreamRoute::Forward(channel) => {
-                let forwarded = forward_requests(&self.state, request.into_inner())?;
-                let mut client = AggregatedDiscoveryServiceClient::new(channel);
-                let responses = client.delta_aggregated_resources(forwarded).await?.into_inner();
-                Ok(Response::new(responses.take_until(self.leader_changed()).boxed()))
+                let me = self.state.replica.fleet().node_name(self.state.replica.me());
+                let me = MetadataValue::try_from(me)
+                    .map_err(|_| Status::internal("the node name is not ASCII"))?;
+                let mut forwarded = Request::new(requests.into_inner());
+                forwarded.metadata_mut().insert(FORWARDED_BY_HEADER, me);
+                let responses = forward(channel, forwarded).await?.into_inner();
+                Ok(responses.take_until(self.leader_changed()).boxed())
             }
         }
+    }
+
+    fn presumed_response<S: Session>(&self, request: S::Request) -> Option<S::Response> {
+        let services = leaderless::services(&self.state)?;
+        let mut session = S::new(0);
+        session.handle_request(request);
+        session.next_response(&visible(&self.state, &self.balancer, &services)?)
     }
 }
 

@@ -61,10 +61,12 @@ struct SentResponse {
 
 /// An xDS stream of either protocol variant: state of the world or incremental.
 pub(super) trait Session: Send + 'static {
-    type Request: Send + 'static;
+    type Request: Clone + Send + Sync + Unpin + 'static;
     type Response: Send + 'static;
 
     fn new(term: u64) -> Self;
+    /// Whether the first request of a stream comes from a client that has no resources yet.
+    fn is_starting(request: &Self::Request) -> bool;
     fn handle_request(&mut self, request: Self::Request);
     /// Returns an xDS response with the resources that have changed since the previous response; `None` if none has
     /// changed.
@@ -203,6 +205,10 @@ impl Session for StateOfTheWorld {
         Self { stream: StreamState { term, ..StreamState::default() } }
     }
 
+    fn is_starting(request: &DiscoveryRequest) -> bool {
+        request.version_info.is_empty()
+    }
+
     fn handle_request(&mut self, request: DiscoveryRequest) {
         if let Some(node) = request.node {
             self.stream.node = node.id;
@@ -257,6 +263,10 @@ impl Session for Incremental {
 
     fn new(term: u64) -> Self {
         Self { stream: StreamState { term, ..StreamState::default() }, initial_versions: BTreeMap::new() }
+    }
+
+    fn is_starting(request: &DeltaDiscoveryRequest) -> bool {
+        request.initial_resource_versions.is_empty()
     }
 
     fn handle_request(&mut self, request: DeltaDiscoveryRequest) {
