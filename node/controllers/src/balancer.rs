@@ -18,6 +18,7 @@ use std::{
 };
 
 use flotilla_raft_store::{Balancer, BalancerKind, NodeId};
+use flotilla_spec::ProxyMode;
 use futures_util::FutureExt as _;
 use tokio::{
     sync::watch,
@@ -295,6 +296,14 @@ impl BalancerSync {
             };
             if matches!(&result, Ok(outcome) if outcome.changes > 0) {
                 metrics::record_balancer_delay(&self.name, wanted.changed_at);
+            }
+            if matches!(self.settings.kind, BalancerKind::Haproxy(_))
+                && !matches!(result, Err(SyncError::Fenced(_)))
+            {
+                let accepting =
+                    services.into_iter().filter(|service| service.proxy_protocol == ProxyMode::Accept);
+                let names = Arc::new(accepting.map(|service| service.name).collect());
+                self.state.statuses.update(&self.name, |status| status.with_proxy_header = names);
             }
             self.record_result(&wanted, result);
             tokio::time::sleep_until(started + min_interval).await;

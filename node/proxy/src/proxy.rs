@@ -278,7 +278,8 @@ impl Proxy {
     }
 
     /// Sets the addresses of the load balancers in front of this proxy. Each carries many clients, so the per-address
-    /// connection limit does not apply to it. Replaces the addresses of the previous call.
+    /// connection limit does not apply to it, and its PROXY header is skipped on a port that accepts one only from
+    /// other addresses. Replaces the addresses of the previous call.
     pub fn set_balancer_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         self.0.shared.admission.set_balancers(addresses);
     }

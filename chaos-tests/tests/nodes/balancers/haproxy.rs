@@ -368,3 +368,51 @@ async fn a_backend_with_a_static_algorithm_syncs_and_reports_too_few_slots() {
     let status = wait_for_balancer(&fleet, "edge", "drifting", &["n1 ready", "n2 ready", "n3 absent"]).await;
     assert!(status["problems"][0].as_str().unwrap().contains("use a larger `server-template`"), "{status:#}");
 }
+
+#[tokio::test]
+async fn the_proxy_header_is_turned_on_and_off_without_a_failed_request() {
+    if peers::program("haproxy").is_none() {
+        return;
+    }
+    flotilla_panics::counts_failures();
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 3).await, origin::Http::start("web"));
+    let apply = async |mode: &str, trusted: &str| {
+        let listen = format!(
+            r#"{{ port = 8080, protocol = "http", proxy_protocol = "{mode}", trusted_proxies = ["{trusted}"] }}"#
+        );
+        fleet.apply(&spec::app("web", &listen, &[origin.address()], "")).await.assert_exit(0);
+    };
+    apply("off", "127.0.0.0/8").await;
+    let haproxy = start(&fleet, 0).unwrap();
+    // HAProxy follows each change late.
+    let (address, options) = (haproxy.runtime.to_string(), format!("source {}", haproxy.runtime.ip()));
+    let add = [
+        "balancer",
+        "add",
+        "haproxy",
+        "edge",
+        "--address",
+        &address,
+        "--options",
+        &options,
+        "--min-interval",
+        "1s",
+    ];
+    fleet.cli(add).await.assert_exit(0);
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
+    let load = Load::http([haproxy.frontend], "/").per_second(200).start();
+    for trusted in ["127.0.0.0/8", "192.0.2.0/24"] {
+        apply("accept", trusted).await;
+        eventually("HAProxy sends the header", SOON, async || {
+            let servers = haproxy.runtime_command("show servers state web").await.unwrap();
+            let is_replaced =
+                servers.matches(".proxy ").count() == 3 && servers.matches(" flotilla-n").count() == 3;
+            if is_replaced { Ok(()) } else { Err(servers) }
+        })
+        .await;
+        Load::http([haproxy.frontend], "/").operations(30).run().await.assert_clean();
+        apply("off", trusted).await;
+    }
+    load.stop().await.assert_clean();
+    fleet.node(0).wait_for_log("ignored the PROXY header of a load balancer").await;
+}

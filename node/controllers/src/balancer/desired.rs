@@ -199,8 +199,24 @@ pub(super) fn compute<'a>(
             builder.add_listener(on_nodes[0].listener.spec, on_nodes[0].listener.entry, on_nodes);
         }
     }
-    let (services, ambiguous) = builder.finish();
+    let (mut services, ambiguous) = builder.finish();
+    let plain: BTreeSet<String> =
+        fleet.apps.keys().flat_map(|app| plain_during_rollout(fleet, app)).collect();
+    for service in &mut services {
+        if service.proxy_protocol == ProxyMode::Accept && plain.contains(&service.name) {
+            service.proxy_protocol = ProxyMode::Off;
+        }
+    }
     Services { index: fleet.index, services, problems, ambiguous, changed_at: None }
+}
+
+/// Returns the names of the ports that take no PROXY header in one of the two versions of a running rollout. Any node
+/// may switch to that version before a balancer could follow.
+fn plain_during_rollout(fleet: &Fleet, app: &AppName) -> Vec<String> {
+    let running = fleet.newest_rollout(app).filter(|(_, rollout)| !rollout.state.is_finished());
+    let generations = running.into_iter().flat_map(|(to, rollout)| rollout.from.into_iter().chain([to]));
+    let records = generations.filter_map(|generation| fleet.generation(app, generation).ok());
+    records.flat_map(|record| names::without_proxy_header(&record.spec)).collect()
 }
 
 /// Returns the members that can be endpoints, and why the others cannot.

@@ -13,7 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_raft_store::{Fleet, PortId};
-use flotilla_spec::{AppName, AppSpec, Protocol};
+use flotilla_spec::{AppName, AppSpec, Protocol, ProxyMode};
+
+use super::local::{Subject, parse_port};
 
 /// For each managed balancer, the names that it has a backend for.
 pub type NamesInUse = BTreeMap<String, BTreeSet<String>>;
@@ -52,6 +54,40 @@ pub(super) fn is_legacy(name: &str) -> bool {
     !name.contains('_')
 }
 
+/// Returns all names of the TCP ports of an app that take no PROXY header.
+pub(crate) fn without_proxy_header(spec: &AppSpec) -> Vec<String> {
+    let plain = spec.listen.iter().enumerate().filter(|(_, listen)| listen.proxy_protocol == ProxyMode::Off);
+    let ports = plain.map(|(entry, listen)| (entry, PortId::of(listen, listen.port)));
+    let names = |(entry, port)| [of_port(port), of_app_port(spec, entry, port), legacy(spec, entry)];
+    ports.filter(|(_, port)| !port.is_udp).flat_map(names).collect()
+}
+
+/// Returns what a name stands for. It need not be served.
+pub(super) fn parse(fleet: &Fleet, name: &str) -> Option<Subject> {
+    if let Some((transport, rest)) = name.split_once('_') {
+        let (number, app) = rest.split_once('.').map_or((rest, None), |(number, app)| (number, Some(app)));
+        let port = parse_port(&format!("{transport}:{number}"))?;
+        return Some(Subject::new(app.map(AppName::parse).transpose().ok()?, Some(port)));
+    }
+    let app = AppName::parse(name).ok();
+    if app.as_ref().is_some_and(|app| fleet.apps.contains_key(app)) {
+        return app.map(Subject::App);
+    }
+    let further_port = owners(name).flat_map(|app| specs_of(fleet, &app)).find_map(|spec| {
+        let listen = &spec.listen[(0..spec.listen.len()).find(|entry| legacy(spec, *entry) == name)?];
+        let port = Some(PortId::of(listen, listen.port)).filter(|port| port.number != 0);
+        Some(Subject::new(Some(spec.name.clone()), port))
+    });
+    further_port.or(app.map(Subject::App))
+}
+
+/// Returns the apps that could have a name of version 0.3.
+fn owners(name: &str) -> impl Iterator<Item = AppName> {
+    let without_port = name.rsplit_once('-').map(|(app, _)| app);
+    let apps = [Some(name), without_port, without_port.and_then(|app| app.strip_suffix("-udp"))];
+    apps.into_iter().flatten().filter_map(|app| AppName::parse(app).ok())
+}
+
 /// Checks that a change of apps gives no name a second meaning, and takes no name that a balancer uses away from a port
 /// that still has clients. `changes` has the new spec of each app, or `None` if it is deleted.
 pub fn check(
@@ -83,10 +119,7 @@ fn check_new_names(
     let has_name =
         |spec: &AppSpec, name: &str| (0..spec.listen.len()).any(|entry| legacy(spec, entry) == name);
     for name in (0..after.listen.len()).map(|entry| legacy(after, entry)) {
-        let without_port = name.rsplit_once('-').map(|(app, _)| app);
-        let others = [Some(&*name), without_port, without_port.and_then(|app| app.strip_suffix("-udp"))];
-        let others = others.into_iter().flatten().filter_map(|other| AppName::parse(other).ok());
-        let is_taken = others.filter(|other| *other != after.name).any(|other| {
+        let is_taken = owners(&name).filter(|other| *other != after.name).any(|other| {
             let changed = changes.get(&other).copied().flatten();
             specs_of(fleet, &other).into_iter().chain(changed).any(|spec| has_name(spec, &name))
         });

@@ -2,7 +2,7 @@
 //! only in the leader's memory, and is not replicated.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
 };
@@ -31,6 +31,8 @@ pub struct Status {
     pub clients: Vec<Client>,
     /// `None` if unknown.
     pub(crate) routes: Option<Arc<Routes>>,
+    /// See [`ObservedBalancer::with_proxy_header`].
+    pub(crate) with_proxy_header: Arc<BTreeSet<String>>,
 }
 
 /// Whether the observed state of an external load balancer matches the state that the cluster wants it to have.
@@ -182,6 +184,10 @@ impl BalancerStatuses {
             name: name.clone(),
             apps: balancer.apps.clone(),
             routes: states.get(name).and_then(|status| status.routes.clone()),
+            with_proxy_header: states
+                .get(name)
+                .map(|status| status.with_proxy_header.clone())
+                .unwrap_or_default(),
         });
         observed.collect()
     }

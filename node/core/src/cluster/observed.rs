@@ -93,6 +93,8 @@ pub struct ObservedBalancer {
     pub apps: BTreeSet<AppName>,
     /// `None` if the balancer's state is unknown.
     pub routes: Option<Arc<Routes>>,
+    /// The services that accepted an optional PROXY header at the last attempt to update the balancer.
+    pub with_proxy_header: Arc<BTreeSet<String>>,
 }
 
 /// For each service of an external load balancer, the nodes to which it sends new sessions, or may start to.

@@ -168,6 +168,9 @@ fn balancers_send_proxy_headers_when_all_nodes_accept_them() {
     assert_eq!(modes(&scenario), [ProxyMode::Off; 3], "two nodes would treat the header as client data");
     scenario.roll_out("web");
     assert_eq!(modes(&scenario), [ProxyMode::Accept; 3]);
+    scenario.apply("web", "8080", "", &NODES);
+    assert_eq!(modes(&scenario), [ProxyMode::Off; 3], "the first node may switch at any time");
+    scenario.roll_out("web");
     scenario.deploy("web", &listen("require"), "");
     assert_eq!(modes(&scenario), [ProxyMode::Require; 3]);
 }

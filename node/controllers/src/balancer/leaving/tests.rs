@@ -25,7 +25,7 @@ fn manage(scenario: &mut Scenario, routes: Option<&[(NodeId, Route)]>) {
     let routes =
         routes.map(|routes| Arc::new([("tcp_80".to_owned(), routes.iter().copied().collect())].into()));
     scenario.observed.balancers =
-        Arc::new(vec![ObservedBalancer { name: "edge".to_owned(), apps: BTreeSet::new(), routes }]);
+        Arc::new(vec![ObservedBalancer { name: "edge".to_owned(), routes, ..ObservedBalancer::default() }]);
 }
 
 #[test]

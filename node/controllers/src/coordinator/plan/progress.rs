@@ -16,6 +16,7 @@ use super::{
     join::Join,
 };
 use crate::{
+    balancer::names,
     certificates,
     cluster::observed::{GenerationReport, ObservedNode, Readiness},
     coordinator::pace,
@@ -263,6 +264,15 @@ impl ActiveRollout<'_> {
         self.rollout.steps.values().any(|step| step.share().is_some())
     }
 
+    /// Returns a balancer that may still send PROXY headers to a port on which the new generation takes none.
+    fn proxy_header_sender(&self) -> Option<String> {
+        let plain = names::without_proxy_header(&self.record.spec);
+        let mut balancers = self.view.observed.balancers.iter();
+        let sender =
+            balancers.find(|balancer| plain.iter().any(|name| balancer.with_proxy_header.contains(name)));
+        sender.map(|balancer| balancer.name.clone())
+    }
+
     /// Returns the apps that are taking over host names from the app being rolled out. The rollout must wait until
     /// those apps serve the hosts. The result is empty once the rollout has started to shift traffic.
     fn next_owners(&self) -> Vec<NextOwner<'_>> {
@@ -466,6 +476,8 @@ impl ActiveRollout<'_> {
             Some(WaitReason::OthersNotReady)
         } else if let Some(reason) = pending_handover(next_owners) {
             Some(reason)
+        } else if let Some(balancer) = self.proxy_header_sender() {
+            Some(WaitReason::ProxyHeader { balancer })
         } else if !has_started && !budget.try_acquire() {
             Some(WaitReason::ShiftLimit)
         } else {

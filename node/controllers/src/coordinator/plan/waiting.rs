@@ -49,6 +49,10 @@ pub(crate) enum WaitReason {
         host: String,
         to: AppName,
     },
+    /// A managed HAProxy still sends PROXY headers, which the new generation would read as the client's data.
+    ProxyHeader {
+        balancer: String,
+    },
     /// The rollout waits for a TLS certificate that the app needs, which has been ordered but not issued yet.
     Certificate {
         host: String,
@@ -164,6 +168,7 @@ impl WaitStatus {
             | WaitReason::OthersBaking
             | WaitReason::Promotion
             | WaitReason::ShiftLimit
+            | WaitReason::ProxyHeader { .. }
             | WaitReason::Gate { .. }
             | WaitReason::Silent { .. }
             | WaitReason::Baking { .. }
@@ -232,6 +237,12 @@ impl fmt::Display for WaitStatusDisplay<'_> {
             }
             WaitReason::HostHandover { host, to } => {
                 write!(f, "generation {generation} ready, waiting until app `{to}` serves the host `{host}`")
+            }
+            WaitReason::ProxyHeader { balancer } => {
+                write!(
+                    f,
+                    "generation {generation} ready, waiting until balancer {balancer} stops sending PROXY headers"
+                )
             }
             WaitReason::Certificate { host, reason } => {
                 write!(

@@ -41,7 +41,10 @@ pub(super) async fn identify_client(
         .listener_filters
         .as_ref()
         .map_or(ProxyProtocol::Off, |filters| filters.proxy_protocol);
-    if !worker_config.shared.trusts(client.peer.ip()) {
+    let is_trusted = worker_config.shared.trusts(client.peer.ip());
+    // The fleet makes its balancers send a header to every port that accepts one, and cannot know their source address.
+    let is_skipped = !is_trusted && proxy == ProxyProtocol::Accept && admission.is_balancer(client.peer.ip());
+    if !is_trusted && !is_skipped {
         return match proxy {
             ProxyProtocol::Off | ProxyProtocol::Accept => Ok(admission.admit(client.peer.ip())?),
             ProxyProtocol::Require => Err(RejectReason::ProxyHeader),
@@ -79,6 +82,14 @@ pub(super) async fn identify_client(
         }
         Err(Expiry::Aborted) => return Err(RejectReason::ProxyHeader),
     };
+    if is_skipped {
+        if admission.may_warn(worker.clock.now()) {
+            let (address, app) =
+                (client.peer.ip().to_canonical(), &worker_config.local.generation.config.app);
+            tracing::warn!(%address, %app, "ignored the PROXY header of a load balancer that is not in `trusted_proxies`");
+        }
+        return Ok(permit);
+    }
     if let Some((from, to)) = header.addresses {
         client.peer = from;
         client.local = Some(to);
