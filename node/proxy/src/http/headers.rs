@@ -350,6 +350,12 @@ pub(crate) fn check_response(head: &Head, bodiless: bool) -> Result<Framing, &'s
     }
 }
 
+/// Like [`check_response`], for a reader that needs the trailers: in HTTP/2 they may follow a body of known length.
+pub(crate) fn check_response_with_trailers(head: &Head, bodiless: bool) -> Result<Framing, &'static str> {
+    let framing = check_response(head, bodiless)?;
+    Ok(if head.framing().has_framed_body && !bodiless { Framing::UntilClose } else { framing })
+}
+
 /// Prepares a response for the client: replaces the hop-by-hop headers, and adds `Date` if it is missing.
 pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) {
     // An endpoint without a clock omits `Date`, or leaves it empty.

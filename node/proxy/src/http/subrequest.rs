@@ -142,7 +142,7 @@ impl Subrequest<'_> {
         let mut upstream_response =
             send_upstream(worker, worker_config, &mut deadline, upstream_request, &mut source).await?;
         let is_bodiless = request.method() == b"HEAD" || matches!(response.status(), 204 | 304);
-        let framing = headers::check_response(&response, is_bodiless).ok();
+        let framing = headers::check_response_with_trailers(&response, is_bodiless).ok();
         let Some(framing) = framing.filter(|_| response.status() != 101) else { return Ok(None) };
         let mut decoder = BodyDecoder::default();
         decoder.begin_response(framing, response_bytes_max);

@@ -78,7 +78,8 @@ pub(super) async fn send_auth_request<C: Downstream>(
     };
     let mut upstream_response = send_upstream(worker, worker_config, deadline, req, &mut source).await?;
     let is_bodiless = matches!(response.status(), 204 | 304);
-    let framing = headers::check_response(response, is_bodiless).map_err(ProxyError::Upstream)?;
+    let framing =
+        headers::check_response_with_trailers(response, is_bodiless).map_err(ProxyError::Upstream)?;
     download.begin_response(framing, RESPONSE_BYTES_MAX as u64);
     let mut body = Vec::new();
     let mut reader = BodyReader {
