@@ -17,5 +17,5 @@ pub mod random;
 mod scenario;
 mod users;
 
-pub use history::RunSummary;
+pub use history::{RarePath, RunSummary};
 pub use scenario::run;

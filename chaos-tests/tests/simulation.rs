@@ -3,6 +3,7 @@
 //! ```text
 //! cargo test --workspace --test simulation                          what CI runs
 //! SEEDS=0..2000 cargo test --workspace --test simulation -- --nocapture     a long search, with totals
+//! MINUTES=10 cargo test --workspace --test simulation -- --nocapture        the same with fresh seeds
 //! SEED=7 cargo test --workspace --test simulation -- no_trouble --nocapture    one run, with its trace
 //! ```
 //!
@@ -20,16 +21,18 @@
 extern crate flotilla_panics as tokio;
 
 use std::{
+    hash::{BuildHasher as _, RandomState},
     ops::Range,
     path::{Path, PathBuf},
     process::{Command, Output},
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::Mutex,
     thread,
+    time::Duration,
 };
 
 use flotilla_chaos_tests::{
     process::preload,
-    simulation::{self, RunSummary},
+    simulation::{self, RarePath, RunSummary},
 };
 
 #[path = "simulation/bans.rs"]
@@ -43,6 +46,9 @@ const SEEDS: Range<u64> = 2..4;
 const DISASTER_SEEDS: Range<u64> = 0..24;
 /// Simulation seeds that have found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[(4, "a rejected change of voters was retried without backoff")];
+const BAN_SEEDS: Range<u64> = 0..6;
+/// A search of this many seeds must reach the rare paths of its scenario.
+const LONG_SEARCH: usize = 100;
 const GETRANDOM_SOURCE: &str = "#include <stdlib.h>
 #include <string.h>
 #include <sys/types.h>
@@ -55,6 +61,7 @@ enum Scenario {
     Faults,
     /// A simulation scenario with faults that make the nodes' Raft logs diverge.
     Disaster,
+    Bans,
 }
 
 /// Compiles the C code in `GETRANDOM_SOURCE` into a library for `LD_PRELOAD` that makes `getrandom` deterministic.
@@ -78,8 +85,9 @@ fn parse_outcome(run: &Output) -> Option<RunSummary> {
     let output = String::from_utf8_lossy(&run.stdout);
     let (_, outcome) = output.lines().find_map(|line| line.split_once("outcome: "))?;
     let numbers: Vec<u64> = outcome.split(' ').map(|number| number.parse().unwrap()).collect();
-    let &[steps, writes, trace] = numbers.as_slice() else { panic!("{outcome}") };
-    run.status.success().then(|| RunSummary { steps, writes, trace: trace.try_into().unwrap() })
+    let &[steps, writes, trace, ref reached @ ..] = numbers.as_slice() else { panic!("{outcome}") };
+    let (trace, reached) = (trace.try_into().unwrap(), reached.try_into().unwrap());
+    run.status.success().then_some(RunSummary { steps, writes, trace, reached })
 }
 
 /// The entry point of the child process that runs the simulation with one seed.
@@ -90,23 +98,25 @@ fn one_run() {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let (seed, verbose) = (seed.parse().unwrap(), std::env::var_os("TOLD").is_some());
-    let RunSummary { steps, writes, trace } = match std::env::var("SCENARIO").as_deref() {
+    let RunSummary { steps, writes, trace, reached } = match std::env::var("SCENARIO").as_deref() {
         Ok("Disaster") => runtime.block_on(simulation::disaster::run(seed, verbose)),
+        Ok("Bans") => runtime.block_on(bans::run(seed)),
         Ok(_) | Err(_) => runtime.block_on(simulation::run(seed, verbose)),
     };
-    println!("\noutcome: {steps} {writes} {trace}");
+    println!("\noutcome: {steps} {writes} {trace} {}", reached.map(|count| count.to_string()).join(" "));
     // Do not wait for the remaining tasks, which cannot change the outcome.
     runtime.shutdown_background();
 }
 
 /// Runs the simulation once for each seed, with one child process per CPU core at a time. Each error names the seed
 /// that reproduces it.
-fn run_all(scenario: Scenario, seeds: &[u64], library: &Path) -> Vec<Result<RunSummary, String>> {
-    let next = AtomicUsize::new(0);
+fn run_all(scenario: Scenario, seeds: Seeds, library: &Path) -> Vec<Result<RunSummary, String>> {
+    let seeds = Mutex::new(seeds);
+    let next = || seeds.lock().unwrap().next();
     let work = || {
         let mut results = Vec::new();
-        while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let run = run_command(scenario, *seed, library).output().unwrap();
+        while let Some(seed) = next() {
+            let run = run_command(scenario, seed, library).output().unwrap();
             results.push(parse_outcome(&run).ok_or_else(|| format!("SEED={seed}: {}", failure_reason(&run))));
         }
         results
@@ -125,33 +135,51 @@ fn failure_reason(run: &Output) -> String {
     reason.unwrap_or("exited without an error message").to_owned()
 }
 
-/// Returns the simulation seeds in the range given by the environment variable `SEEDS=FROM..TO`, or by default those
-/// that CI runs.
-fn seeds(scenario: Scenario) -> Vec<u64> {
+type Seeds = Box<dyn Iterator<Item = u64> + Send>;
+
+fn seeds(scenario: Scenario) -> Seeds {
     match scenario {
         Scenario::Faults => seeds_or(REGRESSION_SEEDS.iter().map(|(seed, _)| *seed).chain(SEEDS)),
         Scenario::Disaster => seeds_or(DISASTER_SEEDS),
+        Scenario::Bans => seeds_or(BAN_SEEDS),
     }
 }
 
-/// Returns the simulation seeds in the environment variable `SEEDS`, such as `0..100`, or `default` if it is not set.
-fn seeds_or(default: impl IntoIterator<Item = u64>) -> Vec<u64> {
-    let Ok(range) = std::env::var("SEEDS") else { return default.into_iter().collect() };
-    let (from, to) = range.split_once("..").expect("SEEDS=FROM..TO");
-    (from.parse().unwrap()..to.parse().unwrap()).collect()
+/// Returns the seeds in the variable `SEEDS`, such as `0..100`, or fresh ones for `MINUTES`, or else `default`.
+#[allow(clippy::disallowed_methods, reason = "a search ends by the real clock")]
+fn seeds_or(default: impl IntoIterator<Item = u64>) -> Seeds {
+    if let Ok(range) = std::env::var("SEEDS") {
+        let (from, to) = range.split_once("..").expect("SEEDS=FROM..TO");
+        return Box::new(from.parse().unwrap()..to.parse().unwrap());
+    }
+    let Ok(minutes) = std::env::var("MINUTES") else { return Box::new(Vec::from_iter(default).into_iter()) };
+    let deadline = std::time::Instant::now() + Duration::from_secs(60 * minutes.parse::<u64>().unwrap());
+    let first = RandomState::new().hash_one(0) % 1_000_000_000;
+    Box::new((first..).take_while(move |_| std::time::Instant::now() < deadline))
 }
 
 #[test]
 fn no_trouble_loses_a_write_or_leaves_a_rollout_behind() {
-    check(Scenario::Faults);
+    use RarePath::{
+        HangingSync, ReportOfDeafMember, RollbackDuringElection, SnapshotInstall, UnreachablePeer,
+    };
+    check(
+        Scenario::Faults,
+        &[SnapshotInstall, RollbackDuringElection, UnreachablePeer, ReportOfDeafMember, HangingSync],
+    );
 }
 
 #[test]
 fn no_disaster_loses_a_write_or_splits_the_replicas_without_an_alarm() {
-    check(Scenario::Disaster);
+    check(Scenario::Disaster, &[RarePath::Rejoin, RarePath::UnreachablePeer]);
 }
 
-fn check(scenario: Scenario) {
+#[test]
+fn no_fault_loses_a_ban_or_leaves_the_nodes_with_different_ones() {
+    check(Scenario::Bans, &[]);
+}
+
+fn check(scenario: Scenario, rare_paths: &[RarePath]) {
     let directory = tempfile::tempdir().unwrap();
     let library = build_getrandom_library(directory.path());
     if let Ok(seed) = std::env::var("SEED") {
@@ -159,23 +187,30 @@ fn check(scenario: Scenario) {
         assert!(run.unwrap().success());
         return;
     }
-    let (mut steps, mut writes, mut failed) = (0, 0, Vec::new());
-    let results = run_all(scenario, &seeds(scenario), &library);
-    let count = results.len();
-    for run in results {
-        match run {
-            Ok(outcome) => (steps, writes) = (steps + outcome.steps, writes + outcome.writes),
-            Err(error) => failed.push(error),
-        }
-    }
-    println!("{count} runs, {steps} steps, {writes} writes acknowledged");
+    let results = run_all(scenario, seeds(scenario), &library);
+    let (count, passed) = (results.len(), results.iter().flatten());
+    let (steps, writes) =
+        passed.clone().fold((0, 0), |(steps, writes), run| (steps + run.steps, writes + run.writes));
+    let runs_with = |path: RarePath| passed.clone().filter(|run| run.reached[path as usize] > 0).count();
+    let reached = RarePath::ALL.map(|path| format!("{path:?} {}", runs_with(path))).join(", ");
+    println!(
+        "{scenario:?}: {count} runs, {steps} steps, {writes} writes acknowledged; runs that reached {reached}"
+    );
+    let failed: Vec<_> = results.iter().filter_map(|run| run.as_ref().err().cloned()).collect();
     assert!(failed.is_empty(), "{} of {count} runs failed:\n{}", failed.len(), failed.join("\n"));
+    let missed: Vec<_> = rare_paths.iter().filter(|path| runs_with(**path) == 0).collect();
+    assert!(count < LONG_SEARCH || missed.is_empty(), "no run has reached {missed:?}");
 }
 
 #[test]
 fn the_same_seed_produces_the_same_run() {
     let directory = tempfile::tempdir().unwrap();
-    let twice = run_all(Scenario::Faults, &[1, 1], &build_getrandom_library(directory.path()));
-    assert!(twice[0].is_ok(), "{twice:?}");
-    assert_eq!(twice[0], twice[1]);
+    let library = build_getrandom_library(directory.path());
+    for scenario in [Scenario::Faults, Scenario::Disaster, Scenario::Bans] {
+        for seed in seeds_or([1]).take(3) {
+            let twice = run_all(scenario, Box::new([seed; 2].into_iter()), &library);
+            assert!(twice[0].is_ok(), "{twice:?}");
+            assert_eq!(twice[0], twice[1], "{scenario:?}, seed {seed}");
+        }
+    }
 }

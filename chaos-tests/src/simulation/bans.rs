@@ -1,8 +1,6 @@
 //! Simulates the replication of client bans between nodes, over a simulated network and on tokio's paused clock.
 //!
-//! Bans are not in the Raft log, so these nodes have no Raft store. Bans are accessed on tokio's blocking thread pool,
-//! whose scheduling is not deterministic. To keep a run reproducible from its seed, each direction of each link between
-//! two nodes has its own sequence of random numbers.
+//! Bans are not in the Raft log, so these nodes have no Raft store.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,6 +56,8 @@ pub struct EnvironmentState {
     pub messages: u64,
     /// Number of bans in the requests that nodes have sent over the simulated network.
     pub entries: usize,
+    /// A checksum of the time, the link and the content of every request, by which two runs are compared.
+    pub trace: crc32fast::Hasher,
 }
 
 impl BanFleet {
@@ -86,7 +86,7 @@ impl BanFleet {
         tasks.spawn(bans.clone().persist(move |saved| ready(environment.save(id, saved))));
         for &to in self.clocks.keys().filter(|to| **to != id) {
             let (environment, random) = (self.environment.clone(), Random::new(self.random.next()));
-            let send = move |runs| environment.clone().deliver([id, to], random.clone(), runs);
+            let send = move |runs| environment.clone().deliver(started, [id, to], random.clone(), runs);
             tasks.spawn(bans.clone().replicate_to(NodeId(to), self.clocks.len(), send));
         }
         self.state().running.insert(id, bans);
@@ -133,11 +133,13 @@ impl Environment {
 
     async fn deliver(
         self,
+        started: Instant,
         [from, to]: [u64; 2],
         random: Random,
         runs: Vec<RestrictionRun>,
     ) -> Option<PushRestrictionsReply> {
         let link = [from.min(to), from.max(to)];
+        self.state().trace.update(format!("{:?} {from} {to} {runs:?}", started.elapsed()).as_bytes());
         self.state().messages += 1;
         self.state().entries += runs.iter().map(|run| run.entries.len()).sum::<usize>();
         self.transmit(link, &random).await;

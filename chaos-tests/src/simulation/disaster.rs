@@ -12,10 +12,9 @@ use tokio::time::Instant;
 
 use super::{
     disk::{Disk, DurableState},
-    history::{History, RunSummary},
+    history::{History, RarePath, RunSummary},
     machine::{Environment, FIRST_NODE, Machine, StartMode},
-    network::{Host, Network},
-    random::Random,
+    network::Host,
 };
 
 const STEP: Duration = Duration::from_millis(100);
@@ -58,13 +57,8 @@ struct Disaster {
 /// Runs the Raft disaster simulation that `seed` selects, and panics if an invariant is violated. With `verbose`,
 /// events are printed to stderr.
 pub async fn run(seed: u64, verbose: bool) -> RunSummary {
-    let random = Random::new(seed);
-    let env = Environment {
-        random: random.clone(),
-        history: History::forking(verbose),
-        network: Network::new(random.clone()),
-        started_at: Instant::now(),
-    };
+    let env = Environment::new(seed, History::forking(verbose));
+    let random = env.random.clone();
     let mut run = Disaster {
         env,
         machines: Vec::new(),
@@ -346,8 +340,10 @@ impl Disaster {
             .filter(|leader| is_wanted(&leader.fleet()))
             .max_by_key(|leader| leader.leader_term());
         let leader = of_wanted.or_else(|| leaders.iter().find(|leader| leader.identity().cluster == former));
-        if let Some(leader) = leader.map(|leader| Arc::clone(leader)) {
-            self.join(index, leader, Some(rejoining)).await;
+        if let Some(leader) = leader.map(|leader| Arc::clone(leader))
+            && self.join(index, leader, Some(rejoining)).await
+        {
+            self.env.history.reach(RarePath::Rejoin);
         }
     }
 

@@ -9,6 +9,7 @@ use std::{
     io::{Read as _, Seek as _, SeekFrom, Write as _},
     ops::{Bound, RangeBounds},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use flotilla_api::v1::Reached;
@@ -24,9 +25,12 @@ use openraft::{
     BasicNode, CommittedLeaderId, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder,
     storage::{LogFlushed, RaftLogStorage, RaftStateMachine},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
-use super::{history::History, random::Random};
+use super::{
+    history::{History, RarePath},
+    random::Random,
+};
 
 /// The simulated disk of one machine. Clones share their state.
 #[derive(Clone, Debug)]
@@ -43,6 +47,8 @@ struct State {
     durable: DurableState,
     /// Raft log entries that are written to the simulated disk but not yet synced.
     pending: Vec<Entry>,
+    /// No sync returns before this time.
+    hangs_until: Option<Instant>,
 }
 
 impl State {
@@ -147,10 +153,10 @@ impl Disk {
     pub fn open(&self, history: &History) -> (LogStore, StateMachine, watch::Receiver<Arc<Fleet>>) {
         let mut state = self.state();
         state.epoch += 1;
-        let log = LogStore { disk: self.clone(), epoch: state.epoch };
+        state.hangs_until = None;
+        let log = LogStore { disk: self.clone(), epoch: state.epoch, history: history.clone() };
         let mut machine = StateMachine {
             log: log.clone(),
-            history: history.clone(),
             state: AppliedState::default(),
             publish: watch::Sender::default(),
         };
@@ -165,11 +171,20 @@ impl Disk {
     pub fn lose_power(&self) {
         let mut state = self.state();
         state.epoch += 1;
+        state.hangs_until = None;
         let pending = std::mem::take(&mut state.pending);
         let persisted = usize::try_from(self.random.below(pending.len() as u64 + 1)).unwrap();
         for entry in pending.into_iter().take(persisted) {
             state.durable.log.insert(entry.log_id.index, entry);
         }
+    }
+
+    pub fn hang(&self, duration: Duration) {
+        self.state().hangs_until = Some(Instant::now() + duration);
+    }
+
+    pub fn hangs(&self) -> bool {
+        self.state().hangs_until.is_some_and(|until| Instant::now() < until)
     }
 
     pub fn copy(&self) -> DurableState {
@@ -193,6 +208,7 @@ impl Disk {
 #[derive(Clone, Debug)]
 pub struct LogStore {
     disk: Disk,
+    history: History,
     epoch: u64,
 }
 
@@ -212,6 +228,12 @@ impl LogStore {
     }
 
     async fn sync(&self) {
+        if self.disk.hangs() {
+            self.history.reach(RarePath::HangingSync);
+        }
+        while self.disk.hangs() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
         // Occasionally a sync is slow.
         let max_ms = if self.disk.random.chance(2) { 400 } else { 8 };
         tokio::time::sleep(self.disk.random.duration_up_to(max_ms)).await;
@@ -304,7 +326,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 #[derive(Debug)]
 pub struct StateMachine {
     log: LogStore,
-    history: History,
     state: AppliedState,
     publish: watch::Sender<Arc<Fleet>>,
 }
@@ -316,9 +337,9 @@ impl StateMachine {
     }
 
     fn apply_one(&mut self, entry: Entry) -> ApplyResults {
-        self.history.check_entry(entry.log_id, || encode_entry(&entry));
+        self.log.history.check_entry(entry.log_id, || encode_entry(&entry));
         let results = self.state.apply(entry);
-        self.history.check_state(&self.state.fleet);
+        self.log.history.check_state(&self.state.fleet);
         results
     }
 }
@@ -363,6 +384,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.log.sync().await;
         self.log.update(|state| state.durable.snapshot = Some((meta.clone(), body.clone())));
         self.restore(meta, &body);
+        self.log.history.reach(RarePath::SnapshotInstall);
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use flotilla_raft_store::{Fleet, NodeId, types::LogId};
+use flotilla_raft_store::{Fleet, NodeId, RolloutState, types::LogId};
 use tokio::time::Instant;
 
 /// Statistics of a successful simulation run.
@@ -18,6 +18,31 @@ pub struct RunSummary {
     pub writes: u64,
     /// A checksum of all events logged in the simulation. Runs with the same seed produce the same checksum.
     pub trace: u32,
+    /// How often the run has reached each of [`RarePath::ALL`].
+    pub reached: [u64; RarePath::ALL.len()],
+}
+
+/// Situations that a search must reach to be worth its time.
+#[derive(Clone, Copy, Debug)]
+pub enum RarePath {
+    SnapshotInstall,
+    Rejoin,
+    /// A new leader took control while a rollout was rolling back.
+    RollbackDuringElection,
+    UnreachablePeer,
+    ReportOfDeafMember,
+    HangingSync,
+}
+
+impl RarePath {
+    pub const ALL: [Self; 6] = [
+        Self::SnapshotInstall,
+        Self::Rejoin,
+        Self::RollbackDuringElection,
+        Self::UnreachablePeer,
+        Self::ReportOfDeafMember,
+        Self::HangingSync,
+    ];
 }
 
 /// The record of events in a simulation run, used to check invariants. Clones share their state.
@@ -44,6 +69,9 @@ struct HistoryState {
     steps: u64,
     /// The Raft log index up to which the simulation has checked the invariants of the cluster state.
     checked_index: u64,
+    /// The term of the leader that was in control at `checked_index`.
+    checked_term: u64,
+    reached: [u64; RarePath::ALL.len()],
     /// A running checksum of all events logged in the simulation run.
     trace: crc32fast::Hasher,
     violation: Option<String>,
@@ -63,6 +91,8 @@ impl History {
             writes: 0,
             steps: 0,
             checked_index: 0,
+            checked_term: 0,
+            reached: Default::default(),
             trace: crc32fast::Hasher::new(),
             violation: None,
         })))
@@ -80,6 +110,10 @@ impl History {
         self.lock().log(message);
     }
 
+    pub fn reach(&self, path: RarePath) {
+        self.lock().reached[path as usize] += 1;
+    }
+
     pub fn violation(&self) -> Option<String> {
         self.lock().violation.clone()
     }
@@ -91,7 +125,12 @@ impl History {
 
     pub fn summary(&self) -> RunSummary {
         let state = self.lock();
-        RunSummary { steps: state.steps, writes: state.writes, trace: state.trace.clone().finalize() }
+        RunSummary {
+            steps: state.steps,
+            writes: state.writes,
+            trace: state.trace.clone().finalize(),
+            reached: state.reached,
+        }
     }
 
     /// Records that a node considers itself the leader of a term. Two leaders in one term are a violation.
@@ -122,6 +161,12 @@ impl History {
         // All nodes apply the same entries, so checking the first to reach an index is enough.
         if fleet.index > state.checked_index || state.may_fork {
             state.checked_index = fleet.index;
+            if fleet.cluster.controller.term > state.checked_term {
+                state.checked_term = fleet.cluster.controller.term;
+                let is_rolling_back =
+                    fleet.rollouts.values().any(|rollout| rollout.state == RolloutState::RollingBack);
+                state.reached[RarePath::RollbackDuringElection as usize] += u64::from(is_rolling_back);
+            }
             if let Err(violation) = fleet.check() {
                 state.fail(format!("at {}: {violation}", fleet.index));
             }

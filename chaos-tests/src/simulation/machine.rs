@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::{
     disk::{Disk, DurableState},
-    history::History,
+    history::{History, RarePath},
     network::{Host, Network},
     random::Random,
 };
@@ -35,6 +35,8 @@ pub(super) struct Environment {
     pub(super) history: History,
     pub(super) network: Network,
     pub(super) started_at: Instant,
+    /// How many log entries lie between two snapshots. With few, a node that is briefly away needs a snapshot.
+    snapshot_entries: u64,
 }
 
 pub(super) struct Machine {
@@ -66,6 +68,18 @@ pub(super) struct Process {
 }
 
 impl Environment {
+    pub(super) fn new(seed: u64, history: History) -> Self {
+        let random = Random::new(seed);
+        let snapshot_entries = random.pick(&[12, 60]);
+        Self {
+            network: Network::new(random.clone(), history.clone()),
+            random,
+            history,
+            started_at: Instant::now(),
+            snapshot_entries,
+        }
+    }
+
     /// Returns the simulation's true wall-clock time, without the clock offset of any simulated machine.
     pub(super) fn now(&self) -> Timestamp {
         Timestamp(EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap())
@@ -83,12 +97,18 @@ impl Environment {
             };
             let is_leader = |other: &&Machine| other.node == leader && other.cluster == machine.cluster;
             let Some(other) = machines.iter().find(is_leader) else { continue };
+            if other.host != machine.host && network.is_deaf(other.host) {
+                continue;
+            }
             let delivers = |from, to| from == to || network.delivers(from, to);
             if let Some(leader_member) = other.member().filter(|_| delivers(machine.host, other.host))
                 && let Some(high_water_marks) = leader_member.handle_report(machine.node, report)
                 && delivers(other.host, machine.host)
             {
                 member.handle_report_ack(high_water_marks);
+                if other.host != machine.host && network.is_deaf(machine.host) {
+                    self.history.reach(RarePath::ReportOfDeafMember);
+                }
             }
         }
     }
@@ -128,9 +148,9 @@ impl Machine {
         let transport = env.network.transport(self.host, self.identity());
         let config = openraft::Config {
             enable_elect: false,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(60),
-            max_in_snapshot_log_to_keep: 10,
-            replication_lag_threshold: 120,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(env.snapshot_entries),
+            max_in_snapshot_log_to_keep: env.snapshot_entries / 6,
+            replication_lag_threshold: 2 * env.snapshot_entries,
             ..recommended_config(Timings::PRODUCTION)
         };
         let config = Arc::new(config.validate().unwrap());

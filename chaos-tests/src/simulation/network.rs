@@ -11,17 +11,18 @@ use flotilla_api::v1::{CanvassReply, RecallReply, RecallRequest};
 use flotilla_node::simulated::Member;
 use flotilla_raft_store::{
     Identity, NodeId,
-    types::{LogId, Snapshot, TypeConfig, Vote},
+    types::{LogId, Snapshot, Timings, TypeConfig, Vote},
 };
 use openraft::{
     BasicNode, RaftNetwork, RaftNetworkFactory,
-    error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError},
-    network::RPCOption,
+    error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
+    network::{Backoff, RPCOption},
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
 
 use super::{
     disk::{read_snapshot, snapshot_file},
+    history::{History, RarePath},
     random::Random,
 };
 
@@ -38,6 +39,7 @@ pub struct Host(pub u64);
 #[derive(Clone)]
 pub struct Network {
     random: Random,
+    history: History,
     state: Arc<Mutex<State>>,
 }
 
@@ -49,6 +51,8 @@ struct State {
     incarnations: u64,
     /// The simulated machines that are partitioned from the rest of the network and reach only each other.
     isolated: BTreeSet<Host>,
+    /// The machines that accept no connections, as behind a wrong firewall rule. Their own requests get responses.
+    deaf: BTreeSet<Host>,
     /// The percentage of messages that the simulated network drops.
     loss_percent: u64,
 }
@@ -66,8 +70,8 @@ impl fmt::Display for MessageLost {
 impl std::error::Error for MessageLost {}
 
 impl Network {
-    pub fn new(random: Random) -> Self {
-        Self { random, state: Arc::default() }
+    pub fn new(random: Random, history: History) -> Self {
+        Self { random, history, state: Arc::default() }
     }
 
     /// Creates the simulated network transport for one run of a node process. It can send requests to peers at once,
@@ -89,6 +93,14 @@ impl Network {
     /// Partitions the given machines from the rest. An empty set heals the partition.
     pub fn partition(&self, isolated: BTreeSet<Host>) {
         self.state().isolated = isolated;
+    }
+
+    pub fn set_deaf(&self, deaf: BTreeSet<Host>) {
+        self.state().deaf = deaf;
+    }
+
+    pub fn is_deaf(&self, host: Host) -> bool {
+        self.state().deaf.contains(&host)
     }
 
     pub fn set_loss(&self, percent: u64) {
@@ -169,7 +181,9 @@ impl Transport {
         let receiver = || self.process(to).filter(|(incarnation, _)| Some(*incarnation) == initial);
         let exchange = async {
             self.transmit(self.host, to).await;
-            let Some((_, member)) = receiver() else { return std::future::pending().await };
+            let Some((_, member)) = receiver().filter(|_| !self.network.is_deaf(to)) else {
+                return std::future::pending().await;
+            };
             let response = response(member).await;
             // The response is lost if the process has crashed in the meantime.
             if receiver().is_none() {
@@ -227,12 +241,12 @@ impl PeerClient {
 
 type RpcError<E> = RPCError<NodeId, BasicNode, E>;
 
-/// Reports a lost simulated message to openraft as a network error. `Unreachable` would make the simulation
-/// nondeterministic: openraft then waits for the first of two events, and if both are ready, its choice does not depend
-/// on the simulation's seed.
-async fn network_error<E: std::error::Error>(lost: MessageLost) -> RpcError<E> {
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    RPCError::Network(NetworkError::new(&lost))
+impl PeerClient {
+    /// As in production, every failure counts as unreachable, so that openraft backs off.
+    fn unreachable(&self) -> Unreachable {
+        self.transport.network.history.reach(RarePath::UnreachablePeer);
+        Unreachable::new(&MessageLost)
+    }
 }
 
 impl RaftNetwork<TypeConfig> for PeerClient {
@@ -247,10 +261,7 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         let response = response.await.ok().flatten();
         let accepted =
             |response: &_| self.transport.member().is_some_and(|me| me.accepts(self.target, &rpc, response));
-        match response.filter(accepted) {
-            Some(response) => Ok(response),
-            None => Err(network_error(MessageLost).await),
-        }
+        response.filter(accepted).ok_or_else(|| self.unreachable().into())
     }
 
     async fn vote(
@@ -261,8 +272,7 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         let me = self.transport.identity.node;
         match self.call(option.hard_ttl(), |member| async move { member.vote(me, rpc).await }).await {
             Ok(Some(Ok(response))) => Ok(response),
-            Ok(Some(Err(_)) | None) => Err(network_error(MessageLost).await),
-            Err(none) => Err(network_error(none).await),
+            Ok(Some(Err(_)) | None) | Err(MessageLost) => Err(self.unreachable().into()),
         }
     }
 
@@ -279,10 +289,11 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         };
         match self.call(option.hard_ttl(), install).await {
             Ok(Some(response)) => Ok(response),
-            Ok(None) | Err(MessageLost) => {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-                Err(StreamingError::Network(NetworkError::new(&MessageLost)))
-            }
+            Ok(None) | Err(MessageLost) => Err(self.unreachable().into()),
         }
+    }
+
+    fn backoff(&self) -> Backoff {
+        flotilla_node::simulated::backoff(Timings::PRODUCTION.heartbeat)
     }
 }

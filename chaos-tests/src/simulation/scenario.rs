@@ -13,10 +13,9 @@ use flotilla_spec::AppName;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    history::{History, RunSummary},
+    history::{History, RarePath, RunSummary},
     machine::{Environment, FIRST_NODE, Machine, StartMode},
-    network::{Host, Network},
-    random::Random,
+    network::Host,
     users::{self, RunningMembers, write},
 };
 
@@ -50,13 +49,8 @@ struct Simulation {
 /// Runs the cluster simulation with random faults generated from `seed`, and panics if an invariant is violated. With
 /// `verbose`, events are printed to stderr.
 pub async fn run(seed: u64, verbose: bool) -> RunSummary {
-    let random = Random::new(seed);
-    let env = Environment {
-        random: random.clone(),
-        history: History::new(verbose),
-        network: Network::new(random.clone()),
-        started_at: Instant::now(),
-    };
+    let env = Environment::new(seed, History::new(verbose));
+    let random = env.random.clone();
     let mut simulation = Simulation {
         machines: Vec::new(),
         running: RunningMembers::default(),
@@ -135,8 +129,8 @@ impl Simulation {
     async fn inject_fault(&mut self) {
         let Environment { random, history, network, .. } = self.env.clone();
         let index = usize::try_from(random.below(self.machines.len() as u64)).unwrap();
-        let kind = random.below(40);
-        if kind < 30 {
+        let kind = random.below(44);
+        if kind < 34 {
             self.last_fault = Instant::now();
         }
         match kind {
@@ -151,6 +145,7 @@ impl Simulation {
             12..15 => {
                 history.log("partition healed");
                 network.partition(BTreeSet::new());
+                network.set_deaf(BTreeSet::new());
             }
             15..17 => network.set_loss(random.pick(&[0, 1, 10, 30])),
             17..21 => {
@@ -170,6 +165,14 @@ impl Simulation {
             }
             26..28 => self.restore(index).await,
             28 => self.replace(index).await,
+            29..31 => {
+                history.log(&format!("{} accepts no connections", self.machines[index].name));
+                network.set_deaf([self.machines[index].host].into());
+            }
+            31..33 => {
+                history.log(&format!("the disk of {} hangs", self.machines[index].name));
+                self.machines[index].disk.hang(random.duration_up_to(20_000));
+            }
             _ => {}
         }
         self.publish();
@@ -238,6 +241,7 @@ impl Simulation {
             matches!(machine.member().and_then(|member| member.verdict()), Some(Verdict::Rejoin { .. }))
         };
         if let Some(index) = self.machines.iter().position(is_stale) {
+            self.env.history.reach(RarePath::Rejoin);
             self.remove_node(index, Duration::ZERO, true).await;
         }
         while let Some(index) = self.machines.iter().position(|machine| self.has_left(machine.node)) {
@@ -269,6 +273,11 @@ impl Simulation {
     /// and checks the invariants.
     async fn step(&mut self, duration: Duration) {
         tokio::time::sleep(duration).await;
+        // The fleet cannot tell these members from healthy ones, so it does not replace them.
+        if self.machines.iter().any(|machine| self.env.network.is_deaf(machine.host) || machine.disk.hangs())
+        {
+            self.last_fault = Instant::now();
+        }
         self.env.exchange_reports(&self.machines);
         self.check();
     }
@@ -308,7 +317,9 @@ impl Simulation {
     async fn clear_faults(&mut self) {
         self.env.history.log("all faults cleared");
         self.env.network.partition(BTreeSet::new());
+        self.env.network.set_deaf(BTreeSet::new());
         self.env.network.set_loss(0);
+        self.machines.iter().for_each(|machine| machine.disk.hang(Duration::ZERO));
         self.last_fault = Instant::now();
         for index in 0..self.machines.len() {
             self.restart(index).await;

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use flotilla_chaos_tests::simulation::{bans::BanFleet, random::Random};
+use flotilla_chaos_tests::simulation::{RunSummary, bans::BanFleet, random::Random};
 use tokio::time::sleep;
 
 const SIZES: [u64; 2] = [3, 9];
@@ -98,35 +98,39 @@ async fn nodes_send_nothing_without_bans_and_no_ban_that_all_have() {
     assert_eq!(fleet.state().entries, entries);
 }
 
-#[tokio::test(start_paused = true)]
-async fn all_nodes_have_the_same_bans_soon_after_random_faults_and_none_is_lost() {
-    for seed in super::seeds_or(0..6) {
-        println!("SEEDS={seed}..{}", seed + 1);
-        let random = Random::new(seed);
-        let size = random.pick(&SIZES);
-        let mut fleet = BanFleet::start(seed, size);
-        // Each of these clients is banned once. Clients 100 to 102 are banned and unbanned by any node at any time.
-        let mut banned = BTreeSet::new();
-        for step in 1..=20 {
-            let id = random.below(size) + 1;
-            let links = (1..=size).flat_map(|low| (low + 1..=size).map(move |high| [low, high]));
-            match random.below(4) {
-                0 => fleet.restart(id),
-                1 => fleet.state().cut_links = links.filter(|_| random.chance(60)).collect(),
-                2 => fleet.state().unreliable_percent = random.below(30),
-                _ => fleet.state().cut_links.clear(),
-            }
-            fleet.node(id).ban(client(step), DAY).await;
-            fleet.node(id).ban(client(100 + random.below(3)), random.pick(&[Duration::ZERO, DAY])).await;
-            banned.insert(step);
-            // The node confirms a change once it has saved it.
-            sleep(SECOND / 10 + random.duration_up_to(900)).await;
+/// Checks that all nodes have the same bans soon after random faults, and that none is lost.
+pub(super) async fn run(seed: u64) -> RunSummary {
+    let random = Random::new(seed);
+    let size = random.pick(&SIZES);
+    let mut fleet = BanFleet::start(seed, size);
+    // Each of these clients is banned once. Clients 100 to 102 are banned and unbanned by any node at any time.
+    let mut banned = BTreeSet::new();
+    for step in 1..=20 {
+        let id = random.below(size) + 1;
+        let links = (1..=size).flat_map(|low| (low + 1..=size).map(move |high| [low, high]));
+        match random.below(4) {
+            0 => fleet.restart(id),
+            1 => fleet.state().cut_links = links.filter(|_| random.chance(60)).collect(),
+            2 => fleet.state().unreliable_percent = random.below(30),
+            _ => fleet.state().cut_links.clear(),
         }
-        fleet.state().cut_links.clear();
-        fleet.state().unreliable_percent = 0;
-        sleep(RECOVERY).await;
-        let on_first = fleet.node(1).banned().await;
-        banned.extend((100..103).filter(|number| on_first.contains(&client(*number))));
-        assert_banned_everywhere(&fleet, banned).await;
+        fleet.node(id).ban(client(step), DAY).await;
+        fleet.node(id).ban(client(100 + random.below(3)), random.pick(&[Duration::ZERO, DAY])).await;
+        banned.insert(step);
+        // The node confirms a change once it has saved it.
+        sleep(SECOND / 10 + random.duration_up_to(900)).await;
+    }
+    fleet.state().cut_links.clear();
+    fleet.state().unreliable_percent = 0;
+    sleep(RECOVERY).await;
+    let on_first = fleet.node(1).banned().await;
+    banned.extend((100..103).filter(|number| on_first.contains(&client(*number))));
+    assert_banned_everywhere(&fleet, banned).await;
+    let state = fleet.state();
+    RunSummary {
+        steps: state.messages,
+        writes: 40,
+        trace: state.trace.clone().finalize(),
+        reached: Default::default(),
     }
 }

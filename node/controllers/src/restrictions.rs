@@ -40,6 +40,7 @@ pub const BAN_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// This node's copy of the cluster's client bans, paused apps and apps in maintenance. It lives as long as the process.
 pub struct Restrictions {
     proxy: Proxy,
+    is_simulated: bool,
     /// The zero point of the monotonic clock by which bans, app pauses and maintenance expire.
     epoch: Instant,
     /// Reads the wall clock, which is used to order concurrent changes that different nodes make to client bans, app
@@ -120,11 +121,11 @@ impl Transaction<'_> {
 
 impl Restrictions {
     pub fn new(proxy: Proxy) -> Self {
-        Self::with_clock(proxy, rand::random(), clock::now)
+        Self { is_simulated: false, ..Self::with_clock(proxy, rand::random(), clock::now) }
     }
 
-    /// Creates an empty set of client bans, app pauses and maintenance settings. `origin` is the unique id of this
-    /// process, which identifies its writes when they are replicated.
+    /// Creates the empty restrictions of a simulated process. `origin` is the unique id of the process, which identifies
+    /// its writes when they are replicated.
     pub(crate) fn with_clock(
         proxy: Proxy,
         origin: u64,
@@ -132,6 +133,7 @@ impl Restrictions {
     ) -> Self {
         Self {
             proxy,
+            is_simulated: true,
             epoch: Instant::now(),
             wall_clock: Box::new(wall_clock),
             origin,
@@ -151,6 +153,10 @@ impl Restrictions {
         self: &Arc<Self>,
         work: impl FnOnce(&mut Transaction<'_>) -> T + Send + 'static,
     ) -> T {
+        // The schedule of another thread would not follow from the seed.
+        if self.is_simulated {
+            return self.transact_blocking(work);
+        }
         let this = Arc::clone(self);
         match tokio::task::spawn_blocking(move || this.transact_blocking(work)).await {
             Ok(result) => result,

@@ -145,6 +145,11 @@ fn config(name: &str, zone: &str) -> Config {
     file.resolve().expect("the generated config is valid")
 }
 
+/// Returns the delays with which a node with this heartbeat interval retries an unreachable peer.
+pub fn backoff(heartbeat: Duration) -> openraft::network::Backoff {
+    crate::raft::peer::backoff(heartbeat / 4)
+}
+
 /// Returns the cluster member record that a simulated node with the given name and zone sends when it joins.
 pub fn profile(name: &str, zone: &str) -> flotilla_raft_store::Member {
     config(name, zone).member()

@@ -19,6 +19,7 @@ pub mod channel;
 mod connector;
 mod entry_encoder;
 pub(crate) mod network;
+pub use network::backoff;
 mod responses;
 
 use channel::PeerChannel;

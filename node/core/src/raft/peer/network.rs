@@ -260,9 +260,13 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
     }
 
     fn backoff(&self) -> Backoff {
-        let retry = self.retry;
-        Backoff::new((0..).map(move |attempt: u32| retry * 2_u32.pow(attempt.min(3))))
+        backoff(self.retry)
     }
+}
+
+/// Returns the delays between the attempts to reach an unreachable peer, of which `retry` is the first.
+pub fn backoff(retry: Duration) -> Backoff {
+    Backoff::new((0..).map(move |attempt: u32| retry * 2_u32.pow(attempt.min(3))))
 }
 
 /// Reads the next chunk of a Raft snapshot that is being streamed to a peer. A read error ends the stream early, and
