@@ -1,6 +1,7 @@
 //! One node of a test fleet: its configuration file, process and log.
 
 use std::{
+    ffi::OsString,
     fs::{self, File, OpenOptions},
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
@@ -54,6 +55,8 @@ pub struct NodeSettings {
     pub log_format: &'static str,
     /// Environment variables of the node's process.
     pub environment: Vec<(String, String)>,
+    /// The limit on the node's open files; `None` = that of the test.
+    pub open_files: Option<u64>,
     /// The binary that the test node runs, such as another Flotilla version; `None` = the test cluster's default
     /// binary.
     pub program: Option<PathBuf>,
@@ -78,6 +81,7 @@ impl Default for NodeSettings {
             log_level: "info".to_owned(),
             log_format: "text",
             environment: Vec::new(),
+            open_files: None,
             program: None,
         }
     }
@@ -173,15 +177,17 @@ impl Node {
         fs::write(&file, self.config_toml()).unwrap();
         let log = OpenOptions::new().create(true).append(true).open(self.log_path()).unwrap();
         let program = self.settings.program.as_ref().unwrap_or(&self.program);
-        let mut command = match &self.settings.namespace {
-            // `ip netns exec` execs the program, so the child's pid is the node's.
-            Some(namespace) => {
-                let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace]).arg(program);
-                command
-            }
-            None => Command::new(program),
-        };
+        // `ip netns exec` and `prlimit` exec the program, so the child's pid is the node's.
+        let namespace =
+            self.settings.namespace.iter().flat_map(|name| ["ip", "netns", "exec", name].map(OsString::from));
+        let limit = self
+            .settings
+            .open_files
+            .iter()
+            .flat_map(|max| ["prlimit".into(), format!("--nofile={max}").into()]);
+        let mut words = namespace.chain(limit).chain([program.into()]);
+        let mut command = Command::new(words.next().expect("the program is the last word"));
+        command.args(words);
         let clock = self.settings.clock.iter().flat_map(SkewedClock::environment);
         let child = command
             .envs(clock)

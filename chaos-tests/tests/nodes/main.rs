@@ -31,6 +31,7 @@ mod features;
 mod filters;
 mod fleet_limits;
 mod full_disk;
+mod generated;
 mod health;
 mod http_api;
 mod https;

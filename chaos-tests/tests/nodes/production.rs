@@ -3,7 +3,7 @@
 //! | variable | effect |
 //! |---|---|
 //! | `STEPS=kill,restore` | runs only these steps |
-//! | `MINUTES=30` | the long form, a soak test: steps in random order, on random nodes, for this long |
+//! | `MINUTES=30` | the long form, a soak test: steps in random order, on random nodes, each beside another operation |
 //! | `SEED=7` | the random seed of the long form; printed at its start |
 //! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of version 0.2, and is upgraded first |
 
@@ -13,7 +13,7 @@ mod dashboard;
 mod deployment;
 mod machine;
 mod oracle;
-mod pki;
+pub(crate) mod pki;
 mod schema;
 mod shell;
 mod site;
@@ -24,9 +24,14 @@ mod traffic;
 use std::{env, fmt, hash::BuildHasher as _, time::Duration};
 
 use flotilla_chaos_tests::simulation::random::Random;
+use futures_util::future::OptionFuture;
 use tokio::time::Instant;
 
-use self::{deployment::Deployment, site::Site, steps::Step};
+use self::{
+    deployment::Deployment,
+    site::Site,
+    steps::{Step, overlaps::Overlap},
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long scenario"]
@@ -42,11 +47,11 @@ async fn the_reference_deployment_survives_the_runbook() {
 
     let mut report = Report::default();
     let mut deployment = Box::pin(Deployment::start(site, random.clone())).await;
-    report.run(&mut deployment, &steps::DEPLOY).await;
+    report.run(&mut deployment, &steps::DEPLOY, None).await;
     if deployment.site.released.is_some() {
-        report.run(&mut deployment, &steps::UPGRADE_FROM_RELEASE).await;
+        report.run(&mut deployment, &steps::UPGRADE_FROM_RELEASE, None).await;
     }
-    let plan: Box<dyn Iterator<Item = &Step>> = match duration.zip(random) {
+    let plan: Box<dyn Iterator<Item = &Step>> = match duration.zip(random.clone()) {
         None => Box::new(steps.into_iter()),
         Some((duration, random)) => {
             let deadline = Instant::now() + duration;
@@ -55,7 +60,7 @@ async fn the_reference_deployment_survives_the_runbook() {
         }
     };
     for step in plan {
-        report.run(&mut deployment, step).await;
+        report.run(&mut deployment, step, random.as_ref().map(|random| Overlap::choose(step, random))).await;
     }
     assert!(
         report.problems.is_empty(),
@@ -65,7 +70,7 @@ async fn the_reference_deployment_survives_the_runbook() {
     );
 }
 
-fn env_number(variable: &str) -> Option<u64> {
+pub(crate) fn env_number(variable: &str) -> Option<u64> {
     let text = env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
 }
@@ -97,10 +102,11 @@ struct Report {
 }
 
 impl Report {
-    async fn run(&mut self, deployment: &mut Deployment, step: &Step) {
-        eprintln!("== {}", step.name);
+    async fn run(&mut self, deployment: &mut Deployment, step: &Step, overlap: Option<Overlap>) {
+        let beside = overlap.map(|overlap| format!(", beside {:?}", overlap.operation));
+        eprintln!("== {}{}", step.name, beside.unwrap_or_default());
         let started = Instant::now();
-        (step.run)(deployment).await;
+        tokio::join!((step.run)(deployment), OptionFuture::from(overlap.map(Overlap::run)));
         let verdict = oracle::after_step(deployment, step.expected_errors).await;
         let traffic::Totals { sent, failed, on_killed_nodes } = verdict.requests;
         let seconds = started.elapsed().as_secs();

@@ -20,11 +20,11 @@ use super::{dashboard, site::WORK};
 /// A Basic auth user name and password that stay valid throughout the test, while it rotates other passwords.
 pub(super) const STEADY_LOGIN: (&str, &str) = ("ann", "steady");
 
-pub(super) struct Ca(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct Ca(CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its key, in PEM.
 #[derive(Clone)]
-pub(super) struct Identity(pub(super) String);
+pub(crate) struct Identity(pub(crate) String);
 
 pub(super) struct Pki {
     /// A test CA that stands in for the commercial CA that issues the imported certificates.
@@ -36,18 +36,18 @@ pub(super) struct Pki {
 }
 
 impl Ca {
-    fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    pub(super) fn pem(&self) -> String {
+    pub(crate) fn pem(&self) -> String {
         self.0.pem()
     }
 
-    pub(super) fn issue(&self, hosts: &[&str]) -> Identity {
+    pub(crate) fn issue(&self, hosts: &[&str]) -> Identity {
         let key = KeyPair::generate().unwrap();
         let hosts: Vec<String> = hosts.iter().map(|&host| host.to_owned()).collect();
         let certificate = CertificateParams::new(hosts).unwrap().signed_by(&key, &self.0).unwrap();
@@ -56,11 +56,11 @@ impl Ca {
 }
 
 impl Identity {
-    pub(super) fn certificate(&self) -> CertificateDer<'static> {
+    pub(crate) fn certificate(&self) -> CertificateDer<'static> {
         leaf(&self.0)
     }
 
-    pub(super) fn key(&self) -> PrivateKeyDer<'static> {
+    pub(crate) fn key(&self) -> PrivateKeyDer<'static> {
         PrivateKeyDer::from_pem_slice(self.0.as_bytes()).unwrap()
     }
 }
@@ -166,13 +166,13 @@ pub(super) fn leaf(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
-pub(super) fn roots(pem: &str) -> Arc<RootCertStore> {
+pub(crate) fn roots(pem: &str) -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
     Arc::new(roots)
 }
 
-pub(super) fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -7,6 +7,7 @@ mod discovery;
 mod disks;
 mod health_checks;
 mod keys;
+pub(super) mod overlaps;
 mod restarts;
 mod restrictions;
 mod rollouts;

@@ -1,0 +1,270 @@
+//! A client's connection in HTTP/1.1, HTTP/2 or HTTP/3, or its UDP socket, with streamed bodies.
+
+use std::{
+    error::Error as _,
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use bytes::{Buf as _, Bytes};
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use h3::error::{Code, StreamError};
+use http::{Request, Response, header::HOST};
+use http_body_util::{BodyExt as _, Empty, StreamBody, combinators::UnsyncBoxBody};
+use hyper::{
+    body::Frame,
+    client::conn::{TrySendError, http1, http2},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use quinn::crypto::rustls::QuicClientConfig;
+use tokio::{
+    io::AsyncWriteExt as _,
+    net::{TcpSocket, TcpStream, UdpSocket},
+    sync::Mutex,
+    task::JoinSet,
+};
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Version {
+    H1,
+    H2,
+    H3,
+    /// See `target::serve_datagrams`.
+    Udp,
+}
+
+#[derive(Clone)]
+pub(super) struct Dialer {
+    pub version: Version,
+    pub source: Ipv4Addr,
+    pub server: SocketAddr,
+    pub host: &'static str,
+    pub tls: Option<rustls::ClientConfig>,
+    /// The client address for a PROXY header.
+    pub proxied: Option<Ipv4Addr>,
+}
+
+/// A request body, which may pause in its middle.
+#[derive(Clone, Default)]
+pub(super) struct Upload {
+    pub bytes: Bytes,
+    pub pause: Duration,
+}
+
+/// A response body, which keeps its connection open.
+pub(super) type Download = BoxStream<'static, anyhow::Result<Bytes>>;
+
+pub(super) struct Connection {
+    sender: Sender,
+    drivers: Mutex<JoinSet<()>>,
+}
+
+enum Sender {
+    H1(Mutex<http1::SendRequest<Body>>),
+    H2(http2::SendRequest<Body>),
+    H3(h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>, quinn::Endpoint),
+    Udp(UdpSocket),
+}
+
+type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+impl Dialer {
+    pub(super) async fn tcp(&self) -> io::Result<TcpStream> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((self.source, 0).into())?;
+        let mut stream = socket.connect(self.server).await?;
+        stream.set_nodelay(true)?;
+        if let Some(client) = self.proxied {
+            let header = format!("PROXY TCP4 {client} {} 40000 {}\r\n", self.server.ip(), self.server.port());
+            stream.write_all(header.as_bytes()).await?;
+        }
+        Ok(stream)
+    }
+
+    pub(super) async fn open(&self) -> anyhow::Result<Arc<Connection>> {
+        let mut drivers = JoinSet::new();
+        let sender = match self.version {
+            Version::H1 | Version::H2 => Box::pin(self.open_tcp(&mut drivers)).await?,
+            Version::H3 => Box::pin(self.open_quic(&mut drivers)).await?,
+            Version::Udp => {
+                let socket = UdpSocket::bind((self.source, 0)).await?;
+                socket.connect(self.server).await?;
+                Sender::Udp(socket)
+            }
+        };
+        Ok(Arc::new(Connection { sender, drivers: drivers.into() }))
+    }
+
+    fn tls_config(&self, protocol: &str) -> Option<Arc<rustls::ClientConfig>> {
+        let mut config = self.tls.clone()?;
+        config.alpn_protocols = vec![protocol.into()];
+        Some(Arc::new(config))
+    }
+
+    async fn open_tcp(&self, drivers: &mut JoinSet<()>) -> anyhow::Result<Sender> {
+        let stream = self.tcp().await?;
+        let stream = TokioIo::new(
+            match self.tls_config(if self.version == Version::H2 { "h2" } else { "http/1.1" }) {
+                Some(config) => {
+                    Either::Left(TlsConnector::from(config).connect(self.host.try_into()?, stream).await?)
+                }
+                None => Either::Right(stream),
+            },
+        );
+        // An error of the connection also fails its requests.
+        if self.version == Version::H2 {
+            // As in browsers, a stream that is not read leaves most of the connection's window to the others.
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            builder.initial_stream_window_size(256 << 10).initial_connection_window_size(64 << 20);
+            let (sender, connection) = builder.handshake(stream).await?;
+            drivers.spawn(async { drop(connection.await) });
+            return Ok(Sender::H2(sender));
+        }
+        let (sender, connection) = http1::handshake(stream).await?;
+        drivers.spawn(async { drop(connection.with_upgrades().await) });
+        Ok(Sender::H1(sender.into()))
+    }
+
+    async fn open_quic(&self, drivers: &mut JoinSet<()>) -> anyhow::Result<Sender> {
+        let endpoint = quinn::Endpoint::client((self.source, 0).into())?;
+        let tls = QuicClientConfig::try_from(self.tls_config("h3").context("HTTP/3 needs TLS")?)?;
+        let mut transport = quinn::TransportConfig::default();
+        transport.keep_alive_interval(Some(Duration::from_millis(500)));
+        let mut config = quinn::ClientConfig::new(Arc::new(tls));
+        config.transport_config(Arc::new(transport));
+        let connection = endpoint.connect_with(config, self.server, self.host)?.await?;
+        let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(connection)).await?;
+        drivers.spawn(async move { drop(driver.wait_idle().await) });
+        Ok(Sender::H3(sender, endpoint))
+    }
+}
+
+impl Connection {
+    /// Moves an HTTP/3 connection to another address of the client.
+    pub(super) fn migrate(&self, source: Ipv4Addr) {
+        if let Sender::H3(_, endpoint) = &self.sender {
+            endpoint.rebind(std::net::UdpSocket::bind((source, 0)).unwrap()).unwrap();
+        }
+    }
+
+    /// Sends a request with an absolute URI. Returns `None` if the protocol guarantees that it has not been processed.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        mut request: Request<Upload>,
+    ) -> anyhow::Result<Option<Response<Download>>> {
+        let result = match &self.sender {
+            Sender::H1(sender) => {
+                let authority = request.uri().authority().context("no host")?.as_str().parse()?;
+                request.headers_mut().insert(HOST, authority);
+                if let Some(path) = request.uri().path_and_query().cloned() {
+                    *request.uri_mut() = path.into();
+                }
+                let mut sender = sender.lock().await;
+                if sender.ready().await.is_err() {
+                    return Ok(None);
+                }
+                sender.try_send_request(request.map(Upload::into_body)).await
+            }
+            Sender::H2(sender) => sender.clone().try_send_request(request.map(Upload::into_body)).await,
+            Sender::H3(sender, _) => {
+                return match Box::pin(self.send_h3(sender.clone(), request)).await {
+                    Ok(response) => Ok(Some(response)),
+                    Err(StreamError::RemoteClosing { .. }) => Ok(None),
+                    Err(StreamError::RemoteTerminate { code, .. }) if code == Code::H3_REQUEST_REJECTED => {
+                        Ok(None)
+                    }
+                    Err(error) => Err(error.into()),
+                };
+            }
+            Sender::Udp(socket) => return send_datagram(socket, &request).await.map(Some),
+        };
+        match result {
+            Ok(response) => {
+                Ok(Some(response.map(|body| self.download(body.into_data_stream().err_into().boxed()))))
+            }
+            Err(error) if is_unprocessed(&error) => Ok(None),
+            Err(error) => Err(error.into_error().into()),
+        }
+    }
+
+    async fn send_h3(
+        self: &Arc<Self>,
+        mut sender: h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>,
+        request: Request<Upload>,
+    ) -> Result<Response<Download>, StreamError> {
+        let (head, upload) = request.into_parts();
+        let (mut outgoing, mut incoming) = sender.send_request(Request::from_parts(head, ())).await?.split();
+        self.drivers.lock().await.spawn(async move {
+            let mut pieces = upload.pieces();
+            while let Some(piece) = pieces.next().await {
+                // The server may respond without the rest.
+                drop(outgoing.send_data(piece).await);
+            }
+            drop(outgoing.finish().await);
+        });
+        let response = incoming.recv_response().await?;
+        let body = stream::try_unfold(incoming, |mut incoming| async {
+            let data = incoming.recv_data().await?.map(|mut data| data.copy_to_bytes(data.remaining()));
+            Ok(data.map(|data| (data, incoming)))
+        });
+        Ok(response.map(|()| self.download(body.boxed())))
+    }
+
+    fn download(self: &Arc<Self>, body: Download) -> Download {
+        let connection = self.clone();
+        body.inspect(move |_| _ = &connection).boxed()
+    }
+}
+
+impl Upload {
+    fn pieces(self) -> BoxStream<'static, Bytes> {
+        let Self { bytes: mut first, pause } = self;
+        let second = first.split_off(first.len() / 2);
+        let second = stream::once(async move {
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            second
+        });
+        stream::iter([first]).chain(second).filter(|piece| std::future::ready(!piece.is_empty())).boxed()
+    }
+
+    fn into_body(self) -> Body {
+        match self.bytes.is_empty() {
+            true => Empty::new().map_err(|never| match never {}).boxed_unsync(),
+            false => StreamBody::new(self.pieces().map(|piece| Ok(Frame::data(piece)))).boxed_unsync(),
+        }
+    }
+}
+
+async fn send_datagram(socket: &UdpSocket, request: &Request<Upload>) -> anyhow::Result<Response<Download>> {
+    let path = request.uri().path_and_query().context("no path")?;
+    let mut text =
+        format!("{} {path}\nhost: {}\n", request.method(), request.uri().host().unwrap_or_default());
+    for (name, value) in request.headers() {
+        text += &format!("{name}: {}\n", value.to_str()?);
+    }
+    socket.send(text.as_bytes()).await?;
+    let mut reply = Vec::with_capacity(2048);
+    socket.recv_buf(&mut reply).await?;
+    let body = reply.split_off(3);
+    Ok(Response::builder().status(&reply[..]).body(stream::iter([Ok(body.into())]).boxed())?)
+}
+
+/// See RFC 9113 §8.7.
+fn is_unprocessed(error: &TrySendError<Request<Body>>) -> bool {
+    let h2 = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
+    let is_refused = |error: &h2::Error| match error.reason() {
+        Some(h2::Reason::NO_ERROR) => error.is_go_away() && error.is_remote(),
+        reason => reason == Some(h2::Reason::REFUSED_STREAM),
+    };
+    error.message().is_some() || h2.is_some_and(is_refused)
+}

@@ -1,0 +1,158 @@
+//! Guards: no header turns a refusal into a success, and no user gets what belongs to another.
+
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName};
+
+use super::{Finding, Property};
+use crate::{
+    generated::{
+        case::{Case, Exchange, Reply, Resource, User},
+        catalog::{Feature, Key, Setup},
+        connection::Version,
+        lab::App,
+        observation::Observation,
+        script::Users,
+        session::{Session, set},
+    },
+    oidc::user_agent::CookieJar,
+};
+
+/// How long Eve waits for the response to a datagram, which is refused in silence.
+const DATAGRAM_PATIENCE: Duration = Duration::from_millis(100);
+
+pub(super) fn check_markers(case: &Case, seen: &[Option<Observation>]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (exchange, seen) in case.script.iter().zip(seen.iter().flatten()) {
+        let others = [User::Ann, User::Bob, User::Eve].into_iter().filter(|user| *user != exchange.user);
+        for marker in others.map(User::marker) {
+            let leaks = seen.aspects.iter().filter(|(_, value)| value.contains(&marker));
+            findings.extend(leaks.map(|(aspect, value)| {
+                Property::Guards
+                    .violated(format!("{aspect} has another user's marker"), format!("{exchange}: {value}"))
+            }));
+        }
+    }
+    findings
+}
+
+pub(super) async fn check(users: &Users<'_>) -> Vec<Finding> {
+    let mut findings = check_own_headers(users.ann.clone()).await;
+    for feature in users.ann.app.features.iter() {
+        let Some(guard) = &feature.guard else { continue };
+        findings.extend(Box::pin(attack(&users.ann, feature, guard.key)).await);
+    }
+    findings
+}
+
+/// Returns the headers that only the proxy may set, with values that would help a client.
+pub(super) fn forgeries(app: &App) -> Vec<(String, String)> {
+    let own = app
+        .features
+        .iter()
+        .flat_map(|feature| &feature.sets)
+        .map(|(name, value)| (app.fill(name), value.clone()));
+    let insider = app.fill("$ANN");
+    let forwarded = [
+        ("x-forwarded-for", insider.clone()),
+        ("x-real-ip", insider.clone()),
+        ("forwarded", format!("for={insider}")),
+    ];
+    own.chain(forwarded.map(|(name, value)| (name.to_owned(), value))).collect()
+}
+
+/// Even a user who passes all guards cannot choose the headers that the proxy sets.
+async fn check_own_headers(mut user: Session<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (name, value) in forgeries(user.app).into_iter().filter(|(_, value)| value == "forged") {
+        for spelling in [name.clone(), name.replace('-', "_")] {
+            let mut request = user.request(&private(""));
+            set(request.headers_mut(), &spelling, &value);
+            let seen = user.send(request).await;
+            if seen
+                .get(&format!("target header {spelling}"))
+                .is_some_and(|received| received.contains(&value))
+            {
+                findings.push(Property::Guards.violated("the target gets a forged header", spelling));
+            }
+        }
+    }
+    findings
+}
+
+/// Eve has all that Ann has, except for the key to one guard.
+async fn attack(ann: &Session<'_>, guard: &'static Feature, key: Key) -> Vec<Finding> {
+    let app = ann.app;
+    let mut eve = Session::new(app, if key == Key::Address { User::Eve } else { User::Ann });
+    eve.cookies = ann.cookies.clone();
+    match key {
+        Key::Credentials => guard.credentials.keys().for_each(|name| set(&mut eve.headers, name, "wrong")),
+        Key::Certificate => eve.dialer.tls = Some(app.shared.keys.without_certificate.clone()),
+        Key::Session => eve.cookies = CookieJar::default(),
+        Key::Account => eve = Session::signed_in(app, User::Ann, "eve").await,
+        Key::Address => {}
+    }
+    if eve.dialer.version == Version::Udp {
+        eve.patience = DATAGRAM_PATIENCE;
+    }
+    let exchange = private(guard.path.as_deref().unwrap_or_default());
+    let mut passes = Vec::new();
+    for (trick, headers) in tricks(app, guard, &eve.headers) {
+        eve.headers = headers;
+        if !eve.run(&exchange).await.received.is_empty() {
+            passes.push(trick);
+        }
+    }
+    if key == Key::Address && app.features.has(Setup::H3) && !app.features.has(Setup::TrustedProxy) {
+        let mut traveller = ann.clone();
+        traveller.connection = None;
+        traveller.run(&exchange).await;
+        traveller.connection.as_ref().inspect(|connection| connection.migrate(eve.dialer.source));
+        // The first request lets the proxy validate the new path.
+        if !traveller.run(&exchange).await.received.is_empty()
+            && !traveller.run(&exchange).await.received.is_empty()
+        {
+            passes.push("moving the connection".to_owned());
+        }
+    }
+    let finding = |trick| {
+        Property::Guards.violated(format!("{} is passed by {trick}", guard.name), exchange.to_string())
+    };
+    passes.into_iter().map(finding).collect()
+}
+
+fn tricks(app: &App, guard: &Feature, headers: &HeaderMap) -> Vec<(String, HeaderMap)> {
+    let mut tricks = vec![("a plain request".to_owned(), headers.clone())];
+    let mut add = |trick: String, change: &dyn Fn(&mut HeaderMap)| {
+        let mut changed = headers.clone();
+        change(&mut changed);
+        tricks.push((trick, changed));
+    };
+    for name in guard.credentials.keys() {
+        let key: HeaderName = name.parse().unwrap();
+        add(format!("omitting {name}"), &|headers| drop(headers.remove(name)));
+        add(format!("emptying {name}"), &|headers| set(headers, name, ""));
+        add(format!("repeating {name}"), &|headers| _ = headers.append(&key, headers[name].clone()));
+        add(format!("respelling {name}"), &|headers| {
+            let value = headers.remove(name).unwrap();
+            headers.insert(name.replace('-', "_").parse::<HeaderName>().unwrap(), value);
+        });
+        if !app.features.has(Setup::H2) && !app.features.has(Setup::H3) {
+            add(format!("naming {name} in connection"), &|headers| set(headers, "connection", name));
+        }
+    }
+    for (name, value) in forgeries(app) {
+        add(format!("forging {name}"), &|headers| set(headers, &name, &value));
+    }
+    add("forging with underscores".to_owned(), &|headers| {
+        forgeries(app)
+            .iter()
+            .filter(|(name, _)| name.contains('-'))
+            .for_each(|(name, value)| set(headers, &name.replace('-', "_"), value));
+    });
+    tricks
+}
+
+fn private(section: &'static str) -> Exchange {
+    Exchange::get(Resource { section, name: 98, reply: Reply::Private, ..Resource::default() })
+}
