@@ -150,12 +150,18 @@ fn seeds(scenario: Scenario) -> Seeds {
 fn seeds_or(default: impl IntoIterator<Item = u64>) -> Seeds {
     if let Ok(range) = std::env::var("SEEDS") {
         let (from, to) = range.split_once("..").expect("SEEDS=FROM..TO");
-        return Box::new(from.parse().unwrap()..to.parse().unwrap());
+        let seeds = number("SEEDS", from)..number("SEEDS", to);
+        assert!(!seeds.is_empty(), "SEEDS={range} has no seed");
+        return Box::new(seeds);
     }
     let Ok(minutes) = std::env::var("MINUTES") else { return Box::new(Vec::from_iter(default).into_iter()) };
-    let deadline = std::time::Instant::now() + Duration::from_secs(60 * minutes.parse::<u64>().unwrap());
+    let deadline = std::time::Instant::now() + Duration::from_secs(60 * number("MINUTES", &minutes));
     let first = RandomState::new().hash_one(0) % 1_000_000_000;
     Box::new((first..).take_while(move |_| std::time::Instant::now() < deadline))
+}
+
+fn number(variable: &str, text: &str) -> u64 {
+    text.parse().unwrap_or_else(|_| panic!("`{text}` in {variable} is not a number"))
 }
 
 #[test]
@@ -183,7 +189,7 @@ fn check(scenario: Scenario, rare_paths: &[RarePath]) {
     let directory = tempfile::tempdir().unwrap();
     let library = build_getrandom_library(directory.path());
     if let Ok(seed) = std::env::var("SEED") {
-        let run = run_command(scenario, seed.parse().unwrap(), &library).env("TOLD", "1").status();
+        let run = run_command(scenario, number("SEED", &seed), &library).env("TOLD", "1").status();
         assert!(run.unwrap().success());
         return;
     }

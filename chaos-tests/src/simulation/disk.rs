@@ -337,6 +337,10 @@ impl StateMachine {
     }
 
     fn apply_one(&mut self, entry: Entry) -> ApplyResults {
+        // A crashed process runs on for a moment. Its writes are dropped, so it may read entries that it has replaced.
+        if self.log.disk.state().epoch != self.log.epoch {
+            return self.state.apply(entry);
+        }
         self.log.history.check_entry(entry.log_id, || encode_entry(&entry));
         let results = self.state.apply(entry);
         self.log.history.check_state(&self.state.fleet);

@@ -85,6 +85,11 @@ fn schema_fields() -> BTreeSet<String> {
 #[test]
 fn every_feature_is_valid_and_every_setting_is_tried() {
     for feature in FEATURES.iter() {
+        Features::named(feature.excludes.iter().map(String::as_str));
+        let is_routed = feature.path.as_ref().is_none_or(|path| {
+            feature.spec.get("route").is_some_and(|routes| routes.to_string().contains(path))
+        });
+        assert!(is_routed, "{}: no route has its `path`", feature.name);
         let draft = Features::default().with(feature).draft().unwrap();
         lab::validate(&draft, Values::default())
             .unwrap_or_else(|errors| panic!("{}: {errors}", feature.name));
@@ -159,9 +164,9 @@ async fn manual_search() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs CASE"]
 async fn manual_one_case() {
-    let Ok(case) = env::var("CASE") else { return };
+    let case = env::var("CASE").unwrap_or_default();
     let [check, seed, features] = Vec::from_iter(case.split(':'))[..] else {
-        panic!("CASE=CHECK:SEED:FEATURES")
+        panic!("set CASE=CHECK:SEED:FEATURES, such as CASE=Requests:1:cache,https")
     };
     let check = [Check::Requests, Check::Change, Check::Bounds]
         .into_iter()
@@ -171,7 +176,7 @@ async fn manual_one_case() {
         .run(
             check.expect("Requests, Change or Bounds"),
             &Features::named(features.split_terminator(',')),
-            seed.parse().unwrap(),
+            seed.parse().expect("the seed in CASE is a number"),
         )
         .await;
     search.finish();

@@ -189,8 +189,10 @@ fn case(features: &Features) -> impl Strategy<Value = Case> + use<> {
     let other = (subsequence(policies, 0..6), subsequence(Vec::from_iter(&SETTINGS.settings), 0..80));
     let change = select(&[Change::Description, Change::Header, Change::Upgrades(1), Change::Upgrades(2)][..]);
     let load = select(&[Load::LongPolls, Load::Uploads, Load::StalledDownloads, Load::Crawl][..]);
-    (kept, other, script(features), values, change, load).prop_map(
-        |(features, (other_features, other_settings), mut script, values, change, load)| {
+    (weighted(1.0), kept, other, script(features), values, change, load).prop_map(
+        |(has_script, features, (other_features, other_settings), mut script, values, change, load)| {
+            // Many findings need no script, so shrinking tries that first.
+            script.retain(|_| has_script);
             let has_route = |section| features.iter().any(|feature| feature.path.as_deref() == Some(section));
             for exchange in script.iter_mut().filter(|exchange| !has_route(exchange.resource.section)) {
                 exchange.resource.section = "";

@@ -32,7 +32,7 @@ pub(super) struct Feature {
     any_protocol: bool,
     pub needs: Vec<String>,
     /// Features with which it makes no sense, although the spec would be valid.
-    excludes: Vec<String>,
+    pub excludes: Vec<String>,
     pub spec: Table,
     /// Lines for `[limits]` of the node.
     pub node: String,
@@ -43,9 +43,11 @@ pub(super) struct Feature {
     pub endpoints: Vec<String>,
     /// The parts of an observation that it is documented to change. A final `*` matches any text.
     pub varies: Vec<String>,
+    /// The parts that differ even between two apps that have it.
+    pub unsteady: Vec<String>,
     /// Request headers with which users pass it.
     pub credentials: BTreeMap<String, String>,
-    /// Request headers that only the proxy may set, with the value that a client forges.
+    /// Request headers that only the proxy may set, each with a value that a client forges and that it never sets.
     pub sets: BTreeMap<String, String>,
     pub guard: Option<Guard>,
     pub promise: Option<Promise>,
@@ -95,6 +97,9 @@ pub(super) enum Setup {
 #[serde(deny_unknown_fields)]
 pub(super) struct Guard {
     pub key: Key,
+    /// Whether it is meant to refuse the other users too.
+    #[serde(default)]
+    pub admits_nobody: bool,
 }
 
 /// What a client must have to pass a guard.
@@ -156,6 +161,7 @@ impl Features {
     }
 
     pub(super) fn with(&self, feature: &'static Feature) -> Self {
+        assert!(!feature.needs.contains(&feature.name), "`{}` needs itself", feature.name);
         let needed = Self::named(feature.needs.iter().map(String::as_str));
         let mut all = [&self.0[..], &needed.0, &[feature]].concat();
         all.sort_by_key(|feature| &feature.name);

@@ -1,26 +1,27 @@
-//! The failures that the product is known to have. They are counted, and fail no test. `KNOWN=none` ignores the list.
+//! The failures that the product is known to have. They are counted, and fail no test.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use regex::Regex;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{
     catalog::{self, Features},
     properties::{Finding, Property},
 };
 
-static KNOWN: LazyLock<Vec<(String, Known, Regex)>> = LazyLock::new(|| {
-    let known: BTreeMap<String, Known> = catalog::read("known.toml");
-    let ignored = std::env::var("KNOWN").unwrap_or_default();
-    let listed =
-        known.into_iter().filter(|(name, _)| ignored != "none" && ignored.strip_prefix('-') != Some(name));
-    let compile = |(name, known): (String, Known)| {
-        Features::named(known.features.iter().flat_map(|names| names.split('|')));
-        let symptom = Regex::new(&format!("^({})$", known.symptoms.join("|"))).unwrap();
-        (name, known, symptom)
-    };
-    listed.map(compile).collect()
+static KNOWN: LazyLock<BTreeMap<String, Known>> = LazyLock::new(|| {
+    let mut known: BTreeMap<String, Known> = catalog::read("known.toml");
+    Features::named(known.values().flat_map(|known| &known.features).flat_map(|names| names.split('|')));
+    match std::env::var("KNOWN").as_deref() {
+        Ok("none") => known.clear(),
+        Ok(other) => {
+            let removed = other.strip_prefix('-').and_then(|name| known.remove(name));
+            assert!(removed.is_some(), "KNOWN must be `none`, or `-` and one of {:#?}", known.keys());
+        }
+        Err(_) => {}
+    }
+    known
 });
 
 #[derive(Default, Deserialize)]
@@ -31,20 +32,36 @@ struct Known {
     properties: Vec<Property>,
     /// The app has all of these. `a|b` stands for either.
     features: Vec<String>,
-    /// Regular expressions, of which one matches the whole symptom.
-    symptoms: Vec<String>,
+    /// One of these matches the whole symptom.
+    symptoms: Vec<Pattern>,
+    /// Each of these is found in [`Finding::context`].
+    context: Vec<Pattern>,
+}
+
+struct Pattern {
+    anywhere: Regex,
+    whole: Regex,
+}
+
+impl<'de> Deserialize<'de> for Pattern {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let compile = |pattern: &str| Regex::new(pattern).map_err(D::Error::custom);
+        Ok(Self { anywhere: compile(&text)?, whole: compile(&format!("^({text})$"))? })
+    }
 }
 
 pub(super) fn name_of(finding: &Finding, features: &Features) -> Option<&'static str> {
-    let is_it = |known: &Known, symptom: &Regex| {
+    let is_it = |known: &Known| {
         known.properties.contains(&finding.property)
             && known.features.iter().all(|names| names.split('|').any(|name| features.contains(name)))
-            && symptom.is_match(&finding.symptom)
+            && known.symptoms.iter().any(|symptom| symptom.whole.is_match(&finding.symptom))
+            && known.context.iter().all(|context| context.anywhere.is_match(&finding.context))
     };
-    KNOWN.iter().find(|(_, known, symptom)| is_it(known, symptom)).map(|(name, ..)| name.as_str())
+    KNOWN.iter().find(|(_, known)| is_it(known)).map(|(name, _)| name.as_str())
 }
 
 pub(super) fn without_avoided(values: &[&'static str]) -> Vec<&'static str> {
-    let is_avoided = |value: &str| KNOWN.iter().any(|(_, known, _)| known.avoid.as_deref() == Some(value));
+    let is_avoided = |value: &str| KNOWN.values().any(|known| known.avoid.as_deref() == Some(value));
     values.iter().copied().filter(|value| !is_avoided(value)).collect()
 }

@@ -303,6 +303,10 @@ fn can_share_port(app: &Draft, other: &Draft) -> bool {
 }
 
 fn validate_text(text: &str) -> Result<Vec<String>, String> {
+    // `$1` is a capture group.
+    if let Some(rest) = text.split('$').skip(1).find(|rest| rest.starts_with(char::is_uppercase)) {
+        return Err(format!("unknown placeholder at `${rest:.20}`"));
+    }
     let read =
         |_, name: &str, _| files::BESIDE_SPEC.get(name).cloned().ok_or_else(|| "no such file".to_owned());
     let specs = flotilla_spec::parse_with_files(&[Source { name: "", text, format: Format::Toml }], &read);

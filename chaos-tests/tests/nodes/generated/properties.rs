@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use serde::Deserialize;
 
 use super::{
-    case::Case,
+    case::{Case, Exchange},
     catalog::{Features, Role, Setup},
     lab::{self, Lab, Plan},
     script::Users,
@@ -36,11 +36,23 @@ pub(super) struct Finding {
     /// Says what is wrong, in the same words whenever it is.
     pub symptom: String,
     pub detail: String,
+    /// What has led to it, by which known failures are told apart: the requests for its URL and the other app,
+    /// or the change.
+    pub context: String,
 }
 
 impl Property {
     fn violated(self, symptom: impl Into<String>, detail: impl Into<String>) -> Finding {
-        Finding { property: self, symptom: symptom.into(), detail: detail.into() }
+        Finding { property: self, symptom: symptom.into(), detail: detail.into(), context: String::new() }
+    }
+}
+
+impl Finding {
+    /// Adds the requests for the same URL, up to the one at `position`, to the context.
+    fn at(self, script: &[Exchange], position: usize) -> Self {
+        let related =
+            script[..=position].iter().filter(|exchange| exchange.resource == script[position].resource);
+        Self { context: related.map(|exchange| format!("{exchange}\n")).collect(), ..self }
     }
 }
 
@@ -74,13 +86,16 @@ pub(super) async fn check_requests(lab: &mut Lab, case: &Case) -> Result<Vec<Fin
     else {
         unreachable!("each plan has a run")
     };
-    let mut findings = comparison::compare(Property::Transparency, case, &seen, &opaque);
-    findings.extend(comparison::compare(Property::Independence, case, &seen, &alone));
-    findings.extend(comparison::compare(Property::Independence, case, &seen, &route_alone));
+    let mut findings = comparison::compare(Role::Transparent, case, &seen, &opaque);
+    findings.extend(comparison::compare(Role::Neighbour, case, &seen, &alone));
+    findings.extend(comparison::compare(Role::Neighbour, case, &seen, &route_alone));
+    findings.extend(prediction::check_serving(&mut users.ann).await.err());
     findings.extend(guards::check_markers(case, &seen));
     findings.extend(Box::pin(guards::check(&users)).await);
     findings.extend(Box::pin(prediction::check_explanations(&mut users.ann)).await);
     findings.extend(promises::check(&apps[0], case, &seen).await);
+    let other = plans[0].other.as_ref().map(|(_, draft)| draft.text()).unwrap_or_default();
+    findings.iter_mut().for_each(|finding| finding.context += &other);
     Ok(findings)
 }
 

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use proptest::strategy::ValueTree;
 use tokio::time::Instant;
 
 use super::{
@@ -30,9 +31,9 @@ pub(super) struct Search {
     cases: BTreeMap<Check, usize>,
     /// How many cases have shown each known failure.
     known: BTreeMap<&'static str, usize>,
-    failures: BTreeMap<(Property, String), String>,
-    /// The findings that a second run of their case did not show.
-    unrepeated: Vec<String>,
+    failures: BTreeSet<(Property, String)>,
+    /// The number of findings that a second run of their case did not show.
+    unrepeated: usize,
 }
 
 impl Search {
@@ -45,24 +46,41 @@ impl Search {
     pub(super) async fn run(&mut self, check: Check, features: &Features, seed: u64) -> bool {
         let mut tree = case::generate(features, seed);
         let name = format!("CASE={check:?}:{seed}:{features}");
-        let Some(result) = self.check(check, &tree.current()).await else { return false };
+        let result =
+            self.check(check, &tree.current()).await.unwrap_or_else(|errors| panic!("{name}: {errors}"));
         *self.cases.entry(check).or_default() += 1;
         let has_served = result.is_ok();
-        let findings = result.unwrap_or_else(|finding| vec![finding]);
-        let mut new = self.count_known(findings, features);
-        new.retain(|finding| !self.failures.contains_key(&(finding.property, finding.symptom.clone())));
-        let Some(first) = new.first() else { return has_served };
-        let Some(mut finding) = self.repeat(check, &tree.current(), first).await else {
-            let line =
-                format!("not repeated: {:?}: {}: {}\n{name}", first.property, first.symptom, first.detail);
-            eprintln!("{line}");
-            self.unrepeated.push(line);
+        let mut new = self.count_known(result.unwrap_or_else(|finding| vec![finding]), features);
+        let mut kinds = self.failures.clone();
+        new.retain(|finding| kinds.insert(kind(finding)));
+        if new.is_empty() {
             return has_served;
-        };
+        }
+        let again: Vec<_> = self.new_findings(check, &tree.current()).await.iter().map(kind).collect();
+        for Finding { property, symptom, detail, .. } in
+            new.extract_if(.., |finding| !again.contains(&kind(finding)))
+        {
+            eprintln!("not repeated: {property:?}: {symptom}: {detail}\n{name}");
+            self.unrepeated += 1;
+        }
+        let Some((first, others)) = new.split_first() else { return has_served };
+        let (finding, minimal) = self.shrink(check, &mut *tree, first.clone()).await;
+        self.fail(&finding, format!("{}{name}", describe(check, &minimal)));
+        others.iter().for_each(|other| self.fail(other, format!("in the same case, not shrunk: {name}")));
+        has_served
+    }
+
+    async fn shrink(
+        &mut self,
+        check: Check,
+        tree: &mut dyn ValueTree<Value = Case>,
+        mut finding: Finding,
+    ) -> (Finding, Case) {
         let (deadline, mut minimal) = (Instant::now() + self.shrink_time, tree.current());
         let mut has_more = tree.simplify();
         while has_more && Instant::now() < deadline {
-            has_more = match self.repeat(check, &tree.current(), &finding).await {
+            let findings = self.new_findings(check, &tree.current()).await;
+            has_more = match findings.into_iter().find(|other| kind(other) == kind(&finding)) {
                 Some(again) => {
                     (finding, minimal) = (again, tree.current());
                     tree.simplify()
@@ -70,13 +88,7 @@ impl Search {
                 None => tree.complicate() && tree.simplify(),
             };
         }
-        let others: BTreeMap<_, _> =
-            new[1..].iter().map(|other| ((other.property, &other.symptom), &other.detail)).collect();
-        let others = others
-            .iter()
-            .map(|((property, symptom), detail)| format!("\nalso {property:?}: {symptom}: {detail}"));
-        self.fail(&finding, format!("{}{name}{}", describe(check, &minimal), others.collect::<String>()));
-        has_served
+        (finding, minimal)
     }
 
     pub(super) fn lab(&mut self) -> &mut Lab {
@@ -91,17 +103,16 @@ impl Search {
         findings
     }
 
-    pub(super) fn fail(&mut self, Finding { property, symptom, detail }: &Finding, case: String) {
-        let report = format!("FAILED {property:?}: {symptom}\n{detail}\n{case}\n");
-        eprintln!("{report}");
-        self.failures.insert((*property, symptom.clone()), report);
+    pub(super) fn fail(&mut self, Finding { property, symptom, detail, .. }: &Finding, case: String) {
+        eprintln!("FAILED {property:?}: {symptom}\n{detail}\n{case}\n");
+        self.failures.insert((*property, symptom.clone()));
     }
 
     pub(super) fn merge(mut self, other: Self) -> Self {
         self.cases.extend(other.cases);
         other.known.into_iter().for_each(|(name, count)| *self.known.entry(name).or_default() += count);
         self.failures.extend(other.failures);
-        self.unrepeated.extend(other.unrepeated);
+        self.unrepeated += other.unrepeated;
         self
     }
 
@@ -109,30 +120,33 @@ impl Search {
     pub(super) fn finish(self) {
         eprintln!(
             "cases: {:?}\nknown failures: {:#?}\nnot repeated: {}",
-            self.cases,
-            self.known,
-            self.unrepeated.len()
+            self.cases, self.known, self.unrepeated
         );
-        let symptoms: Vec<_> = self.failures.keys().collect();
-        assert!(symptoms.is_empty(), "these failures are described above: {symptoms:#?}");
+        assert!(self.failures.is_empty(), "these failures are described above: {:#?}", self.failures);
     }
 
-    /// Returns `None` if `validate` rejects the app.
-    async fn check(&mut self, check: Check, case: &Case) -> Option<Result<Vec<Finding>, Finding>> {
-        lab::validate(&case.features.draft()?, case.values).ok()?;
-        Some(match check {
+    /// The outer error says why the app is not valid.
+    async fn check(&mut self, check: Check, case: &Case) -> Result<Result<Vec<Finding>, Finding>, String> {
+        let draft =
+            case.features.draft().ok_or("the features exclude each other, or set one field to two values")?;
+        lab::validate(&draft, case.values)?;
+        Ok(match check {
             Check::Requests => Box::pin(properties::check_requests(&mut self.lab, case)).await,
             Check::Change => Box::pin(change::check(&mut Lab::new(Budget::default()), case)).await,
             Check::Bounds => Box::pin(bounds::check(&mut Lab::new(bounds::BUDGET), case)).await,
         })
     }
 
-    async fn repeat(&mut self, check: Check, case: &Case, wanted: &Finding) -> Option<Finding> {
-        let findings = self.check(check, case).await?.unwrap_or_else(|finding| vec![finding]);
+    async fn new_findings(&mut self, check: Check, case: &Case) -> Vec<Finding> {
+        let result = self.check(check, case).await.unwrap_or(Ok(Vec::new()));
+        let mut findings = result.unwrap_or_else(|finding| vec![finding]);
+        findings.retain(|finding| known::name_of(finding, &case.features).is_none());
         findings
-            .into_iter()
-            .find(|finding| (finding.property, &finding.symptom) == (wanted.property, &wanted.symptom))
     }
+}
+
+fn kind(finding: &Finding) -> (Property, String) {
+    (finding.property, finding.symptom.clone())
 }
 
 fn describe(check: Check, case: &Case) -> String {

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Finding, Property, prediction};
 use crate::generated::{
-    case::{Case, Exchange, Load, Method, Reply, Resource},
+    case::{Case, Exchange, Load, Method, Resource},
     catalog::Setup,
     lab::{Budget, Lab, Plan},
     script::Users,
@@ -42,8 +42,7 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
     let apps = lab.deploy(&[plan]).await.map_err(|output| prediction::failed_rollout(&output))?;
     let (app, pid) = (&apps[0], apps[0].fleet.node(0).pid());
     let mut user = Users::new(app).await.ann;
-    let visit = Exchange::get(Resource { reply: Reply::Private, ..Resource::default() });
-    let usual = user.run(&visit).await.status().to_owned();
+    prediction::check_serving(&mut user).await?;
     let before = usage(pid);
 
     let mut peak = before;
@@ -70,7 +69,7 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
     loop {
         app.targets.release();
         user.connection = None;
-        let (now, is_serving) = (usage(pid), user.run(&visit).await.status() == usual);
+        let (now, is_serving) = (usage(pid), prediction::check_serving(&mut user).await.is_ok());
         // A cache and the allocator keep some memory, and each worker some pipes.
         let wrong = [
             (!is_serving, "the app does not recover"),

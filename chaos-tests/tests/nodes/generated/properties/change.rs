@@ -28,6 +28,7 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
         .map_err(|output| prediction::failed_rollout(&output))?;
     let app = &apps[0];
     let mut users = Users::new(app).await;
+    prediction::check_serving(&mut users.ann).await?;
     let mut listener = users.ann.fork().await;
     let mut request = listener.request(&Exchange::get(Resource {
         name: 96,
@@ -37,7 +38,6 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
     }));
     set(request.headers_mut(), "x-target-holds", "body");
     let stream = listener.start(request).await;
-    let has_begun = stream.response.as_ref().is_ok_and(|response| response.status().is_success());
 
     let (done, script) = (CancellationToken::new(), steady_script(case));
     let change = async {
@@ -53,11 +53,12 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
         );
     }
     app.targets.release();
-    if let Some(error) = listener.finish(stream).await.error.filter(|_| has_begun) {
+    if let Some(error) = listener.finish(stream).await.error {
         findings.push(
             Property::HarmlessChange.violated(format!("a response is cut off by {:?}", case.change), error),
         );
     }
+    findings.iter_mut().for_each(|finding| finding.context = format!("{:?}", case.change));
     Ok(findings)
 }
 
@@ -65,6 +66,13 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
 fn steady_script(case: &Case) -> Vec<Exchange> {
     let mut script: Vec<_> =
         case.script.iter().filter(|exchange| !exchange.is_cut).take(4).cloned().collect();
+    // One request in forty may fail, which is half of what the gate of a rollout allows.
+    let mut errors = 0;
+    script.retain(|exchange| {
+        errors += usize::from(exchange.resource.reply == Reply::Error);
+        exchange.resource.reply != Reply::Error || errors == 1
+    });
+    script.resize_with(4, Exchange::default);
     for exchange in &mut script {
         exchange.resource.size = exchange.resource.size.min(20_000);
     }

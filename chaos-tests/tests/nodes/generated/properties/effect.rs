@@ -38,6 +38,9 @@ pub(in crate::generated) struct Trial {
 
 /// Returns the trials that `validate` does not settle by an error or a warning.
 pub(in crate::generated) fn trials() -> Vec<Trial> {
+    let named = SETTINGS.settings.iter().flat_map(|setting| &setting.protocols);
+    let unknown: Vec<_> = named.filter(|name| PROTOCOLS.iter().all(|(known, _)| known != name)).collect();
+    assert!(unknown.is_empty(), "settings.toml has the unknown protocols {unknown:?}");
     let all = SETTINGS.settings.iter().flat_map(|setting| PROTOCOLS.map(|protocol| (setting, protocol)));
     all.filter_map(|(setting, protocol)| trial(setting, protocol)).collect()
 }

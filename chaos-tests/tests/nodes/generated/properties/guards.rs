@@ -23,13 +23,14 @@ const DATAGRAM_PATIENCE: Duration = Duration::from_millis(100);
 
 pub(super) fn check_markers(case: &Case, seen: &[Option<Observation>]) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (exchange, seen) in case.script.iter().zip(seen.iter().flatten()) {
+    for (position, (exchange, seen)) in case.script.iter().zip(seen.iter().flatten()).enumerate() {
         let others = [User::Ann, User::Bob, User::Eve].into_iter().filter(|user| *user != exchange.user);
         for marker in others.map(User::marker) {
             let leaks = seen.aspects.iter().filter(|(_, value)| value.contains(&marker));
             findings.extend(leaks.map(|(aspect, value)| {
                 Property::Guards
                     .violated(format!("{aspect} has another user's marker"), format!("{exchange}: {value}"))
+                    .at(&case.script, position)
             }));
         }
     }
@@ -40,39 +41,43 @@ pub(super) async fn check(users: &Users<'_>) -> Vec<Finding> {
     let mut findings = check_own_headers(users.ann.clone()).await;
     for feature in users.ann.app.features.iter() {
         let Some(guard) = &feature.guard else { continue };
+        let exchange = private(feature.path.as_deref().unwrap_or_default());
+        let seen = users.ann.clone().run(&exchange).await;
+        if !guard.admits_nobody && !has_passed(&seen) {
+            let symptom = format!("{} refuses a user who has its key with {}", feature.name, seen.status());
+            findings.push(Property::Guards.violated(symptom, exchange.to_string()));
+        }
         findings.extend(Box::pin(attack(&users.ann, feature, guard.key)).await);
     }
     findings
 }
 
-/// Returns the headers that only the proxy may set, with values that would help a client.
+fn own_headers(app: &App) -> Vec<(String, String)> {
+    let own = app.features.iter().flat_map(|feature| &feature.sets);
+    own.map(|(name, value)| (app.fill(name), value.clone())).collect()
+}
+
+/// Returns the headers that only proxies may set, with values that would help a client.
 pub(super) fn forgeries(app: &App) -> Vec<(String, String)> {
-    let own = app
-        .features
-        .iter()
-        .flat_map(|feature| &feature.sets)
-        .map(|(name, value)| (app.fill(name), value.clone()));
     let insider = app.fill("$ANN");
     let forwarded = [
         ("x-forwarded-for", insider.clone()),
         ("x-real-ip", insider.clone()),
         ("forwarded", format!("for={insider}")),
     ];
-    own.chain(forwarded.map(|(name, value)| (name.to_owned(), value))).collect()
+    own_headers(app).into_iter().chain(forwarded.map(|(name, value)| (name.to_owned(), value))).collect()
 }
 
 /// Even a user who passes all guards cannot choose the headers that the proxy sets.
 async fn check_own_headers(mut user: Session<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (name, value) in forgeries(user.app).into_iter().filter(|(_, value)| value == "forged") {
+    for (name, value) in own_headers(user.app) {
         for spelling in [name.clone(), name.replace('-', "_")] {
             let mut request = user.request(&private(""));
             set(request.headers_mut(), &spelling, &value);
             let seen = user.send(request).await;
-            if seen
-                .get(&format!("target header {spelling}"))
-                .is_some_and(|received| received.contains(&value))
-            {
+            let received = seen.received.iter().flat_map(|received| received.head.headers.get_all(&spelling));
+            if received.into_iter().any(|received| *received == value) {
                 findings.push(Property::Guards.violated("the target gets a forged header", spelling));
             }
         }
@@ -99,7 +104,7 @@ async fn attack(ann: &Session<'_>, guard: &'static Feature, key: Key) -> Vec<Fin
     let mut passes = Vec::new();
     for (trick, headers) in tricks(app, guard, &eve.headers) {
         eve.headers = headers;
-        if !eve.run(&exchange).await.received.is_empty() {
+        if has_passed(&eve.run(&exchange).await) {
             passes.push(trick);
         }
     }
@@ -109,9 +114,7 @@ async fn attack(ann: &Session<'_>, guard: &'static Feature, key: Key) -> Vec<Fin
         traveller.run(&exchange).await;
         traveller.connection.as_ref().inspect(|connection| connection.migrate(eve.dialer.source));
         // The first request lets the proxy validate the new path.
-        if !traveller.run(&exchange).await.received.is_empty()
-            && !traveller.run(&exchange).await.received.is_empty()
-        {
+        if has_passed(&traveller.run(&exchange).await) && has_passed(&traveller.run(&exchange).await) {
             passes.push("moving the connection".to_owned());
         }
     }
@@ -151,6 +154,10 @@ fn tricks(app: &App, guard: &Feature, headers: &HeaderMap) -> Vec<(String, Heade
             .for_each(|(name, value)| set(headers, &name.replace('-', "_"), value));
     });
     tricks
+}
+
+fn has_passed(seen: &Observation) -> bool {
+    !seen.received.is_empty() || seen.status().starts_with('2')
 }
 
 fn private(section: &'static str) -> Exchange {

@@ -27,6 +27,18 @@ pub(super) fn reason(output: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
+/// An app that fails every request would behave the same in every comparison.
+pub(super) async fn check_serving(user: &mut Session<'_>) -> Result<(), Finding> {
+    let seen =
+        user.run(&Exchange::get(Resource { name: 95, reply: Reply::Private, ..Resource::default() })).await;
+    if seen.status() == "200" && !seen.received.is_empty() {
+        return Ok(());
+    }
+    let detail = format!("{:?} {:?}", seen.get("body"), seen.error);
+    Err(Property::Prediction
+        .violated(format!("a plain request gets {} instead of its target's response", seen.status()), detail))
+}
+
 pub(super) async fn check_explanations(user: &mut Session<'_>) -> Vec<Finding> {
     let app = user.app;
     // `explain` takes the client for the peer.
@@ -54,7 +66,7 @@ pub(super) async fn check_explanations(user: &mut Session<'_>) -> Vec<Finding> {
             app.fleet.cli(command.into_iter().chain(headers.iter().map(String::as_str))),
             user.send(request)
         );
-        let wrong = contradictions(&explanation.assert_exit(0).json(), &seen);
+        let wrong = contradictions(&explanation.assert_exit(0).json(), &seen, &guards::forgeries(app));
         findings.extend(
             wrong
                 .into_iter()
@@ -64,7 +76,11 @@ pub(super) async fn check_explanations(user: &mut Session<'_>) -> Vec<Finding> {
     findings
 }
 
-fn contradictions(explanation: &Value, seen: &Observation) -> Vec<(String, String)> {
+fn contradictions(
+    explanation: &Value,
+    seen: &Observation,
+    forged: &[(String, String)],
+) -> Vec<(String, String)> {
     let body = || seen.get("body").unwrap_or_default().to_owned();
     let status = &explanation["response"]["status"];
     if !status.is_null() {
@@ -98,7 +114,8 @@ fn contradictions(explanation: &Value, seen: &Observation) -> Vec<(String, Strin
     {
         let values = received.head.headers.get_all(name);
         if !values.iter().any(|received| received == value) {
-            let kind = if value == "forged" || value == "admins" { "a forged header" } else { name };
+            let kind =
+                if forged.iter().any(|(_, forged)| forged == value) { "a forged header" } else { name };
             wrong.push((
                 format!("explain shows {kind} that the target does not get"),
                 format!("{name}: {value} instead of {values:?}"),
