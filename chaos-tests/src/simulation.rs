@@ -18,4 +18,4 @@ mod scenario;
 mod users;
 
 pub use history::{RarePath, RunSummary};
-pub use scenario::run;
+pub use scenario::{ROLLBACK_TO_ABSENT_NODES, run};

@@ -107,13 +107,16 @@ impl Network {
         self.state().loss_percent = percent;
     }
 
-    /// Decides whether the simulated network delivers a message that is sent now between two machines.
-    pub fn delivers(&self, from: Host, to: Host) -> bool {
+    /// Whether two machines are on the same side of the partition.
+    pub fn connects(&self, one: Host, other: Host) -> bool {
         let state = self.state();
-        let same_partition = state.isolated.contains(&from) == state.isolated.contains(&to);
-        let loss = state.loss_percent;
-        drop(state);
-        same_partition && !self.random.chance(loss)
+        state.isolated.contains(&one) == state.isolated.contains(&other)
+    }
+
+    /// Decides whether a message that is sent now arrives.
+    pub fn delivers(&self, from: Host, to: Host) -> bool {
+        let loss = self.state().loss_percent;
+        self.connects(from, to) && !self.random.chance(loss)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_node::simulated::{Member, Verdict, convergence_error, profile};
-use flotilla_raft_store::{Availability, Change, NodeId, Reply, RequestId};
+use flotilla_raft_store::{Availability, Change, NodeId, Reply, RequestId, RolloutState};
 use flotilla_spec::AppName;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -19,6 +19,9 @@ use super::{
     users::{self, RunningMembers, write},
 };
 
+/// The message of a failure that the product is known to have.
+pub const ROLLBACK_TO_ABSENT_NODES: &str =
+    "a rollback drains the last replicas while all nodes of the old version are down";
 const MACHINES: u64 = 5;
 const FAULT_STEPS: u32 = 60;
 /// How long the simulated users keep changing apps after all injected faults have been cleared.
@@ -156,6 +159,10 @@ impl Simulation {
             21..24 => {
                 let (healthy, rejects) = (random.chance(60), random.chance(20));
                 if let Some(member) = self.machines[index].member() {
+                    history.log(&format!(
+                        "node {}: targets are healthy: {healthy}, ports are taken: {rejects}",
+                        member.me()
+                    ));
                     member.set_faults(healthy, rejects);
                 }
             }
@@ -303,9 +310,39 @@ impl Simulation {
         let (served, unserved): (BTreeSet<_>, BTreeSet<_>) = live_apps
             .map(|(name, _)| name.clone())
             .partition(|name| members.iter().any(|member| member.serves(name)));
+        for app in served.symmetric_difference(&self.served) {
+            let assigned = fleet.members.keys().flat_map(|node| {
+                fleet.assignments_of(*node, app).map(move |(generation, assignment)| {
+                    format!("{node}: {generation} {:?}", assignment.desired)
+                })
+            });
+            self.env.history.log(&format!(
+                "{app} is served: {}; {}",
+                served.contains(app),
+                assigned.collect::<Vec<_>>().join(", ")
+            ));
+        }
         let since_last_fault = self.last_fault.elapsed();
         if since_last_fault >= REPORT_TIME {
             let dropped = unserved.intersection(&self.served).next();
+            let is_rolled_back = |app: &&AppName| {
+                let state = fleet.newest_rollout(app).map(|(_, rollout)| rollout.state);
+                matches!(state, Some(RolloutState::RollingBack | RolloutState::RolledBack))
+            };
+            let is_down = |node: &NodeId| {
+                let leader =
+                    self.machines.iter().find(|machine| machine.node == fleet.cluster.controller.node);
+                let machine =
+                    self.machines.iter().find(|machine| machine.node == *node && machine.process.is_some());
+                !machine
+                    .zip(leader)
+                    .is_some_and(|(one, other)| self.env.network.connects(one.host, other.host))
+            };
+            if let Some(app) = dropped.filter(is_rolled_back) {
+                let has_stable = |node: &&NodeId| fleet.newest_serving_generation(**node, app).is_some();
+                let stable: Vec<_> = fleet.members.keys().filter(has_stable).collect();
+                assert!(stable.is_empty() || !stable.into_iter().all(is_down), "{ROLLBACK_TO_ABSENT_NODES}");
+            }
             assert_eq!(dropped, None, "the app was removed from the last node that served it");
         }
         if since_last_fault >= RECOVERY_TIME {

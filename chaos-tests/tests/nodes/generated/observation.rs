@@ -213,6 +213,12 @@ impl Observation {
             let cookies: Vec<_> = match name.as_str() {
                 "cookie" => value.split("; ").collect(),
                 "set-cookie" => vec![&value],
+                "vary" => {
+                    value.split(',').for_each(|name| {
+                        self.add(&format!("{side}header vary {}", name.trim().to_lowercase()), "")
+                    });
+                    continue;
+                }
                 // Compression weakens a tag.
                 name => {
                     self.add(&format!("{side}header {name}"), value.trim_start_matches("W/"));

@@ -84,7 +84,7 @@ fn contradictions(
     let body = || seen.get("body").unwrap_or_default().to_owned();
     let status = &explanation["response"]["status"];
     if !status.is_null() {
-        let is_right = status.to_string() == seen.status() && seen.received.is_empty();
+        let is_right = status.as_u64() == seen.status().parse().ok() && seen.received.is_empty();
         return Vec::from_iter(
             (!is_right)
                 .then(|| (format!("explain says {status}, but the response is {}", seen.status()), body())),

@@ -283,35 +283,35 @@ fn visible(state: &Balancers, balancer: &str, services: &Services) -> Option<BTr
 type StreamResult<T> = Result<Response<ResponseStream<T>>, Status>;
 
 impl XdsService {
-    async fn state_of_the_world(
+    fn state_of_the_world(
         &self,
         request: Request<Streaming<DiscoveryRequest>>,
         kind: &'static str,
-    ) -> StreamResult<DiscoveryResponse> {
+    ) -> ResponseStream<DiscoveryResponse> {
         let forward = |channel, requests| async {
             AggregatedDiscoveryServiceClient::new(channel).stream_aggregated_resources(requests).await
         };
-        self.respond::<StateOfTheWorld, _>(request, kind, forward).await
+        self.respond::<StateOfTheWorld, _>(request, kind, forward)
     }
 
-    async fn incremental(
+    fn incremental(
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
         kind: &'static str,
-    ) -> StreamResult<DeltaDiscoveryResponse> {
+    ) -> ResponseStream<DeltaDiscoveryResponse> {
         let forward = |channel, requests| async {
             AggregatedDiscoveryServiceClient::new(channel).delta_aggregated_resources(requests).await
         };
-        self.respond::<Incremental, _>(request, kind, forward).await
+        self.respond::<Incremental, _>(request, kind, forward)
     }
 
     /// A client that has no endpoints fails all traffic, so it does not wait until the loss of the leader is certain.
-    async fn respond<S: Session, F>(
+    fn respond<S: Session, F>(
         &self,
         request: Request<Streaming<S::Request>>,
         kind: &'static str,
         forward: impl FnOnce(Channel, Request<Requests<S::Request>>) -> F + Send + 'static,
-    ) -> StreamResult<S::Response>
+    ) -> ResponseStream<S::Response>
     where
         F: Future<Output = Result<Response<Streaming<S::Response>>, Status>> + Send + 'static,
     {
@@ -335,7 +335,7 @@ impl XdsService {
             }
             Ok::<_, Status>(stream::iter(response).chain(responses).boxed())
         };
-        Ok(Response::new(responses.into_stream().try_flatten().boxed()))
+        responses.into_stream().try_flatten().boxed()
     }
 
     async fn open<S: Session, F>(
@@ -376,7 +376,7 @@ impl AggregatedDiscoveryService for XdsService {
         &self,
         request: Request<Streaming<DiscoveryRequest>>,
     ) -> StreamResult<DiscoveryResponse> {
-        self.state_of_the_world(request, "ADS").await
+        Ok(Response::new(self.state_of_the_world(request, "ADS")))
     }
 
     type DeltaAggregatedResourcesStream = ResponseStream<DeltaDiscoveryResponse>;
@@ -384,7 +384,7 @@ impl AggregatedDiscoveryService for XdsService {
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
     ) -> StreamResult<DeltaDiscoveryResponse> {
-        self.incremental(request, "delta ADS").await
+        Ok(Response::new(self.incremental(request, "delta ADS")))
     }
 }
 
@@ -395,7 +395,7 @@ impl EndpointDiscoveryService for XdsService {
         &self,
         request: Request<Streaming<DiscoveryRequest>>,
     ) -> StreamResult<DiscoveryResponse> {
-        self.state_of_the_world(request, "EDS").await
+        Ok(Response::new(self.state_of_the_world(request, "EDS")))
     }
 
     type DeltaEndpointsStream = ResponseStream<DeltaDiscoveryResponse>;
@@ -403,7 +403,7 @@ impl EndpointDiscoveryService for XdsService {
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
     ) -> StreamResult<DeltaDiscoveryResponse> {
-        self.incremental(request, "delta EDS").await
+        Ok(Response::new(self.incremental(request, "delta EDS")))
     }
 }
 
