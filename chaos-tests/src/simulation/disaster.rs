@@ -17,6 +17,9 @@ use super::{
     network::Host,
 };
 
+/// The message of a run that cannot go on, because the simulated operator lacks that command.
+pub const NEEDS_REJOIN: &str =
+    "both sides of a recovery have writes, and the alarm asks for `cluster rejoin`";
 const STEP: Duration = Duration::from_millis(100);
 /// In the simulation, how long the states of two running, connected Raft replicas may differ before one of the replicas
 /// must raise a divergence alarm.
@@ -205,6 +208,8 @@ impl Disaster {
         }
         let alarms: Vec<_> = self.members().iter().flat_map(|member| member.alarms()).collect();
         let suggests_recovery = alarms.iter().any(|alarm| alarm.message.contains("cluster recover"));
+        let suggests_rejoin = alarms.iter().any(|alarm| alarm.message.contains("cluster rejoin"));
+        assert!(suggests_recovery || !suggests_rejoin, "{NEEDS_REJOIN}");
         assert!(suggests_recovery, "the cluster stays split, and no alarm suggests recovery: {alarms:?}");
         let running = (0..self.machines.len()).filter(|index| self.machines[*index].process.is_some());
         let newest = running.max_by_key(|index| self.machines[*index].disk.copy().last_index()).unwrap();
