@@ -85,7 +85,7 @@ pub(super) enum Setup {
     TrustedProxy,
     Login,
     OtherApp,
-    /// A download that nobody reads, on the same connection if that has streams.
+    /// A download that is never read, on the same connection if that has streams.
     StalledDownload,
     /// Before each GET, another user begins the same download, and the target pauses in it.
     SlowDownload,

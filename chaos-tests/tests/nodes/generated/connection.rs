@@ -1,7 +1,6 @@
 //! A client's connection in HTTP/1.1, HTTP/2 or HTTP/3, or its UDP socket, with streamed bodies.
 
 use std::{
-    error::Error as _,
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
@@ -19,7 +18,7 @@ use http::{Request, Response, header::HOST};
 use http_body_util::{BodyExt as _, Empty, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     body::Frame,
-    client::conn::{TrySendError, http1, http2},
+    client::conn::{http1, http2},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use quinn::crypto::rustls::QuicClientConfig;
@@ -31,6 +30,8 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
+
+use crate::production::is_unprocessed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
@@ -257,14 +258,4 @@ async fn send_datagram(socket: &UdpSocket, request: &Request<Upload>) -> anyhow:
     socket.recv_buf(&mut reply).await?;
     let body = reply.split_off(3);
     Ok(Response::builder().status(&reply[..]).body(stream::iter([Ok(body.into())]).boxed())?)
-}
-
-/// See RFC 9113 §8.7.
-fn is_unprocessed(error: &TrySendError<Request<Body>>) -> bool {
-    let h2 = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
-    let is_refused = |error: &h2::Error| match error.reason() {
-        Some(h2::Reason::NO_ERROR) => error.is_go_away() && error.is_remote(),
-        reason => reason == Some(h2::Reason::REFUSED_STREAM),
-    };
-    error.message().is_some() || h2.is_some_and(is_refused)
 }

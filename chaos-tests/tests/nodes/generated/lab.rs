@@ -53,7 +53,7 @@ pub(super) struct Shared {
 
 struct Site {
     fleet: Arc<TestFleet>,
-    /// The targets of the node's apps, whose ports nobody else may get while the node checks them.
+    /// The targets of the node's apps. Their ports stay bound for as long as the node health-checks them.
     targets: Vec<Arc<Targets>>,
 }
 

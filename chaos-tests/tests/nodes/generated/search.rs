@@ -103,9 +103,10 @@ impl Search {
         findings
     }
 
-    pub(super) fn fail(&mut self, Finding { property, symptom, detail, .. }: &Finding, case: String) {
+    pub(super) fn fail(&mut self, finding: &Finding, case: String) {
+        let Finding { property, symptom, detail, .. } = finding;
         eprintln!("FAILED {property:?}: {symptom}\n{detail}\n{case}\n");
-        self.failures.insert((*property, symptom.clone()));
+        self.failures.insert(kind(finding));
     }
 
     pub(super) fn merge(mut self, other: Self) -> Self {

@@ -360,7 +360,7 @@ fn respond(request: &Received, (upload_bytes, upload_crc): (usize, u32)) -> (Res
     if response.status() == StatusCode::NOT_MODIFIED {
         return (response, Vec::new());
     }
-    // Without TLS, nobody could tell a failure from the end of a response that ends with its connection.
+    // Without TLS, a truncated close-delimited response cannot be distinguished from a complete one.
     let may_close = link.tls.is_some() || request.header("x-target-fails").is_none();
     if has_length {
         response.headers_mut().insert("content-length", pieces.iter().map(Bytes::len).sum::<usize>().into());

@@ -5,7 +5,7 @@
 //! short probe, which is used to validate the fleet after every step. The probe also checks that requests without the
 //! right credentials are rejected.
 
-mod http;
+pub(super) mod http;
 mod session;
 mod sockets;
 mod sso;

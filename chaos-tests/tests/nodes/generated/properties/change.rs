@@ -122,7 +122,7 @@ async fn make_change(app: &App, change: Change, draft: Draft) -> Result<(), Stri
                     return Err(output.to_string());
                 }
             }
-            // The earlier processes leave while the traffic goes on.
+            // The earlier processes exit while the traffic continues.
             sleep(BASELINE / 4).await;
             return Ok(());
         }

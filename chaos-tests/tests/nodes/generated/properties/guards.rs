@@ -109,12 +109,12 @@ async fn attack(ann: &Session<'_>, guard: &'static Feature, key: Key) -> Vec<Fin
         }
     }
     if key == Key::Address && app.features.has(Setup::H3) && !app.features.has(Setup::TrustedProxy) {
-        let mut traveller = ann.clone();
-        traveller.connection = None;
-        traveller.run(&exchange).await;
-        traveller.connection.as_ref().inspect(|connection| connection.migrate(eve.dialer.source));
+        let mut migrating = ann.clone();
+        migrating.connection = None;
+        migrating.run(&exchange).await;
+        migrating.connection.as_ref().inspect(|connection| connection.migrate(eve.dialer.source));
         // The first request lets the proxy validate the new path.
-        if has_passed(&traveller.run(&exchange).await) && has_passed(&traveller.run(&exchange).await) {
+        if has_passed(&migrating.run(&exchange).await) && has_passed(&migrating.run(&exchange).await) {
             passes.push("moving the connection".to_owned());
         }
     }

@@ -108,11 +108,11 @@ async fn requests(user: &mut Session<'_>, aspects: &mut Aspects) {
         (http::Method::CONNECT, format!("{}:443", user.app.host).parse().unwrap());
     let tunnel = user.start(request).await.response.map(|response| response.status());
     aspects.insert("CONNECT".to_owned(), format!("{:?}", tunnel.ok()));
-    let mut stranger = Session { connection: None, ..user.clone() };
-    stranger.dialer.host = "localhost";
-    let mut request = stranger.request(&page(5, Reply::Private));
+    let mut other_host = Session { connection: None, ..user.clone() };
+    other_host.dialer.host = "localhost";
+    let mut request = other_host.request(&page(5, Reply::Private));
     *request.uri_mut() = "http://localhost/".parse().unwrap();
-    aspects.insert("other host".to_owned(), stranger.send(request).await.status().to_owned());
+    aspects.insert("other host".to_owned(), other_host.send(request).await.status().to_owned());
 }
 
 /// Several clients do nothing for a while, each at another point.

@@ -189,7 +189,8 @@ impl Sender {
     }
 }
 
-fn is_unprocessed(error: &TrySendError<Request<Body>>) -> bool {
+/// Whether the server has certainly not processed the request (RFC 9113 §8.7).
+pub(crate) fn is_unprocessed<B>(error: &TrySendError<Request<B>>) -> bool {
     let h2 = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
     let is_refused = |error: &h2::Error| match error.reason() {
         Some(h2::Reason::NO_ERROR) => error.is_go_away() && error.is_remote(),
