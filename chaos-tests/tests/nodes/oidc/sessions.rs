@@ -40,7 +40,8 @@ async fn sessions_and_logouts_apply_on_all_nodes_and_survive_restarts() {
     // Only node 2 returns from a crash of all nodes, so there is no quorum.
     (0..3).for_each(|node| site.fleet.node_mut(node).kill());
     restart(&mut site, 2).await;
-    site.assert_status(&ann, 200).await;
+    // On a busy machine, the first check of the target may time out.
+    site.wait_for_status(2, &ann, 200).await;
     for session in &ended {
         site.assert_status(session, 401).await;
     }

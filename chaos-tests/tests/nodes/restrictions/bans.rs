@@ -208,8 +208,14 @@ async fn a_minority_allows_its_share_of_a_fleet_wide_limit_and_bans_nobody_for_t
         Err("ten requests were allowed")
     })
     .await;
+    // A late decision allows a request, so not every one is rejected.
     for _ in 0..3 {
-        assert!(request_from(client, node, "/").await.contains("429"), "the client is not banned");
+        eventually("the client is rejected again", SOON, async || {
+            let response = request_from(client, node, "/").await;
+            assert!(response.contains("429") || response.contains("200"), "the client is banned: {response}");
+            response.contains("429").then_some(()).ok_or(response)
+        })
+        .await;
     }
 }
 

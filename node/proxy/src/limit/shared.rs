@@ -289,6 +289,12 @@ impl PendingReport {
     }
 }
 
+/// How many permits of a concurrency limit each of `nodes` proxies may use while no aggregator can grant any: 1 % for
+/// all of them together. A limit that is far from reached then costs no request when the control plane stalls.
+pub fn unleased_permits(limit: usize, nodes: u32) -> usize {
+    limit / 100 / nodes.max(1) as usize
+}
+
 /// Returns a hash of `name` that is the same on every machine and in every version.
 pub(super) fn stable_id(name: &str) -> u64 {
     SipHasher13::new().hash(name.as_bytes())

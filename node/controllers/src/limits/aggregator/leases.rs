@@ -11,11 +11,11 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::shared_limits::{Grant, LeaseReport, Share};
+use flotilla_proxy::shared_limits::{Grant, LeaseReport, Share, unleased_permits};
 use flotilla_raft_store::NodeId;
 
 use super::allocate::{Claim, allocate};
-use crate::limits::message::Process;
+use crate::limits::{membership::count, message::Process};
 
 /// The record, kept by the node that coordinates fleet-wide concurrency limits, of how many permits of each limit it
 /// has allocated to each proxy process.
@@ -170,8 +170,10 @@ impl Leases {
             claims.iter().zip(&targets).any(|(claim, target)| claim.granted < claim.demand.min(*target));
         let total = limit.holders.values().fold(0, |sum: u32, holder| sum.saturating_add(holder.held));
         // A connection cannot wait for an aggregator to take over, so each node may use its share in the meantime.
-        let interim =
-            if limit.wants_spare { 0 } else { Share { in_contact: 1, ..share }.of_permits(limit.permits) };
+        let interim = match limit.wants_spare {
+            true => count(unleased_permits(limit.permits as usize, share.nodes)),
+            false => Share { in_contact: 1, ..share }.of_permits(limit.permits),
+        };
         let mut grant = None;
         for ((process, holder), target) in limit.holders.iter_mut().zip(targets) {
             let mut permits = target.min(capacity.saturating_sub(total - holder.held));

@@ -18,7 +18,7 @@ use std::{
 
 use tokio::time::{Instant, timeout_at};
 
-use super::{Extent, Grant, LeaseReport, SharedLimits, stable_id};
+use super::{Extent, Grant, LeaseReport, SharedLimits, stable_id, unleased_permits};
 use crate::limit::{
     buckets::nanos,
     lock,
@@ -164,14 +164,14 @@ impl Semaphore {
             if !self.check_lease(limit) || self.in_use() >= max {
                 return None;
             }
-            let granted = lease.granted.load(SeqCst);
+            let granted = lease.usable();
             let Some(permit) =
                 Some(granted.min(max)).filter(|max| *max > 0).and_then(|max| self.try_acquire(max))
             else {
                 continue;
             };
             // If the lease has shrunk in the meantime, a report may already have returned this permit.
-            if lease.granted.load(SeqCst) >= granted {
+            if lease.usable() >= granted {
                 lease.record_use(self.in_use());
                 return Some(permit);
             }
@@ -185,9 +185,7 @@ impl Semaphore {
         if lease.limit.load(Relaxed) != limit {
             lease.limit.store(limit, Relaxed);
         }
-        let is_current = |shared: Arc<SharedLimits>| shared.has_permits(shared.nanos_at(Instant::now()));
-        let has_permit =
-            self.in_use() < lease.granted.load(SeqCst) && lease.shared.upgrade().is_some_and(is_current);
+        let has_permit = self.in_use() < lease.usable();
         if !has_permit && !lease.is_exhausted.swap(true, SeqCst) {
             lease.mark_changed();
             // After a denial the aggregator already has the demand, and sends a notification when permits are free.
@@ -239,6 +237,15 @@ impl Lease {
             is_changed: AtomicBool::new(false),
             reported: Mutex::default(),
         })
+    }
+
+    /// The number of permits that may be in use now.
+    fn usable(&self) -> usize {
+        match self.shared.upgrade() {
+            Some(shared) if shared.has_permits(shared.nanos_at(Instant::now())) => self.granted.load(SeqCst),
+            Some(shared) => unleased_permits(self.limit.load(Relaxed), shared.nodes.load(Relaxed)),
+            None => 0,
+        }
     }
 
     fn record_use(&self, in_use: usize) {
