@@ -13,8 +13,9 @@ use std::{
 use flotilla_api::{
     Token,
     v1::{
-        ListNodesRequest, RequestId, certificates_client::CertificatesClient, cluster_client::ClusterClient,
-        fleet_client::FleetClient, restrictions_client::RestrictionsClient,
+        ClusterStatusReply, ClusterStatusRequest, ListNodesRequest, RequestId,
+        certificates_client::CertificatesClient, cluster_client::ClusterClient, fleet_client::FleetClient,
+        restrictions_client::RestrictionsClient,
     },
 };
 use futures_util::future::select_ok;
@@ -185,6 +186,26 @@ impl Client {
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
         with_erased_call(&call, async |call| self.read_erased(call).await).await
+    }
+
+    /// Returns the status of the cluster from a node that has a leader, or else from the first that responds. Later
+    /// requests go to the same node.
+    pub(crate) async fn cluster_status(&self) -> Result<ClusterStatusReply, Failure> {
+        let ask = async || {
+            self.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await
+        };
+        let (reply, first) = (ask().await?, self.preferred.load(Ordering::Relaxed));
+        let mut asked = first;
+        while reply.leader == 0 && asked + 1 < self.nodes.len() {
+            self.fail_over_from(asked);
+            match (ask().await, self.preferred.load(Ordering::Relaxed)) {
+                (Ok(other), _) if other.leader != 0 && other.id == reply.id => return Ok(other),
+                (Ok(_), node) if node > asked => asked = node,
+                _ => break,
+            }
+        }
+        self.preferred.store(first, Ordering::Relaxed);
+        Ok(reply)
     }
 
     async fn read_erased(&self, call: &ErasedCall<'_>) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
 //! `flotilla status`: the whole fleet on one screen.
 
 use flotilla_api::v1::{
-    BalancerStatus, Certificate, ClusterStatusReply, ClusterStatusRequest, HealthReply, ListBalancersRequest,
+    BalancerStatus, Certificate, ClusterStatusReply, HealthReply, ListBalancersRequest,
     ListCertificatesRequest, ListRolloutsRequest, Rollout,
 };
 use serde_json::{Value, json};
@@ -84,8 +84,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
     let client = globals.client();
     // The first call finds a node that responds, which the others then use.
-    let mut cluster =
-        client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await?;
+    let mut cluster = client.cluster_status().await?;
     cluster.nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let (health, rollouts, certificates, balancers) = tokio::join!(
         health::fetch(&client),

@@ -8,30 +8,16 @@ tests:
     input_series:
       - { series: 'up{job="flotilla",instance="n1",region="fra"}', values: 1x400 }
       - { series: 'flotilla_raft_has_leader{instance="n1",region="fra"}', values: 1x400 }
-      - { series: 'flotilla_raft_voter{instance="n1",region="fra"}', values: 1x400 }
-      - { series: 'flotilla_raft_voters{instance="n1",region="fra"}', values: 1x400 }
       - { series: 'flotilla_raft_leader_changes_total{instance="n1",region="fra"}', values: 1x400 }
       - { series: 'flotilla_raft_log_index{instance="n1",region="fra"}', values: 1000x400 }
       - { series: 'flotilla_raft_applied_index{instance="n1",region="fra"}', values: 950x400 }
-      - { series: 'flotilla_store_writable{instance="n1",region="fra"}', values: 1x400 }
       - { series: 'flotilla_store_free_bytes{instance="n1",region="fra"}', values: 100000000000x400 }
       - { series: 'flotilla_config_apply_failures_total{instance="n1",region="fra"}', values: 2x400 }
-      - { series: 'flotilla_balancer_in_sync{instance="n1",region="fra",balancer="edge"}', values: 1x400 }
       - { series: 'flotilla_http_requests_total{instance="n1",region="fra",app="web",code_class="2xx"}', values: 0+100x400 }
       - { series: 'flotilla_http_requests_total{instance="n1",region="fra",app="web",code_class="5xx"}', values: 0+1x400 }
-      - { series: 'flotilla_target_healthy{instance="n1",region="fra",app="web",target="a:1"}', values: 1x400 }
-      - { series: 'flotilla_target_healthy{instance="n1",region="fra",app="web",target="b:1"}', values: 0x400 }
-      - { series: 'flotilla_rollout_in_progress{instance="n1",region="fra",app="web"}', values: 0x400 }
-      - { series: 'flotilla_rollout_last_progress_timestamp_seconds{instance="n1",region="fra",app="web"}', values: 0x400 }
       - { series: 'flotilla_listener_drain_forced_total{instance="n1",region="fra",app="web"}', values: 3x400 }
-      - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: 2000000x400 }
-      # Two of six days are left.
-      - { series: 'flotilla_tls_certificate_not_before_timestamp_seconds{instance="n1",region="fra",certificate="short"}', values: -345600x400 }
-      - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="short"}', values: 172800x400 }
       - { series: 'process_open_fds{job="flotilla",instance="n1",region="fra"}', values: 500x400 }
       - { series: 'process_max_fds{job="flotilla",instance="n1",region="fra"}', values: 1000x400 }
-      - { series: 'flotilla_overloaded{instance="n1",region="fra"}', values: 0x400 }
-      - { series: 'flotilla_panics_total{instance="n1",region="fra"}', values: 0x400 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 90m, exp_samples: [] }
       - expr: app:flotilla_http_requests:rate5m
@@ -40,44 +26,32 @@ tests:
           - { labels: 'app:flotilla_http_requests:rate5m{region="fra",app="web",code_class="2xx"}', value: 6.666666666666667 }
           - { labels: 'app:flotilla_http_requests:rate5m{region="fra",app="web",code_class="5xx"}', value: 0.06666666666666667 }
 
-  - name: a region loses one of three voters, then all but one, and its leader
+  - name: a node is not scraped, and then its region loses the leader
     interval: 15s
     input_series:
       - { series: 'up{job="flotilla",instance="n1",region="fra"}', values: 1x80 }
       - { series: 'up{job="flotilla",instance="n2",region="fra"}', values: 1x80 }
       - { series: 'up{job="flotilla",instance="n3",region="fra"}', values: 1x8 0x80 }
-      - { series: 'flotilla_raft_voter{instance="n1",region="fra"}', values: 1x80 }
-      - { series: 'flotilla_raft_voter{instance="n2",region="fra"}', values: 1x80 }
-      - { series: 'flotilla_raft_voter{instance="n3",region="fra"}', values: 1x8 stale }
-      - { series: 'flotilla_raft_voters{instance="n1",region="fra"}', values: 3x80 }
       - { series: 'flotilla_raft_has_leader{instance="n1",region="fra"}', values: 1x40 0x40 }
       - { series: 'flotilla_raft_has_leader{instance="n2",region="fra"}', values: 1x40 0x40 }
       - { series: 'flotilla_raft_has_leader{instance="n1",region="ams"}', values: 1x80 }
     alert_rule_test:
       - { eval_time: 2m, alertname: FlotillaNodeDown, exp_alerts: [] }
-      - { eval_time: 2m, alertname: FlotillaQuorumAtRisk, exp_alerts: [] }
       - eval_time: 5m
         alertname: FlotillaNodeDown
         exp_alerts:
-          - exp_labels: { severity: critical, job: flotilla, instance: n3, region: fra }
-            exp_annotations: { summary: node n3  is unreachable, runbook: docs/operations.md#replace-a-failed-node }
-      - eval_time: 5m
-        alertname: FlotillaQuorumAtRisk
-        exp_alerts:
-          - exp_labels: { severity: warning, region: fra }
-            exp_annotations:
-              summary: "region fra cannot tolerate another voter failure: 2 are left"
-              runbook: docs/operations.md#replace-a-failed-node
+          - exp_labels: { severity: warning, job: flotilla, instance: n3, region: fra }
+            exp_annotations: { summary: Prometheus fails to scrape n3, runbook: docs/troubleshooting.md#a-node-is-unhealthy }
       - { eval_time: 10m, alertname: FlotillaNoLeader, exp_alerts: [] }
       - eval_time: 11m
         alertname: FlotillaNoLeader
         exp_alerts:
           - exp_labels: { severity: critical, region: fra }
             exp_annotations:
-              summary: "no leader in region fra: traffic is still served, but changes are blocked"
+              summary: "no node of region fra reports a leader: changes are blocked, and its health is unknown"
               runbook: docs/backup.md#temporary-loss-of-quorum
 
-  - name: a node lags, and its disk fills up and then rejects writes
+  - name: a node lags, and its disk fills up
     interval: 1m
     input_series:
       - { series: 'flotilla_raft_log_index{instance="n1",region="fra"}', values: 1000x480 }
@@ -85,7 +59,6 @@ tests:
       - { series: 'flotilla_raft_applied_index{instance="n2",region="fra"}', values: 800x480 }
       - { series: 'flotilla_raft_leader_changes_total{instance="n1",region="fra"}', values: 0x400 1 2 3 4 5 6x60 }
       - { series: 'flotilla_store_free_bytes{instance="n2",region="fra"}', values: 1000000000-1000000x480 }
-      - { series: 'flotilla_store_writable{instance="n2",region="fra"}', values: 1x400 0x80 }
     alert_rule_test:
       - eval_time: 5m
         alertname: FlotillaApplyLag
@@ -107,47 +80,22 @@ tests:
             exp_annotations:
               summary: the disk of n2 is predicted to be full within three days
               runbook: docs/troubleshooting.md#a-disk-is-full-read-only-or-failing
-      - { eval_time: 390m, alertname: FlotillaStoreStuck, exp_alerts: [] }
-      - eval_time: 420m
-        alertname: FlotillaStoreStuck
-        exp_alerts:
-          - exp_labels: { severity: critical, instance: n2, region: fra }
-            exp_annotations:
-              summary: the disk of n2 is full or failing; the node keeps serving its current configuration
-              runbook: docs/troubleshooting.md#a-disk-is-full-read-only-or-failing
 
-  - name: an app has failing targets, a stalled rollout and force-closed sessions
+  - name: an app has errors and force-closed sessions, while another is in maintenance
     interval: 15s
     input_series:
       - { series: 'flotilla_http_requests_total{instance="n1",region="fra",app="web",code_class="2xx"}', values: 0+90x100 }
       - { series: 'flotilla_http_requests_total{instance="n1",region="fra",app="web",code_class="5xx"}', values: 0+10x100 }
-      - { series: 'flotilla_target_healthy{instance="n1",region="fra",app="web",target="a:1"}', values: 1x20 0x80 }
-      - { series: 'flotilla_target_healthy{instance="n1",region="fra",app="web",target="b:1"}', values: 0x100 }
-      - { series: 'flotilla_rollout_in_progress{instance="n1",region="fra",app="web"}', values: 1x100 }
-      - { series: 'flotilla_rollout_last_progress_timestamp_seconds{instance="n1",region="fra",app="web"}', values: 60x100 }
+      - { series: 'flotilla_http_requests_total{instance="n1",region="fra",app="shop",code_class="5xx"}', values: 0+10x100 }
+      - { series: 'flotilla_connections_rejected_total{instance="n1",region="fra",app="shop",reason="maintenance"}', values: 0+10x100 }
       - { series: 'flotilla_listener_drain_forced_total{instance="n1",region="fra",app="web"}', values: 0x40 1x60 }
       - { series: 'flotilla_config_apply_failures_total{instance="n1",region="fra"}', values: 0x40 1x60 }
-      - { series: 'flotilla_balancer_in_sync{instance="n1",region="fra",balancer="edge"}', values: 0x100 }
     alert_rule_test:
       - eval_time: 15m
         alertname: FlotillaHighErrorRate
         exp_alerts:
           - exp_labels: { severity: critical, region: fra, app: web }
             exp_annotations: { summary: "web: 10% of the responses are errors", runbook: docs/troubleshooting.md#requests-fail }
-      - { eval_time: 5m, alertname: FlotillaNoHealthyTargets, exp_alerts: [] }
-      - eval_time: 6m
-        alertname: FlotillaNoHealthyTargets
-        exp_alerts:
-          - exp_labels: { severity: critical, instance: n1, app: web }
-            exp_annotations: { summary: "web has no healthy target on n1", runbook: docs/troubleshooting.md#a-target-gets-no-traffic }
-      - { eval_time: 10m, alertname: FlotillaRolloutStuck, exp_alerts: [] }
-      - eval_time: 12m
-        alertname: FlotillaRolloutStuck
-        exp_alerts:
-          - exp_labels: { severity: warning, instance: n1, region: fra, app: web }
-            exp_annotations:
-              summary: "the rollout of web has made no progress for ten minutes: see `flotilla rollout status`"
-              runbook: docs/troubleshooting.md#a-rollout-is-stuck-or-fails
       - { eval_time: 9m, alertname: FlotillaDrainForced, exp_alerts: [] }
       - eval_time: 12m
         alertname: FlotillaDrainForced
@@ -163,40 +111,13 @@ tests:
             exp_annotations:
               summary: "n1 failed to apply its configuration: see `flotilla rollout status`"
               runbook: docs/troubleshooting.md#a-rollout-is-stuck-or-fails
-      - eval_time: 12m
-        alertname: FlotillaBalancerOutOfSync
-        exp_alerts:
-          - exp_labels: { severity: warning, instance: n1, region: fra, balancer: edge }
-            exp_annotations:
-              summary: "load balancer edge is out of sync: see `flotilla balancer describe`"
-              runbook: docs/troubleshooting.md#a-load-balancer-is-out-of-sync
 
-  - name: a certificate is about to expire, and file descriptors and memory run out
+  - name: file descriptors run out
     interval: 1m
     input_series:
-      - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: 608400x150 }
-      - { series: 'flotilla_tls_certificate_not_before_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: -7000000x150 }
-      - { series: 'flotilla_acme_orders_failing{instance="n1",region="fra",kind="renewal"}', values: 2x150 }
-      - { series: 'flotilla_acme_orders_failing{instance="n2",region="fra",kind="renewal"}', values: 2x150 }
-      - { series: 'flotilla_acme_orders_failing{instance="n1",region="fra",kind="first"}', values: 5x150 }
       - { series: 'process_open_fds{job="flotilla",instance="n1",region="fra"}', values: 900x150 }
       - { series: 'process_max_fds{job="flotilla",instance="n1",region="fra"}', values: 1000x150 }
-      - { series: 'flotilla_overloaded{instance="n1",region="fra"}', values: 1x150 }
     alert_rule_test:
-      - eval_time: 1h
-        alertname: FlotillaCertificateExpiry
-        exp_alerts:
-          - exp_labels: { severity: warning, instance: n1, region: fra, certificate: web }
-            exp_annotations:
-              summary: certificate web expires in 7d 0h 0m 0s
-              runbook: docs/troubleshooting.md#tls-handshakes-fail-or-a-certificate-is-missing
-      - eval_time: 1h
-        alertname: FlotillaCertificateRenewalFailing
-        exp_alerts:
-          - exp_labels: { severity: warning, region: fra }
-            exp_annotations:
-              summary: "2 certificates failed to renew: see `flotilla cert list`"
-              runbook: docs/troubleshooting.md#tls-handshakes-fail-or-a-certificate-is-missing
       - eval_time: 10m
         alertname: FlotillaFilesExhausted
         exp_alerts:
@@ -204,27 +125,6 @@ tests:
             exp_annotations:
               summary: n1 is using 90% of its file descriptor limit
               runbook: docs/production.md#kernel-settings-sysctl
-      - eval_time: 10m
-        alertname: FlotillaOverloaded
-        exp_alerts:
-          - exp_labels: { severity: critical, instance: n1, region: fra }
-            exp_annotations:
-              summary: n1 is low on memory and is rejecting new connections
-              runbook: docs/troubleshooting.md#a-node-is-unhealthy
-
-  - name: a panic is an alert until the node is restarted
-    interval: 1m
-    input_series:
-      - { series: 'flotilla_panics_total{instance="n1",region="fra"}', values: 0 1x60 0x5 }
-    alert_rule_test:
-      - eval_time: 1h
-        alertname: FlotillaPanic
-        exp_alerts:
-          - exp_labels: { severity: warning, instance: n1, region: fra }
-            exp_annotations:
-              summary: "n1 has had a panic since it started: see its log"
-              runbook: docs/troubleshooting.md#a-node-has-had-a-panic
-      - { eval_time: 65m, alertname: FlotillaPanic, exp_alerts: [] }
 
   - name: an alarm on one node is an alert for its region
     interval: 15s
@@ -241,17 +141,16 @@ tests:
               summary: replicas in region fra have diverged, or a node has set aside changes that the cluster lacks
               runbook: docs/backup.md#alarms
 
-  - name: the leader reports a shared target and a node that is cut off, but not a dead node again
+  - name: every problem is an alert of its severity, and a drained node that is switched off is none
     interval: 15s
     input_series:
       - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="target_down",severity="critical"}', values: 2x20 }
-      - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="rollout_failed",severity="info"}', values: 1x20 }
-      - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="node_down",severity="warning"}', values: 1x20 }
-      - { series: 'flotilla_fleet_nodes{instance="n1",region="fra",state="down"}', values: 1x20 }
-      - { series: 'up{job="flotilla",instance="n3",region="fra"}', values: 1x20 }
-      - { series: 'flotilla_fleet_nodes{instance="a1",region="ams",state="down"}', values: 1x20 }
+      - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="app_maintenance",severity="info"}', values: 1x20 }
+      - { series: 'flotilla_fleet_problems{instance="n1",region="fra",kind="node_disk",severity="warning"}', values: 1x20 }
+      - { series: 'flotilla_fleet_nodes{instance="a1",region="ams",state="drained"}', values: 1x20 }
       - { series: 'up{job="flotilla",instance="a3",region="ams"}', values: 0x20 }
     alert_rule_test:
+      - { eval_time: 3m, alertname: FlotillaNodeDown, exp_alerts: [] }
       - eval_time: 3m
         alertname: FlotillaFleetProblem
         exp_alerts:
@@ -259,10 +158,7 @@ tests:
             exp_annotations:
               summary: "region fra has 2 problems of kind target_down: see `flotilla status`"
               runbook: docs/health.md#problems
-      - eval_time: 3m
-        alertname: FlotillaNodeNotReporting
-        exp_alerts:
-          - exp_labels: { severity: critical, region: fra }
+          - exp_labels: { severity: warning, region: fra, kind: node_disk }
             exp_annotations:
-              summary: "1 nodes of region fra do not report to the leader: see `flotilla status`"
-              runbook: docs/troubleshooting.md#a-node-is-unhealthy
+              summary: "region fra has 1 problems of kind node_disk: see `flotilla status`"
+              runbook: docs/health.md#problems

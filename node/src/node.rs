@@ -186,8 +186,6 @@ struct Node {
     /// Cancelled when the node's listeners are about to close, which stops the agent that reconciles the proxy with the
     /// cluster state.
     closing: CancellationToken,
-    /// Cancelled when the cluster has removed this node.
-    removed: CancellationToken,
     upgrades: UpgradeState,
     /// The tasks that coordinate fleet-wide limits and OpenID Connect sessions with other nodes. They are stopped after
     /// all other tasks, because the requests that this process serves while it drains its connections still need them.
@@ -230,6 +228,7 @@ impl Node {
             control_plane: control_plane_watch,
             serving: serving_watch,
             stopping: CancellationToken::new(),
+            removed: CancellationToken::new(),
             traffic: Arc::default(),
             exporter,
         };
@@ -246,7 +245,6 @@ impl Node {
             opening: JoinSet::new(),
             postponed_rejoin: JoinSet::new(),
             closing: CancellationToken::new(),
-            removed: CancellationToken::new(),
             upgrades,
             draining_tasks: JoinSet::new(),
         }
@@ -261,7 +259,7 @@ impl Node {
             // Cancel-safe: signals, channels and JoinSets lose nothing.
             let handled = tokio::select! {
                 _ = terminate.recv() => break Ok(None),
-                () = self.removed.cancelled() => {
+                () = self.shared.removed.cancelled() => {
                     warn!("this node has been removed from the cluster; to join as a new node it needs an empty data directory");
                     break Ok(None);
                 }
@@ -288,7 +286,7 @@ impl Node {
             error!(error = format!("{err:#}"), "stopping the node because a task failed");
         }
         // A node that has failed or was removed is of no use to its clients any more.
-        let can_serve = outcome.is_ok() && !self.removed.is_cancelled();
+        let can_serve = outcome.is_ok() && !self.shared.removed.is_cancelled();
         let stop = async {
             let started = Instant::now();
             if can_serve {
@@ -546,7 +544,7 @@ impl Node {
         tasks.spawn("membership", membership::run(replica.clone(), config.lost_after));
         tasks.spawn(
             "consistency",
-            rejoin::watch_consistency(replica.clone(), membership, self.removed.clone()),
+            rejoin::watch_consistency(replica.clone(), membership, self.shared.removed.clone()),
         );
         let (address_sender, address) = watch::channel(config.traffic_advertise.clone());
         tasks.spawn("traffic address", traffic_address::run(config.clone(), address_sender));

@@ -1,9 +1,10 @@
-//! Tests service discovery against a real Kubernetes API server and a real Consul agent. Discovery of containers is
-//! tested in the `sources` module.
+//! Tests service discovery against a real Kubernetes API server, Consul agent and Docker engine. Podman is tested in the
+//! `sources` module.
 
 pub(crate) mod api_server;
 mod consul;
 pub(crate) mod consul_agent;
+mod docker;
 mod kubernetes;
 mod manifest;
 
@@ -90,8 +91,8 @@ async fn assert_token_is_not_exposed(fleet: &TestFleet, token: &str) {
 
 /// Starts a server in `directory`, with its output in a log file there. It is killed when dropped.
 fn spawn_server(program: &str, arguments: &str, directory: &Path) -> Child {
-    let log =
-        File::options().create(true).append(true).open(directory.join(format!("{program}.log"))).unwrap();
+    let log = directory.join(Path::new(program).file_name().unwrap()).with_extension("log");
+    let log = File::options().create(true).append(true).open(log).unwrap();
     let mut command = tokio::process::Command::new(program);
     command.args(arguments.split_whitespace()).current_dir(directory).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()

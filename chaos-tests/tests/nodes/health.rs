@@ -151,7 +151,7 @@ async fn a_target_without_checks_is_down_while_its_connections_fail() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn a_node_that_reports_to_the_leader_but_blocks_its_cluster_port_is_a_problem() {
+async fn a_node_that_reports_to_the_leader_but_blocks_its_cluster_port_is_a_problem_and_blocks_nothing() {
     if peers::program("nft").is_none() || !network::enter_namespace("ip link set lo up") {
         return;
     }
@@ -167,7 +167,17 @@ async fn a_node_that_reports_to_the_leader_but_blocks_its_cluster_port_is_a_prob
     let status = wait_for_status(&fleet, leader, "degraded", &["node_unreachable"]).await;
     assert_eq!(status["problems"][0]["subject"], blocked.name());
     run(&fleet, leader, "cluster status").await.assert_contains("2/3 voters");
+    // Neither a rollout nor a rollback waits for it.
+    let [old, new] = ["old", "new"].map(flotilla_chaos_tests::origin::Http::start);
+    let cli = fleet.cli_with_program(PROGRAM.as_ref(), &[leader]);
+    for origin in [&old, &new] {
+        let file = fleet.file("web.toml", &spec::app("web", r#""http:8080""#, &[origin.address()], ""));
+        cli.run(["app", "apply", "-f", &file]).await.assert_exit(0);
+    }
+    cli.run(["app", "rollback", "web"]).await.assert_exit(0);
+    assert_eq!(get(fleet.node(leader).port(8080), "/").await.unwrap().1.trim(), "old");
     nft("delete table ip block").await;
+    eventually("the node catches up", SOON, async || get(blocked.port(8080), "/").await).await;
     wait_for_status(&fleet, leader, "healthy", &[]).await;
 }
 

@@ -63,6 +63,7 @@ mod rollouts;
 mod scale;
 mod security;
 mod shutdown;
+mod sick_nodes;
 mod slow_network;
 mod sources;
 mod start;

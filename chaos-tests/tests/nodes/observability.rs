@@ -258,11 +258,18 @@ async fn the_dashboard_and_the_alerts_work_in_a_real_prometheus() {
     drop(origin);
     eventually("Prometheus raises the expected alerts", SOON, async || {
         let alerts = alerts().await?;
-        let raised: BTreeSet<&str> =
-            alerts.iter().filter_map(|alert| alert["metric"]["alertname"].as_str()).collect();
+        let describe = |of: &Value| format!("{} {}", of["severity"], of["kind"]);
+        let raised: BTreeSet<String> = alerts.iter().map(|alert| describe(&alert["metric"])).collect();
+        let status = fleet.cli(["status", "-o", "json"]).await.json();
+        let problems: BTreeSet<String> =
+            status["problems"].as_array().unwrap().iter().map(describe).collect();
         let expected =
-            ["FlotillaFleetProblem", "FlotillaNoHealthyTargets", "FlotillaNodeDown", "FlotillaQuorumAtRisk"];
-        if raised == BTreeSet::from(expected) { Ok(()) } else { Err(format!("{raised:?}")) }
+            BTreeSet::from([r#""critical" "target_down""#, r#""warning" "node_down""#].map(String::from));
+        if raised == expected && problems == expected {
+            Ok(())
+        } else {
+            Err(format!("{raised:?} {problems:?}"))
+        }
     })
     .await;
     let groups = prometheus.get("/api/v1/rules").await.unwrap();

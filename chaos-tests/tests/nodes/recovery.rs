@@ -292,7 +292,7 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
         ("cut", &file[..file.len() - 1], "is truncated"),
         ("altered", &altered, "was altered or damaged"),
         ("spec", b"[[app]]", "is not a backup file"),
-        ("newer", &[b"flotback\x09", &file[9..]].concat(), "was written by a newer version"),
+        ("format", &[b"flotback\x09", &file[9..]].concat(), "was altered or damaged"),
     ] {
         fs::write(path(name), bytes).unwrap();
         for subcommand in [&["verify"][..], &["restore", "--yes"]] {

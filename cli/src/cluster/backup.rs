@@ -15,7 +15,7 @@ use crate::{
 
 /// Write the state of the cluster to a file: apps, ports, balancers, users, and encrypted secrets and certificates
 ///
-/// Any node can create the backup. The file has a checksum, and replaces an existing file only once it is complete. It
+/// Any node that has a leader can create the backup. The file has a checksum, and replaces an existing file only once it is complete. It
 /// contains the specs unredacted, so only its owner can read it. A new cluster can decrypt the secrets and private keys
 /// in it only if a recovery key was set beforehand: see `cluster recovery-key`.
 #[derive(Debug, clap::Args)]
@@ -27,6 +27,9 @@ pub(crate) struct Args {
     /// File to write the backup to, or - for stdout
     #[arg(value_name = "FILE|-")]
     file: String,
+    /// Also write the backup if the cluster has no leader; it may then lack the latest changes
+    #[arg(long)]
+    allow_stale: bool,
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
@@ -34,8 +37,12 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::usage("refusing to write a backup to a terminal")
             .help("redirect it to a file or a pipe"));
     }
-    let mut parts =
-        globals.client().read(async |channel| cluster(channel).backup(BackupRequest {}).await).await?;
+    let client = globals.client();
+    // This only chooses a node that has a leader. The backup reports its own errors.
+    if let Err(failure @ Failure { exit: Exit::Unreachable, .. }) = client.cluster_status().await {
+        return Err(failure);
+    }
+    let mut parts = client.read(async |channel| cluster(channel).backup(BackupRequest {}).await).await?;
     let interrupted = |reason: &str| {
         let message = format!("the backup failed, and nothing was written: {reason}");
         Failure::new(Exit::Unreachable, message).help("try again, on this node or any other")
@@ -51,6 +58,14 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
     let backup =
         format::read(&bytes).map_err(|reason| interrupted(&format!("the received data {reason}")))?;
+    if backup.head.unled && !args.allow_stale {
+        let message = format!(
+            "nothing was written: {} has no leader, so it may lack the latest changes",
+            backup.head.node
+        );
+        return Err(Failure::new(Exit::NoLeader, message)
+            .help("try again when the cluster has a leader, or write to a new file with --allow-stale"));
+    }
     backup_file::write(&args.file, &bytes)?;
     if backup.head.unled {
         globals.output.note(format!(

@@ -1,9 +1,9 @@
 //! `flotilla cluster status`: shows the leader, the replication lag and the remaining failure tolerance.
 
-use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, HealthReply, Node};
+use flotilla_api::v1::{ClusterStatusReply, HealthReply, Node};
 
 use crate::{
-    client::{Client, fleet},
+    client::Client,
     exit::{Exit, Failure},
     globals::GlobalArgs,
     health,
@@ -75,8 +75,7 @@ async fn fetch(
     globals: &GlobalArgs,
     client: &Client,
 ) -> Result<(ClusterStatusReply, Option<HealthReply>), Failure> {
-    let mut reply =
-        client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await?;
+    let mut reply = client.cluster_status().await?;
     reply.nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let mut health = if is_from_leader(&reply) { health::fetch(client).await.ok() } else { None };
     if let Some(health) = &mut health {

@@ -38,6 +38,10 @@ pub(crate) async fn run(
 
 /// Fetches the current state of a node. Returns `None` if it is no longer a member.
 pub(super) async fn fetch_node(client: &Client, id: u64) -> Result<Option<Node>, Failure> {
-    let reply = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await?;
-    Ok(reply.nodes.into_iter().find(|node| node.id == id))
+    let reply = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
+    match reply {
+        // The node itself may be the only one that the CLI knows.
+        Err(failure) if failure.message.contains(&format!("(id {id}) was removed")) => Ok(None),
+        reply => Ok(reply?.nodes.into_iter().find(|node| node.id == id)),
+    }
 }

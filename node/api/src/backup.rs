@@ -106,7 +106,10 @@ pub fn read(file: &[u8]) -> Result<Backup, BackupError> {
     if !file.starts_with(&MAGIC[..file.len().min(MAGIC.len())]) {
         return Err(BackupError::Stranger);
     }
-    if let Some(&format) = file.get(MAGIC.len()).filter(|format| **format != FORMAT) {
+    // Every format ends with this digest, without which a format number is not believed.
+    let (content, digest) = file.split_at(file.len().saturating_sub(DIGEST_BYTES));
+    let is_intact = Sha256::digest(content).as_slice() == digest;
+    if let Some(&format) = file.get(MAGIC.len()).filter(|format| is_intact && **format != FORMAT) {
         return Err(BackupError::Newer(format));
     }
     let smallest = (HEAD_OFFSET + DIGEST_BYTES) as u64;
@@ -126,8 +129,7 @@ pub fn read(file: &[u8]) -> Result<Backup, BackupError> {
     if found > expected {
         return Err(BackupError::TooLong(found - expected));
     }
-    let (content, digest) = file.split_at(file.len() - DIGEST_BYTES);
-    if Sha256::digest(content).as_slice() != digest {
+    if !is_intact {
         return Err(BackupError::Altered);
     }
     let (head, body) = content[HEAD_OFFSET..].split_at(head_bytes as usize);
@@ -196,11 +198,14 @@ mod tests {
         }
         assert_eq!(read(&file[..40]), Err(BackupError::CutOff { found: 40, expected: full_len }));
         let longer = [&file[..], b"\n"].concat();
-        let newer = [b"flotback\x02", &file[9..]].concat();
+        let flipped = [b"flotback\x02", &file[9..]].concat();
+        let content = &flipped[..file.len() - DIGEST_BYTES];
+        let newer = [content, &Sha256::digest(content)].concat();
         for (bytes, error) in [
             (&b""[..], BackupError::Empty),
             (b"[[app]]\nname = \"web\"", BackupError::Stranger),
             (&longer, BackupError::TooLong(1)),
+            (&flipped, BackupError::Altered),
             (&newer, BackupError::Newer(2)),
         ] {
             assert_eq!(read(bytes), Err(error));

@@ -1,7 +1,7 @@
 //! The built-in service discovery sources: Docker, Kubernetes and Consul.
 //!
-//! Each source is a `Watcher`, which only queries its API. `follow` publishes the results, retries after failures, and
-//! keeps the last known endpoints in use, which `cache` stores across restarts. Every node watches on its own, so
+//! Each source is a `Watcher`, which only queries its API. `follow` reports the results to the proxy, which
+//! decides what stays in use, and retries after failures. Every node watches on its own, so
 //! endpoints never enter the Raft log and discovery needs no quorum.
 
 use std::{future::ready, sync::Arc};
@@ -10,15 +10,13 @@ use flotilla_proxy::{Endpoints, Source, Sources};
 use futures_util::future::BoxFuture;
 
 use self::{
-    cache::Cache,
     consul::{ConsulAgent, ConsulWatcher},
     docker::DockerWatcher,
     follow::{Watcher, follow},
-    kubernetes::KubernetesWatcher,
+    kubernetes::{KubernetesApi, KubernetesWatcher},
 };
 use crate::config::Config;
 
-mod cache;
 mod client;
 mod consul;
 mod docker;
@@ -33,34 +31,32 @@ pub(crate) const DOCKER: &str = "docker";
 /// Registers the built-in service discovery sources. Without a node configuration, they use only environment variables
 /// and do not cache endpoints on disk.
 pub(crate) fn register(sources: &mut Sources, config: Option<&Config>) {
-    let cache = config.map(|config| Arc::new(Cache::new(config.data_dir.join("discovery"))));
+    config.inspect(|config| sources.store_in(config.data_dir.join("discovery")));
     let (kubernetes, consul) =
         config.map(|config| (config.kubernetes.clone(), config.consul.clone())).unwrap_or_default();
     if !sources.names().any(|name| name == DOCKER) {
-        sources.register(DOCKER, BuiltIn::<DockerWatcher> { settings: (), cache: cache.clone() });
+        sources.register(DOCKER, BuiltIn::<DockerWatcher>(()));
     }
-    sources.register("k8s:", BuiltIn::<KubernetesWatcher> { settings: kubernetes, cache: cache.clone() });
-    let agent = Arc::new(ConsulAgent::new(consul));
-    sources.register("consul:", BuiltIn::<ConsulWatcher> { settings: agent, cache });
+    sources.register("k8s:", BuiltIn::<KubernetesWatcher>(Arc::new(KubernetesApi::new(kubernetes))));
+    sources.register("consul:", BuiltIn::<ConsulWatcher>(Arc::new(ConsulAgent::new(consul))));
 }
 
 /// A built-in service discovery source, such as Docker, that runs one [`Watcher`] for each upstream target.
-struct BuiltIn<W: Watcher> {
-    settings: W::Settings,
-    cache: Option<Arc<Cache>>,
-}
+struct BuiltIn<W: Watcher>(W::Settings);
 
 impl<W: Watcher> Source for BuiltIn<W> {
     fn follow(&self, query: &str, endpoints: Endpoints) -> BoxFuture<'static, ()> {
-        match W::new(&self.settings, query, Transport::of(&endpoints)) {
-            Ok(watcher) => {
-                Box::pin(follow(watcher, format!("{}:{query}", W::SOURCE), endpoints, self.cache.clone()))
-            }
+        match W::new(&self.0, query, Transport::of(&endpoints), endpoints.family()) {
+            Ok(watcher) => Box::pin(follow(watcher, format!("{}:{query}", W::SOURCE), endpoints)),
             Err(error) => {
-                endpoints.set_error(error);
+                endpoints.clear(error);
                 Box::pin(ready(()))
             }
         }
+    }
+
+    fn outlives_reboot(&self) -> bool {
+        W::SOURCE != DOCKER
     }
 }
 

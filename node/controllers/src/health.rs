@@ -43,6 +43,10 @@ pub struct HealthInput<'a> {
     pub without_leader_for: Duration,
     /// Whether the node that computes the health is the Raft leader, with or without a quorum.
     pub is_leader: bool,
+    /// What is wrong with the disk or the store of this node; empty if nothing is.
+    pub own_disk_problem: &'a str,
+    /// Whether the caller may see the certificates that nodes read from files and secrets.
+    pub shows_files: bool,
     pub voters: &'a BTreeSet<NodeId>,
     /// The current time on the fleet's monotonic clock, which the timestamps of rollouts use.
     pub now: Timestamp,
@@ -80,6 +84,7 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
     problems.extend(targets::problems(&apps));
     problems.extend(app_problems::problems(input, &apps));
     problems.extend(certificate_problems(input.certificates, fleet.wall_time(input.now)));
+    problems.extend(certificates::file_problems(input).into_iter().filter(|_| input.shows_files));
     problems.extend(input.alarms.iter().map(alarm_problem));
     problems.extend(input.balancers.iter().map(|balancer| balancer_problem(input, balancer)));
     let expired = ExpiredCertificates::new(input.certificates, fleet.wall_time(input.now));
@@ -101,8 +106,12 @@ fn no_leader(input: &HealthInput<'_>) -> HealthProblem {
     let message = format!(
         "node {name} has had no {missing} for {elapsed}: traffic continues, but changes are blocked and health is unknown"
     );
+    let (message, hint) = match input.own_disk_problem {
+        "" => (message, "start the nodes that are down, or check the network between the nodes"),
+        problem => (format!("{message}; {problem}"), "flotilla check"),
+    };
     HealthProblem {
-        hint: "start the nodes that are down, or check the network between the nodes".to_owned(),
+        hint: hint.to_owned(),
         nodes: vec![name],
         ..HealthProblem::new(ProblemKind::NoLeader, Severity::Critical, "", message)
     }

@@ -17,6 +17,8 @@ pub struct MalformedMessage(pub String);
 pub enum ApiError {
     #[error("this node belongs to no cluster yet")]
     NoCluster,
+    #[error("this node (id {0}) was removed from its cluster")]
+    Removed(NodeId),
     #[error("this node belongs to cluster {name} already (id {id})")]
     AlreadyInCluster { id: String, name: String },
     #[error("{address} belongs to a cluster with a different name")]
@@ -95,7 +97,7 @@ impl ApiError {
     /// Returns the gRPC status code of this API error and its stable Flotilla error code, such as `E0502`.
     fn code(&self) -> (Code, &'static str) {
         match self {
-            Self::NoCluster => (Code::FailedPrecondition, "E0502"),
+            Self::NoCluster | Self::Removed(_) => (Code::FailedPrecondition, "E0502"),
             Self::AlreadyInCluster { .. } => (Code::AlreadyExists, "E0501"),
             Self::SeedInOtherCluster { .. } => (Code::AlreadyExists, "E0501"),
             Self::NoLeader => (Code::Unavailable, "E0401"),
@@ -140,6 +142,7 @@ impl ApiError {
             Self::NoCluster => {
                 "create one with `flotilla cluster init`, or join one with `flotilla cluster join ADDRESS`"
             }
+            Self::Removed(_) => "give the address of a member in --addr or FLOTILLA_ADDR",
             Self::AlreadyInCluster { .. } => "a node needs an empty data directory to change clusters",
             Self::SeedInOtherCluster { .. } => {
                 "this node is configured to join it ([join] addresses): use `flotilla cluster join`, or remove the addresses"

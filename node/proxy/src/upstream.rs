@@ -41,6 +41,8 @@ pub(crate) mod h2;
 pub(crate) mod hash_key;
 mod health;
 mod health_check;
+mod last_known;
+mod life_cycle;
 #[doc(hidden)]
 pub mod one_shot;
 mod outlier;
@@ -310,6 +312,7 @@ pub struct Upstream {
     /// When the latest successful on-demand health check (one outside the regular schedule) of any endpoint in the
     /// upstream pool was requested.
     recheck_passed_at: Mutex<Option<Instant>>,
+    failures: pool_task::ClientFailures,
     /// Whether the pool's endpoints can never change, in which case it needs no background task for DNS lookups and
     /// health checks.
     is_static: AtomicBool,
@@ -385,6 +388,7 @@ impl Upstream {
             weights_changed: Notify::new(),
             recheck_requested: Notify::new(),
             recheck_passed_at: Mutex::default(),
+            failures: pool_task::ClientFailures::default(),
             is_static: AtomicBool::new(false),
             wait_queue: Mutex::default(),
             exclusions,

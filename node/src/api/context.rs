@@ -59,6 +59,8 @@ pub(crate) struct Components {
     /// A cancellation token that is cancelled when the node begins to shut down. From then on, the node reports that it
     /// is not ready.
     pub(crate) stopping: CancellationToken,
+    /// Cancelled when the cluster has removed this node.
+    pub(crate) removed: CancellationToken,
     /// Each app's traffic on this node in the last few minutes.
     pub(crate) traffic: Arc<TrafficHistory>,
     pub(crate) exporter: Exporter,
@@ -85,7 +87,8 @@ pub(crate) struct ControlPlane {
 
 impl ControlPlane {
     pub(crate) fn new(replica: Arc<Replica>, readiness: Arc<LocalReadiness>, config: Arc<Config>) -> Self {
-        let reports = Arc::new(Reports::new(replica.liveness.clone()));
+        let reports =
+            Arc::new(Reports::new(replica.liveness.clone()).watching(replica.peers.pending_appends.clone()));
         Self {
             duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
             coordinator: Arc::default(),

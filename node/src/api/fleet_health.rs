@@ -24,10 +24,6 @@ use crate::{
 /// choice of an app's certificate also depends on the current time.
 const CERTIFICATES_TTL: Duration = Duration::from_secs(10);
 
-/// How long a follower may fail to respond to the leader's Raft messages before it counts as unreachable, even though
-/// the leader still receives its status reports.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
-
 /// Caches the certificate list with the Raft log index and time at which it was built, because building it parses every
 /// certificate and app spec.
 #[derive(Default)]
@@ -40,16 +36,7 @@ pub(crate) fn current_reports(control: &ControlPlane) -> Option<ObservedState> {
     let is_leader = replica.leader_term().is_some() && replica.has_quorum();
     // A node that has just been elected has not started to coordinate yet.
     is_leader.then(|| {
-        let mut observed =
-            control.reports.observed_if_leader().unwrap_or_else(|| control.reports.observed(Duration::ZERO));
-        let limit = observed.report_timeout.max(UNREACHABLE_AFTER);
-        let overdue = replica.peers.pending_appends.overdue(limit);
-        for (node, report) in &mut observed.reports {
-            // The requests may be from an earlier term, or from before the node was started again.
-            report.is_unreachable =
-                overdue.contains(node) && observed.leader_for.min(report.live_for) > limit;
-        }
-        observed
+        control.reports.observed_if_leader().unwrap_or_else(|| control.reports.observed(Duration::ZERO))
     })
 }
 
@@ -83,6 +70,8 @@ pub(crate) fn compute(
         me: replica.me(),
         without_leader_for: if leader.leader.is_some() { Duration::ZERO } else { leader.since.elapsed() },
         is_leader: replica.leader_term().is_some(),
+        own_disk_problem: &replica.disk().problem,
+        shows_files: visibility.team().is_none(),
         voters: &voters,
         now: replica.now(),
         waiting: &waiting,

@@ -109,7 +109,7 @@ impl Node {
             Action::Removed => {
                 drop(proposer);
                 replica.close().await?;
-                self.removed.cancel();
+                self.shared.removed.cancel();
                 Ok(())
             }
             Action::Rejoin(destination) => {
@@ -147,7 +147,14 @@ impl Node {
                 format!("failed to open {}", data_dir::describe(&self.shared.config.data_dir))
             });
         };
-        let reason = err.to_string();
+        let is_alone = serving.desired.borrow().fleet.current_members().count() == 1;
+        let reason = match &err {
+            OpenError::Lost { why } if is_alone => format!(
+                "the store is damaged: {why}. No other node has a copy: run `flotilla cluster backup --allow-stale FILE`, \
+                 restart the node with an empty data directory, and run `cluster init` and `cluster restore FILE`"
+            ),
+            _ => err.to_string(),
+        };
         let previous_error = self.replica.borrow().as_ref().and_then(|replica| replica.store_error.clone());
         if previous_error.is_none() {
             error!(

@@ -104,7 +104,9 @@ impl Node {
     /// Takes over from the old process of a binary upgrade: prepares the apps while that process still serves them,
     /// then starts the node with its sockets and cluster state.
     async fn take_over(&mut self, old_process: &mut OldProcess) -> anyhow::Result<()> {
-        self.restore(old_process.last_known_good(&self.shared.config))?;
+        let served = old_process.last_known_good(&self.shared.config);
+        served.iter().try_for_each(|served| check_succession(&self.shared.config, served))?;
+        self.restore(served)?;
         let served = old_process.prepare(&self.shared).await?;
         self.upgrades.is_taking_over = old_process.has_store();
         self.resume(served).await?;
@@ -252,6 +254,35 @@ impl Node {
             );
         }
     }
+}
+
+/// Fails if the settings of a new process would not make it the member whose place it takes.
+fn check_succession(
+    config: &Config,
+    LastKnownGood { identity, fleet }: &LastKnownGood,
+) -> anyhow::Result<()> {
+    let (name, directory) = (&config.name, config.data_dir.display());
+    let owner = fleet.member_named(name).filter(|owner| fleet.recovery.current_id(identity.node) != *owner);
+    anyhow::ensure!(owner.is_none(), "another member is named {name}: change `name` in node.toml");
+    let is_rejoining = config.data_dir.is_dir() && Rejoin::read(&config.data_dir)?.is_some();
+    let found = match Store::read_identity(&config.data_dir) {
+        // A node that has just joined does not know the id of its cluster from the log yet.
+        Ok(Some(stored))
+            if stored.node == identity.node && [&*stored.cluster.0, ""].contains(&&*identity.cluster.0) =>
+        {
+            return Ok(());
+        }
+        Ok(_) if is_rejoining => return Ok(()),
+        Ok(Some(stored)) => {
+            format!("belongs to node {} of cluster {}", stored.node_name, stored.cluster_name)
+        }
+        Ok(None) => "has no data".to_owned(),
+        // A failing disk does not prevent an upgrade.
+        Err(_) => return Ok(()),
+    };
+    anyhow::bail!(
+        "{directory} {found}: restore `data_dir` in node.toml; to move it, stop the node and copy the directory"
+    )
 }
 
 /// Fails if a Raft store cannot currently be created in the data directory.

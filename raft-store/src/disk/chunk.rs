@@ -68,7 +68,7 @@ pub(super) fn split(index: u64, entry: &[u8]) -> impl Iterator<Item = (Key, Vec<
         let key = key(index, part);
         let mut value = Vec::with_capacity(HEADER_BYTES + bytes.len());
         value.push(FORMAT);
-        value.extend(checksum(&key, parts, bytes).to_be_bytes());
+        value.extend(checksum(FORMAT, &key, parts, bytes).to_be_bytes());
         value.extend(parts.to_be_bytes());
         value.extend(bytes);
         (key, value)
@@ -129,20 +129,23 @@ fn decode_chunk<'a>(
     let [format, a, b, c, d, x, y, bytes @ ..] = value else {
         return Err(ChunkError::Truncated { index, part });
     };
+    let parts = u16::from_be_bytes([*x, *y]);
+    if u32::from_be_bytes([*a, *b, *c, *d]) != checksum(*format, key, parts, bytes) {
+        return Err(ChunkError::ChecksumMismatch { index, part });
+    }
     if *format != FORMAT {
         return Err(ChunkError::UnknownFormat { index, part, format: *format });
-    }
-    let parts = u16::from_be_bytes([*x, *y]);
-    if u32::from_be_bytes([*a, *b, *c, *d]) != checksum(key, parts, bytes) {
-        return Err(ChunkError::ChecksumMismatch { index, part });
     }
     Ok((parts, bytes))
 }
 
 /// Computes the CRC of one chunk of a Raft log entry and its database key, so that a chunk stored under the wrong key
-/// is detected.
-fn checksum(key: &[u8], parts: u16, bytes: &[u8]) -> u32 {
+/// is detected. It also covers any format number but the first, so that a damaged one is not taken for a newer format.
+fn checksum(format: u8, key: &[u8], parts: u16, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
+    if format != 1 {
+        hasher.update(&[format]);
+    }
     hasher.update(key);
     hasher.update(&parts.to_be_bytes());
     hasher.update(bytes);

@@ -78,7 +78,7 @@ impl EngineWriter {
     /// Opens the Raft log's sled database. On a corrupt file this may panic or hang, so the caller runs it on a
     /// dedicated thread.
     pub(crate) fn open(dir: &Path) -> Result<Self, EngineError> {
-        remove_unfinished_snapshots(dir)?;
+        remove_damaged_snapshots(dir)?;
         sync_and_drop_page_cache(dir)?;
         let db = sled::Config::new()
             .path(dir)
@@ -248,13 +248,21 @@ fn dir_entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntr
     }
 }
 
-/// Removes sled's own unfinished snapshots. A crash while sled writes `snap.<lsn>.generating` leaves an empty file,
-/// which sled mistakes for the newest snapshot on the next open, and then reports corruption.
-fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
+/// Removes those of sled's own snapshots that it would report as corruption. They are only an index, which it rebuilds
+/// from its log. A crash while sled writes `snap.<lsn>.generating` leaves an empty file, which it takes for the newest.
+fn remove_damaged_snapshots(dir: &Path) -> io::Result<()> {
+    // The content is followed by eight bytes for its length, and its CRC.
+    let is_intact = |bytes: Vec<u8>| {
+        let parts =
+            bytes.split_last_chunk().and_then(|(rest, crc)| Some((rest.split_last_chunk::<8>()?.0, crc)));
+        parts.is_some_and(|(content, crc)| {
+            !content.is_empty() && crc32fast::hash(content) == u32::from_le_bytes(*crc)
+        })
+    };
     for entry in dir_entries(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if name.starts_with("snap.") && name.ends_with(".generating") {
+        if name.starts_with("snap.") && (name.ends_with(".generating") || !is_intact(std::fs::read(&path)?)) {
             std::fs::remove_file(&path)?;
         }
     }

@@ -3,6 +3,7 @@
 //! ```text
 //! "flotsnap" | format u8 | meta length u32 | body length u64 | meta | body | SHA-256 of the preceding bytes
 //! ```
+//! Every format must end with that digest, without which a format number is not believed.
 //! The same bytes are sent to other nodes, so the digest also covers the transfer. The two newest snapshots are
 //! retained, along with the log since the older one: if the newest is corrupt, the older one plus the log yields the
 //! same state. This module does not interpret the body.
@@ -254,7 +255,9 @@ pub(super) fn decode(bytes: &[u8]) -> Result<SnapshotContents, SnapshotError> {
     if &header[..8] != MAGIC {
         return Err(SnapshotError::Magic);
     }
-    if header[8] != FORMAT {
+    let (content, digest) = bytes.split_at(bytes.len().saturating_sub(DIGEST_BYTES));
+    let is_intact = Sha256::digest(content).as_slice() == digest;
+    if is_intact && header[8] != FORMAT {
         return Err(SnapshotError::Format(header[8]));
     }
     let meta_len = u64::from(u32::from_be_bytes(header[9..13].try_into().expect("four bytes")));
@@ -263,8 +266,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<SnapshotContents, SnapshotError> {
     if expected != found {
         return Err(SnapshotError::Length { expected, found });
     }
-    let (content, digest) = bytes.split_at(bytes.len() - DIGEST_BYTES);
-    if Sha256::digest(content).as_slice() != digest {
+    if !is_intact {
         return Err(SnapshotError::Digest);
     }
     let meta_len = usize::try_from(meta_len).expect("bounded by the length of the input");

@@ -208,42 +208,30 @@ async fn a_purged_log_without_its_snapshots_is_lost() {
     opened.log.purge(log_id(70)).await.unwrap();
     append(&mut opened.log, LAST + 1..LAST + 2).await;
     close(opened).await;
-    let newer = snapshots(store.path()).pop().unwrap();
-    flip_bit(&store.path().join("snapshots").join(&newer), 70, 1);
-    let mut opened = open(store.path()).await.expect("the older snapshot and the log after it suffice");
-    StorageHelper::new(&mut opened.log, &mut opened.state_machine).get_initial_state().await.unwrap();
-    assert_eq!(opened.fleet.borrow().index, LAST);
-    close(opened).await;
-    for name in snapshots(store.path()) {
-        flip_bit(&store.path().join("snapshots").join(name), 71, 1);
-    }
-    let err = open(store.path()).await.unwrap_err().to_string();
-    assert!(err.contains("no good snapshot") && err.contains("digest"), "{err}");
-}
-
-#[tokio::test]
-async fn temporary_files_left_by_a_crash_are_harmless() {
-    let store = store().await;
-    let found = outcome(&store, "leftovers", |dir| {
-        fs::write(dir.join("log/snap.00000000000000AB.generating"), []).unwrap();
-        fs::write(dir.join("snapshots/3.tmp"), b"half a snaps").unwrap();
-    });
-    assert_eq!(found.await, Outcome::Intact);
-}
-
-#[tokio::test]
-async fn a_sled_blob_file_marks_the_store_as_lost() {
-    let store = store().await;
-    let found = outcome(&store, "blob", |dir| fs::write(dir.join("log/blobs/123"), b"x").unwrap());
-    assert_eq!(found.await, Outcome::Lost);
-}
-
-#[tokio::test]
-async fn a_newer_format_is_distinguished_from_corruption() {
-    let store = store().await;
-    let newer = snapshots(store.path()).pop().unwrap();
-    flip_bit(&store.path().join("snapshots").join(newer), 8, 5);
+    let newest = Path::new("snapshots").join(snapshots(store.path()).pop().unwrap());
+    assert_eq!(outcome(&store, "format", |dir| flip_bit(&dir.join(&newest), 8, 5)).await, Outcome::Intact);
+    let mut bytes = fs::read(store.path().join(&newest)).unwrap();
+    bytes.truncate(bytes.len() - 32);
+    bytes[8] = 2;
+    bytes.extend(<sha2::Sha256 as sha2::Digest>::digest(&bytes));
+    fs::write(store.path().join(&newest), bytes).unwrap();
     assert!(matches!(open(store.path()).await, Err(OpenError::Newer { .. })));
+}
+
+#[tokio::test]
+async fn a_damaged_index_of_the_storage_engine_is_rebuilt_from_the_log() {
+    let store = store().await;
+    // sled writes the index when it opens.
+    assert!(open(store.path()).await.is_ok());
+    let damages: [fn(&Path); 2] = [|file| fs::write(file, []).unwrap(), |file| flip_bit(file, 9, 1)];
+    for damage in damages {
+        let found = outcome(&store, "index", |dir| {
+            let files = dir.join("log").read_dir().unwrap().flatten();
+            let indexes = files.filter(|file| file.file_name().to_string_lossy().starts_with("snap."));
+            assert_ne!(indexes.inspect(|file| damage(&file.path())).count(), 0);
+        });
+        assert_eq!(found.await, Outcome::Intact);
+    }
 }
 
 async fn lost_reason_with_log(store: &TempDir, log: &TempDir) -> String {

@@ -81,6 +81,7 @@ async fn pods_are_targets_through_a_rolling_update_an_outage_and_a_restart() {
         (9001, "client-certificate: client.pem, client-key: client.key".to_owned()),
         (9002, format!("token: {token}")),
         (9003, format!("tokenFile: {SERVICE_ACCOUNT}/token")),
+        (9005, format!("exec: {{ command: echo, args: ['{}'] }}", json!({ "status": { "token": token } }))),
     ] {
         let (_proxy, address) = start_with_kubeconfig(&server, port, &user);
         wait_for_targets(address, &[1, 2]).await;

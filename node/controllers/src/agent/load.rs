@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
+use flotilla_api::v1::ExpiringCertificate;
 use flotilla_proxy::Proxy;
+use flotilla_proxy::certificate::select::Kind;
 use flotilla_spec::AppName;
 use nix::sys::{
     resource::{UsageWho, getrusage},
@@ -15,6 +17,9 @@ use tokio::time::Instant;
 
 use crate::cluster::observed::{AppLoad, Baseline, NodeLoad};
 
+const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
+/// Bounds the size of a status report.
+const EXPIRING_MAX: usize = 16;
 /// Minimum length of the window over which the node measures its load; rates from shorter windows are too noisy.
 const WINDOW: Duration = Duration::from_secs(1);
 /// How much history of each app's load is kept, as the baseline against which traffic during a rollout is compared.
@@ -43,6 +48,8 @@ pub(crate) struct LoadMeter {
     had_load: bool,
     /// The completed time windows in which this node's load was measured, newest first.
     history: VecDeque<PastWindow>,
+    expiring: Vec<ExpiringCertificate>,
+    expiring_due_at: Instant,
 }
 
 /// A completed load measurement window, with the number of sessions that each app started in it. Idle apps are omitted.
@@ -67,6 +74,8 @@ impl LoadMeter {
             quiet_since: now,
             had_load: false,
             history: VecDeque::new(),
+            expiring: Vec::new(),
+            expiring_due_at: now,
         }
     }
 
@@ -90,7 +99,12 @@ impl LoadMeter {
         if sessions != self.sessions {
             (self.sessions, self.quiet_since) = (sessions, now);
         }
+        if now >= self.expiring_due_at {
+            (self.expiring, self.expiring_due_at) =
+                (expiring_certificates(proxy), now + CERTIFICATES_INTERVAL);
+        }
         NodeLoad {
+            expiring: self.expiring.clone(),
             quiet_for: now.duration_since(self.quiet_since),
             cpu_percent: self.cpu_percent,
             apps,
@@ -181,6 +195,21 @@ fn process_cpu_time() -> Duration {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return Duration::ZERO };
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
     Duration::from_micros(u64::try_from(micros).unwrap_or(0))
+}
+
+fn expiring_certificates(proxy: &Proxy) -> Vec<ExpiringCertificate> {
+    let (now, millis) =
+        (crate::host::clock::now(), |seconds: i64| u64::try_from(seconds).unwrap_or(0) * 1000);
+    let imported = proxy.certificates().into_iter().filter(|entry| entry.kind == Kind::Imported);
+    let expiring = imported.filter_map(|entry| {
+        let (not_before_ms, not_after_ms) = (millis(entry.facts.not_before), millis(entry.facts.not_after));
+        crate::health::expiry(not_before_ms..not_after_ms, now)?;
+        Some(ExpiringCertificate { name: entry.name.clone(), not_before_ms, not_after_ms })
+    });
+    let mut expiring: Vec<_> = expiring.collect();
+    expiring.sort_by_key(|certificate| certificate.not_after_ms);
+    expiring.truncate(EXPIRING_MAX);
+    expiring
 }
 
 #[cfg(test)]

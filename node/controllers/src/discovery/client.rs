@@ -29,6 +29,7 @@ use crate::config::Remote;
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response or a watch event from a discovery source, in bytes. A larger one fails the request.
 pub(super) const RESPONSE_BYTES_MAX: usize = 32 << 20;
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of characters of a server's error message that are reported.
 const MESSAGE_CHARS_MAX: usize = 400;
 
@@ -64,6 +65,7 @@ pub(super) struct TlsSettings {
 pub(super) struct StatusError {
     pub(super) status: StatusCode,
     message: String,
+    retry_after: Duration,
 }
 
 impl Client {
@@ -139,8 +141,12 @@ impl Client {
         if status == StatusCode::OK {
             return Ok(response);
         }
+        let seconds =
+            response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let seconds = seconds.unwrap_or((status == StatusCode::TOO_MANY_REQUESTS).into());
+        let retry_after = Duration::from_secs(seconds).min(RETRY_AFTER_MAX);
         let body = response.into_body().read_to_end(RESPONSE_BYTES_MAX).await.unwrap_or_default();
-        Err(StatusError { status, message: error_message(&body, self.token.as_deref()) }.into())
+        Err(StatusError { status, message: error_message(&body, self.token.as_deref()), retry_after }.into())
     }
 }
 
@@ -180,6 +186,11 @@ pub(super) fn has_status(error: &anyhow::Error, status: StatusCode) -> bool {
     error.downcast_ref::<StatusError>().is_some_and(|error| error.status == status)
 }
 
+/// How long the source has asked to be left alone, in the response that caused `error`.
+pub(super) fn retry_after(error: &anyhow::Error) -> Duration {
+    error.downcast_ref::<StatusError>().map_or(Duration::ZERO, |error| error.retry_after)
+}
+
 /// Percent-encodes a value for a query string (RFC 3986 §2.1).
 pub(super) fn percent_encode(value: &str) -> impl fmt::Display {
     utf8_percent_encode(value, NON_ALPHANUMERIC)
@@ -199,7 +210,7 @@ pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
 
 /// Returns the message in the body of an error response as one short line, with the authentication `token` redacted.
 /// Kubernetes and Docker send JSON with a `message`, and Consul sends text.
-fn error_message(body: &[u8], token: Option<&str>) -> String {
+pub(super) fn error_message(body: &[u8], token: Option<&str>) -> String {
     let json = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
     let text = json["message"].as_str().map_or_else(|| String::from_utf8_lossy(body), Into::into);
     let text = token.map_or_else(|| text.to_string(), |token| text.replace(token, "[redacted]"));

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use flotilla_proxy::{DiscoveredEndpoint, upstream::resolve_host};
+use flotilla_proxy::{config::Family, upstream::resolve_host};
 use flotilla_spec::ConsulService;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -47,6 +47,8 @@ const WAIT: Duration = Duration::from_secs(30);
 /// query. The list of instances is empty, possibly because of the Consul token's ACL policy. Or instances of unknown
 /// health are in use, which is allowed only for a limited time.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
+/// The age from which the data of a Consul server counts as stale.
+const LAST_CONTACT_MAX: Duration = Duration::from_secs(30);
 /// Minimum interval between two Consul queries, which limits the load when a service changes constantly.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Timeout for resolving the host name of a Consul service instance. After a timeout, the instance keeps its previous
@@ -67,9 +69,11 @@ pub(super) struct ConsulWatcher {
     /// Whether the WAN addresses of the Consul instances are used; `None` until the agent's datacenter is known.
     uses_wan_address: Option<bool>,
     recent: RecentInstances,
-    /// The endpoints saved before the node restarted, and their expiry time. They are used while Consul reports no
-    /// instance of known health; `None` once it has reported one or they have expired.
-    restored: Option<(Vec<DiscoveredEndpoint>, Instant)>,
+    /// Until when the endpoints from before a restart stay in use while Consul reports no instance of known health;
+    /// `None` once it has reported one.
+    grace_until: Option<Instant>,
+    /// Whether the server that sent the last response is cut off from its cluster, and so knows of no changes.
+    is_cut_off: bool,
     /// Whether Consul instances of unknown health are in use, because the service has no healthy one.
     uses_fallback: bool,
     /// The last logged reasons for skipping healthy Consul service instances that could not be converted to upstream
@@ -86,7 +90,7 @@ struct QueryResponse<T> {
     /// The result's `X-Consul-Index`, which the next blocking query sends to wait for a change. It is at least 1,
     /// because a query with the index 0 would not block.
     index: u64,
-    /// Whether the Consul server that responded has a Raft leader.
+    /// Whether the Consul server that responded has a Raft leader, and has heard from it lately.
     has_leader: bool,
     /// Whether Consul has omitted results that the ACL token may not read.
     is_filtered: bool,
@@ -103,7 +107,7 @@ impl Watcher for ConsulWatcher {
     const SOURCE: &'static str = "consul";
     type Settings = Arc<ConsulAgent>;
 
-    fn new(agent: &Arc<ConsulAgent>, query: &str, _: Transport) -> Result<Self, String> {
+    fn new(agent: &Arc<ConsulAgent>, query: &str, _: Transport, _: Family) -> Result<Self, String> {
         let service = ConsulService::parse(query)?;
         Ok(Self {
             agent: agent.clone(),
@@ -113,7 +117,8 @@ impl Watcher for ConsulWatcher {
             uses_wan_address: service.uses_wan_address,
             service,
             recent: RecentInstances::default(),
-            restored: None,
+            grace_until: Some(Instant::now() + GRACE_PERIOD),
+            is_cut_off: false,
             uses_fallback: false,
             skipped: Vec::new(),
             host_names: HostNames::new(),
@@ -136,18 +141,13 @@ impl Watcher for ConsulWatcher {
         let is_unknown = instances.iter().all(|instance| {
             instance.is_health_unknown() || instance.is_skipped(&self.service, &self.host_names)
         });
-        self.restored.take_if(|(_, until)| !is_unknown || *until <= Instant::now());
-        if let Some((stored, _)) = self.restored.clone() {
-            self.log_fallback(stored.len());
-            self.wait = SHORT_WAIT;
-            return Ok(Ok(stored));
-        }
+        self.grace_until.take_if(|until| !is_unknown || *until <= Instant::now());
         let fallback = self.recent.fallback(&self.service, &self.host_names);
         self.log_fallback(fallback.len());
         if !fallback.is_empty() {
             instances = fallback;
         }
-        let is_stable = !instances.is_empty() && self.host_names.is_empty() && !self.uses_fallback;
+        let is_stable = !instances.is_empty() && self.host_names.is_empty() && self.stale_reason().is_none();
         self.wait = if is_stable { WAIT } else { SHORT_WAIT };
         let (snapshot, skipped) = instances::endpoints(&instances, &self.service, &self.host_names);
         for reason in skipped.iter().filter(|reason| !self.skipped.contains(reason)) {
@@ -157,13 +157,12 @@ impl Watcher for ConsulWatcher {
         Ok(snapshot)
     }
 
-    fn restore(&mut self, stored: &[DiscoveredEndpoint]) {
-        self.restored = (!stored.is_empty()).then(|| (stored.to_vec(), Instant::now() + GRACE_PERIOD));
-    }
-
     fn stale_reason(&self) -> Option<String> {
+        if self.is_cut_off {
+            return Some("the Consul server that responds has no contact with a leader".to_owned());
+        }
         let (name, seconds) = (&self.service.name, GRACE_PERIOD.as_secs());
-        self.uses_fallback.then(|| {
+        (self.uses_fallback || self.grace_until.is_some()).then(|| {
             format!("Consul has no healthy instance of the service `{name}`; its endpoints are removed within {seconds} s")
         })
     }
@@ -211,7 +210,7 @@ impl ConsulWatcher {
             !response.body.is_empty() || !response.is_filtered,
             "the token may not read the service: it needs `service:read` and `node:read`"
         );
-        self.index = response.index;
+        (self.index, self.is_cut_off) = (response.index, !response.has_leader);
         Ok(response.body)
     }
 
@@ -264,10 +263,12 @@ async fn get<T: DeserializeOwned>(
     let (head, body) = client.get(&path, wait).await?.into_parts();
     let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
     let index = header("x-consul-index").and_then(|index| index.parse::<u64>().ok());
+    let silence = header("x-consul-lastcontact").and_then(|millis| millis.parse().ok());
     Ok(QueryResponse {
         body,
         index: index.context("the response has no valid X-Consul-Index header")?.max(1),
-        has_leader: header("x-consul-knownleader") != Some("false"),
+        has_leader: header("x-consul-knownleader") != Some("false")
+            && silence.is_none_or(|millis| Duration::from_millis(millis) < LAST_CONTACT_MAX),
         is_filtered: header("x-consul-results-filtered-by-acls") == Some("true"),
     })
 }
@@ -372,7 +373,7 @@ mod tests {
 
     fn watcher(server: &MockServer, query: &str) -> ConsulWatcher {
         let settings = ConsulSection { address: Some(server.url()), ..ConsulSection::default() };
-        ConsulWatcher::new(&Arc::new(ConsulAgent::new(settings)), query, Transport::Tcp).unwrap()
+        ConsulWatcher::new(&Arc::new(ConsulAgent::new(settings)), query, Transport::Tcp, Family::Any).unwrap()
     }
 
     /// Test helper that returns the Consul watcher's next result as text. Meanwhile, the mock Consul server expects the
@@ -439,16 +440,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stored_endpoints_are_used_and_reported_as_stale_until_consul_has_an_instance() {
+    async fn responses_are_stale_until_consul_has_an_instance_and_while_its_server_is_cut_off() {
         let server = MockServer::start().await;
         let watcher = &mut watcher(&server, "web");
-        watcher.restore(&[DiscoveredEndpoint::new(([10, 0, 0, 9], 80).into())]);
-        assert_eq!(next(watcher, &server, &[("stale", INDEX_7, "[]")]).await, "10.0.0.9:80");
-        assert!(watcher.stale_reason().unwrap().contains("no healthy instance"));
-        let without_port = &INSTANCE.replace("80", "0");
-        assert_eq!(next(watcher, &server, &[("index=7", INDEX_7, without_port)]).await, "10.0.0.9:80");
-        assert_eq!(next(watcher, &server, &[("index=7", INDEX_7, INSTANCE)]).await, "10.0.0.1:80");
-        assert_eq!(watcher.stale_reason(), None);
+        let without_port = INSTANCE.replace("80", "0");
+        for (headers, body, expected) in [
+            (INDEX_7, "[]", Some("no healthy instance")),
+            (INDEX_7, &without_port, Some("no healthy instance")),
+            (INDEX_7, INSTANCE, None),
+            ("X-Consul-Index: 7\r\nX-Consul-KnownLeader: false", INSTANCE, Some("no contact")),
+            ("X-Consul-Index: 7\r\nX-Consul-LastContact: 45000", INSTANCE, Some("no contact")),
+            ("X-Consul-Index: 7\r\nX-Consul-LastContact: 80", INSTANCE, None),
+        ] {
+            next(watcher, &server, &[("", headers, body)]).await;
+            let reason = watcher.stale_reason();
+            assert_eq!(reason.is_some(), expected.is_some(), "{headers} {body}: {reason:?}");
+            assert!(reason.unwrap_or_default().contains(expected.unwrap_or_default()), "{headers} {body}");
+        }
     }
 
     #[tokio::test]

@@ -3,14 +3,18 @@
 
 use std::{collections::BTreeMap, env, net::SocketAddr, time::Duration};
 
-use flotilla_proxy::DiscoveredEndpoint;
+use anyhow::anyhow;
+use flotilla_proxy::{DiscoveredEndpoint, config::Family};
 use futures_util::{StreamExt as _, stream};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 use tracing::warn;
 
 use super::{
     Transport,
-    follow::{Snapshot, Watcher},
+    follow::{RateLimit, Snapshot, Watcher},
 };
 
 mod address;
@@ -23,8 +27,11 @@ use engine::{Engine, EventStream};
 
 /// How often containers are polled when the Docker engine sends no events.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before subscribing to the Docker engine's events again, after the stream has ended or was refused.
-const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(2);
+/// Minimum interval between two subscriptions to the engine's events, in case it ends or refuses each of them.
+const SUBSCRIBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an engine that has ended its event stream may take to accept a new one before it counts as away. With
+/// socket activation, an engine that restarts accepts connections, and responds only after its containers have started.
+const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Debounce delay after a Docker event, because containers often start and stop together.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Maximum number of containers that are inspected concurrently.
@@ -40,42 +47,48 @@ pub(super) struct DockerWatcher {
     /// The Docker engine that was last queried for containers, and the stream of its container events. The stream is
     /// `None` if the engine refused the subscription. The whole field is `None` initially and after a failure.
     connection: Option<(Engine, Option<EventStream>)>,
+    subscriptions: RateLimit,
 }
 
 impl Watcher for DockerWatcher {
     const SOURCE: &'static str = super::DOCKER;
     type Settings = ();
 
-    fn new((): &(), query: &str, transport: Transport) -> Result<Self, String> {
-        let query = Query { is_udp: transport == Transport::Udp, ..Query::parse(query)? };
-        Ok(Self { query, containers: Containers::new(), connection: None })
+    fn new((): &(), query: &str, transport: Transport, family: Family) -> Result<Self, String> {
+        let query = Query { is_udp: transport == Transport::Udp, family, ..Query::parse(query)? };
+        Ok(Self {
+            query,
+            containers: Containers::new(),
+            connection: None,
+            subscriptions: RateLimit::default(),
+        })
     }
 
     async fn next(&mut self) -> anyhow::Result<Snapshot> {
-        let mut connection = self.connection.take();
-        if let Some((_, events)) = &mut connection {
-            if let Some(events) = events
-                && wait_for_change(events).await
-            {
-                sleep(DEBOUNCE).await;
-            } else {
-                connection = None;
-                sleep(RESUBSCRIBE_DELAY).await;
-            }
-        }
-        let (engine, events) = match connection {
-            Some(connection) => connection,
-            None => {
-                let client = spawn_blocking(|| address::client(|name| env::var(name).ok())).await??;
-                let engine = Engine::new(client);
-                // Subscribe before the first listing, so that no later change is missed.
-                let events = engine.events(&self.query.filter()).await.ok();
-                (engine, events)
-            }
+        let (engine, events) = match self.connection.take() {
+            Some((engine, Some(mut events))) => match wait_for_change(&mut events).await {
+                true => {
+                    sleep(DEBOUNCE).await;
+                    (engine, Some(events))
+                }
+                false => self.connect(RESUBSCRIBE_TIMEOUT).await?,
+            },
+            Some((_, None)) | None => self.connect(Duration::MAX).await?,
         };
         self.containers = discover(&engine, &self.query, &self.containers).await?;
         self.connection = Some((engine, events));
         Ok(snapshot(&self.containers))
+    }
+}
+
+impl DockerWatcher {
+    /// Subscribes to events before the first listing, so that no later change is missed.
+    async fn connect(&mut self, limit: Duration) -> anyhow::Result<(Engine, Option<EventStream>)> {
+        self.subscriptions.acquire(SUBSCRIBE_INTERVAL).await;
+        let engine = Engine::new(spawn_blocking(|| address::client(|name| env::var(name).ok())).await??);
+        let events = timeout(limit, engine.events(&self.query.filter())).await;
+        let events = events.map_err(|_| anyhow!("the container engine has stopped responding"))?.ok();
+        Ok((engine, events))
     }
 }
 
@@ -128,6 +141,7 @@ async fn inspect(
     {
         container.use_network_of(owner);
     }
+    container.retain_family(query.family);
     let result = endpoint(&container, query, host);
     if previous.get(id) != Some(&result) {
         match (&result, container.labeled_port()) {

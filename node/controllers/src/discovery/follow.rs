@@ -1,21 +1,15 @@
 //! The loop that all service discovery sources share: it publishes the discovered endpoints, retries with backoff, and
 //! reports outages.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::time::Duration;
 
-use flotilla_proxy::{DiscoveredEndpoint, Endpoints};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, sleep_until, timeout},
-};
+use flotilla_proxy::{DiscoveredEndpoint, Endpoints, config::Family};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use super::{Transport, cache::Cache};
+use super::{Transport, client::retry_after};
 use crate::telemetry::metrics;
 
-/// How long a starting node waits for the first response from a service discovery source before it falls back to the
-/// endpoints cached on disk.
-const FIRST_RESPONSE_WAIT: Duration = Duration::from_secs(1);
 /// Backoff after the first failure of a discovery source; doubled for each further one, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -35,7 +29,12 @@ pub(super) trait Watcher: Sized + Send + 'static {
 
     /// Creates the service discovery watcher for one upstream target. `query` is the part of the target's address after
     /// the name of the discovery source. Performs no I/O.
-    fn new(settings: &Self::Settings, query: &str, transport: Transport) -> Result<Self, String>;
+    fn new(
+        settings: &Self::Settings,
+        query: &str,
+        transport: Transport,
+        family: Family,
+    ) -> Result<Self, String>;
 
     /// Returns the endpoints that the service discovery source currently has for the target. The first call, and the
     /// first after an error, fetches them immediately; other calls wait until they may have changed. An error means
@@ -48,98 +47,49 @@ pub(super) trait Watcher: Sized + Send + 'static {
         None
     }
 
-    /// Seeds this service discovery watcher with the endpoints saved before the node restarted. Called before the first
-    /// [`Watcher::next`].
-    fn restore(&mut self, _stored: &[DiscoveredEndpoint]) {}
-
     /// Returns why the endpoints from the last call of [`Watcher::next`] may be outdated although the discovery source
-    /// has responded; `None` if they are current.
+    /// has responded; `None` if they are current. If that call found none, the last known ones then stay in use.
     fn stale_reason(&self) -> Option<String> {
         None
     }
 }
 
-/// Publishes the discovered endpoints of `target` to the proxy and writes them to the disk cache, until the future is
-/// dropped.
-pub(super) async fn follow<W: Watcher>(
-    watcher: W,
-    target: String,
-    endpoints: Endpoints,
-    cache: Option<Arc<Cache>>,
-) {
-    let (latest, changes) = watch::channel(Vec::new());
-    let Some(cache) = cache else { return publish(watcher, &target, &endpoints, Vec::new(), latest).await };
-    let entry = cache.entry(&target, Transport::of(&endpoints));
-    let stored = entry.load().await;
-    // Storing runs concurrently, so that a slow disk does not delay updates.
-    tokio::join!(
-        publish(watcher, &target, &endpoints, stored.clone(), latest),
-        entry.store_changes(stored, changes)
-    );
-}
-
-async fn publish<W: Watcher>(
-    mut watcher: W,
-    target: &str,
-    endpoints: &Endpoints,
-    stored: Vec<DiscoveredEndpoint>,
-    latest: watch::Sender<Vec<DiscoveredEndpoint>>,
-) {
+/// Reports the discovered endpoints of `target` to the proxy, until the future is dropped.
+pub(super) async fn follow<W: Watcher>(mut watcher: W, target: String, endpoints: Endpoints) {
     let (mut outage, mut backoff) = (Outage::new(W::SOURCE), Backoff::default());
-    let mut known = stored.len();
-    watcher.restore(&stored);
-    let mut result = first_result(&mut watcher, endpoints, stored).await;
+    let publish = |snapshot: Snapshot| match snapshot {
+        Ok(found) => endpoints.set_discovered(found),
+        Err(reason) => endpoints.clear(reason),
+    };
     loop {
-        let (snapshot, error) = match result {
-            Ok(snapshot) => (Some(snapshot), None),
-            Err(error) => (watcher.take_partial(), Some(format!("{error:#}"))),
-        };
-        if let Some(snapshot) = snapshot {
-            match &snapshot {
-                Ok(found) => endpoints.set_discovered(found.iter().cloned()),
-                Err(reason) => endpoints.clear(reason),
+        match (watcher.next().await, watcher.stale_reason()) {
+            (Ok(Ok(found)), Some(reason)) => {
+                outage.record(&target, &reason);
+                endpoints.set_stale(found, with_last_known(&reason));
             }
-            let found = snapshot.unwrap_or_default();
-            known = found.len();
-            latest.send_replace(found);
-        }
-        if let Some(error) = error {
-            if outage.record(&error) {
-                warn!(name = target, error, kept = known, "discovery source is unavailable");
+            (Ok(Err(_)), Some(reason)) if endpoints.has_last_known() => {
+                outage.record(&target, &reason);
+                endpoints.set_error(with_last_known(&reason));
             }
-            endpoints.set_error(if known == 0 { error } else { with_last_known(&error) });
-            sleep(backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0))).await;
-        } else if let Some(reason) = watcher.stale_reason() {
-            outage.record(&reason);
-            endpoints.set_error(with_last_known(&reason));
-        } else if outage.end() {
-            info!(name = target, "discovery source is available again");
-        }
-        result = watcher.next().await;
-    }
-}
-
-/// Waits for the first result of a service discovery watcher, and returns that result. If the result is delayed or is
-/// an error, publishes `stored`, the endpoints cached by an earlier run, for use in the meantime.
-async fn first_result(
-    watcher: &mut impl Watcher,
-    endpoints: &Endpoints,
-    stored: Vec<DiscoveredEndpoint>,
-) -> anyhow::Result<Snapshot> {
-    let mut first = pin!(watcher.next());
-    if stored.is_empty() {
-        return first.await;
-    }
-    match timeout(FIRST_RESPONSE_WAIT, &mut first).await {
-        Ok(Ok(snapshot)) => Ok(snapshot),
-        Ok(Err(error)) => {
-            endpoints.set_discovered(stored);
-            Err(error)
-        }
-        Err(_) => {
-            endpoints.set_discovered(stored);
-            endpoints.set_error(with_last_known("the discovery source has not responded yet"));
-            first.await
+            (Ok(snapshot), _) => {
+                publish(snapshot);
+                if outage.end() {
+                    info!(name = target, "discovery source is available again");
+                }
+            }
+            (Err(error), _) => {
+                let is_current = watcher.take_partial().map(publish).is_some();
+                let reason = format!("{error:#}");
+                outage.record(&target, &reason);
+                let reason = if endpoints.has_last_known() { with_last_known(&reason) } else { reason };
+                if is_current {
+                    endpoints.set_warning(reason)
+                } else {
+                    endpoints.set_error(reason)
+                }
+                let delay = backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0));
+                sleep(delay + retry_after(&error)).await;
+            }
         }
     }
 }
@@ -162,14 +112,16 @@ impl Outage {
         Self { error: None, stale_targets, failures }
     }
 
-    /// Records a failure of the discovery source. Returns whether the error differs from the previous one.
-    fn record(&mut self, error: &str) -> bool {
+    /// Records a failure of the discovery source, and logs it if it differs from the previous one.
+    fn record(&mut self, target: &str, error: &str) {
         self.failures.increment(1);
         let previous = self.error.replace(error.to_owned());
         if previous.is_none() {
             self.stale_targets.increment(1.0);
         }
-        previous.as_deref() != Some(error)
+        if previous.as_deref() != Some(error) {
+            warn!(name = target, error, "discovery source is unavailable");
+        }
     }
 
     /// Marks a service discovery source as available again. Returns `true` if the source was marked as unavailable

@@ -1,28 +1,26 @@
 //! Kubernetes discovery: the target `k8s:NAMESPACE/SERVICE:PORT` resolves to the endpoints in the `EndpointSlices` of a
 //! Service. They are listed once and then watched, as in "Efficient detection of changes" of the Kubernetes API concepts.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::BytesMut;
-use flotilla_proxy::upstream::one_shot::ResponseBody;
+use flotilla_proxy::{config::Family, upstream::one_shot::ResponseBody};
 use flotilla_spec::KubernetesService;
 use http::StatusCode;
 use http_body_util::BodyExt as _;
 use serde::Deserialize;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
+pub(super) use self::kubeconfig::KubernetesApi;
 use self::slices::{EndpointSlice, Metadata};
 use super::{
     Transport,
     client::{Client, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT, has_status, percent_encode},
     follow::{RateLimit, Snapshot, Watcher},
 };
-use crate::config::KubernetesSection;
 
+mod exec;
 mod kubeconfig;
 mod slices;
 
@@ -31,9 +29,12 @@ mod slices;
 const WATCH_DURATION: Duration = Duration::from_secs(30);
 /// Minimum interval between two watch requests, in case the API server ends each of them immediately.
 const WATCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The age from which a list is fetched again, in case a watch has missed a change.
+const LIST_AGE_MAX: Duration = Duration::from_secs(300);
+const PAGE_SIZE: u32 = 500;
 
 pub(super) struct KubernetesWatcher {
-    settings: KubernetesSection,
+    api: Arc<KubernetesApi>,
     service: KubernetesService,
     transport: Transport,
     /// The `EndpointSlices` of the watched Kubernetes Service, by name.
@@ -44,6 +45,8 @@ pub(super) struct KubernetesWatcher {
     /// Whether the watcher has fetched a new full list of Kubernetes `EndpointSlices` and has not yet returned the
     /// resulting endpoints to its caller.
     has_new_list: bool,
+    /// The URL of the server that the slices were listed from, and when.
+    listed: Option<(String, Instant)>,
     watch: Option<Watch>,
     rate_limit: RateLimit,
 }
@@ -56,12 +59,22 @@ struct Watch {
     deadline: Instant,
     /// The URL of the Kubernetes API server, for error messages.
     server: String,
+    has_had_event: bool,
 }
 
 #[derive(Deserialize)]
 struct SliceList {
-    metadata: Metadata,
+    metadata: ListMetadata,
     items: Option<Vec<EndpointSlice>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ListMetadata {
+    resource_version: String,
+    /// Identifies the next page; empty on the last one.
+    #[serde(rename = "continue")]
+    next: Option<String>,
 }
 
 /// An event in a Kubernetes watch of `EndpointSlices`.
@@ -86,16 +99,17 @@ enum Event {
 
 impl Watcher for KubernetesWatcher {
     const SOURCE: &'static str = "k8s";
-    type Settings = KubernetesSection;
+    type Settings = Arc<KubernetesApi>;
 
-    fn new(settings: &KubernetesSection, query: &str, transport: Transport) -> Result<Self, String> {
+    fn new(api: &Arc<KubernetesApi>, query: &str, transport: Transport, _: Family) -> Result<Self, String> {
         Ok(Self {
-            settings: settings.clone(),
+            api: api.clone(),
             service: KubernetesService::parse(query)?,
             transport,
             slices: BTreeMap::new(),
             version: None,
             has_new_list: false,
+            listed: None,
             watch: None,
             rate_limit: RateLimit::default(),
         })
@@ -104,7 +118,13 @@ impl Watcher for KubernetesWatcher {
     async fn next(&mut self) -> anyhow::Result<Snapshot> {
         // After a failure the slices are listed again: the API server may have been restored from a backup, and a watch
         // from a version that it has not reached yet would report nothing.
-        self.wait_for_change().await.inspect_err(|_| self.version = None)?;
+        if let Err(error) = self.wait_for_change().await {
+            self.version = None;
+            if has_status(&error, StatusCode::UNAUTHORIZED) {
+                self.api.forget_credential().await;
+            }
+            return Err(error);
+        }
         self.has_new_list = false;
         Ok(slices::endpoints(self.slices.values(), &self.service, self.transport))
     }
@@ -123,9 +143,8 @@ impl KubernetesWatcher {
     async fn wait_for_change(&mut self) -> anyhow::Result<()> {
         loop {
             let Some(mut watch) = self.watch.take() else {
-                let must_list = self.version.is_none();
                 self.connect().await?;
-                if must_list {
+                if self.has_new_list {
                     return Ok(());
                 }
                 continue;
@@ -136,6 +155,11 @@ impl KubernetesWatcher {
                 .and_then(|events| events.map(|events| self.apply(events)).transpose());
             let applied =
                 applied.with_context(|| format!("failed to watch EndpointSlices at {}", watch.server))?;
+            watch.has_had_event |= applied.is_some();
+            if !watch.has_had_event {
+                // A server sends at least a bookmark, unless it has not reached the version.
+                self.version = None;
+            }
             if applied.is_some() && self.version.is_some() {
                 self.watch = Some(watch);
             }
@@ -149,13 +173,15 @@ impl KubernetesWatcher {
     /// tokens are rotated.
     async fn connect(&mut self) -> anyhow::Result<()> {
         self.rate_limit.acquire(WATCH_INTERVAL_MIN).await;
-        let settings = self.settings.clone();
-        let client = spawn_blocking(move || kubeconfig::client(&settings)).await??;
+        let client = self.api.client().await?;
+        // A version means nothing in another cluster.
+        let is_current =
+            |(server, at): &(String, Instant)| *server == client.to_string() && at.elapsed() < LIST_AGE_MAX;
         let KubernetesService { namespace, name, port: _ } = &self.service;
         let path = format!(
             "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3D{name}"
         );
-        let version = match self.version.take() {
+        let version = match self.version.take().filter(|_| self.listed.as_ref().is_some_and(is_current)) {
             Some(version) => version,
             None => self
                 .list(&client, &path)
@@ -170,8 +196,13 @@ impl KubernetesWatcher {
         match client.stream(&path).await {
             Ok(body) => {
                 let deadline = Instant::now() + WATCH_DURATION + RESPONSE_TIMEOUT;
-                self.watch =
-                    Some(Watch { body, buffer: BytesMut::new(), deadline, server: client.to_string() });
+                self.watch = Some(Watch {
+                    body,
+                    buffer: BytesMut::new(),
+                    deadline,
+                    server: client.to_string(),
+                    has_had_event: false,
+                });
                 self.version = Some(version);
                 Ok(())
             }
@@ -184,10 +215,20 @@ impl KubernetesWatcher {
     /// Replaces the known `EndpointSlices` with a new list from the Kubernetes API, and returns the resource version of
     /// that list.
     async fn list(&mut self, client: &Client, path: &str) -> anyhow::Result<String> {
-        let SliceList { metadata, items } = client.get(path, Duration::ZERO).await?.into_body();
-        self.slices = items.into_iter().flatten().map(|slice| (slice.metadata.name.clone(), slice)).collect();
-        self.has_new_list = true;
-        Ok(metadata.resource_version)
+        let (mut slices, mut page) = (BTreeMap::new(), String::new());
+        loop {
+            let path = format!("{path}&limit={PAGE_SIZE}{page}");
+            let SliceList { metadata, items } = client.get(&path, Duration::ZERO).await?.into_body();
+            slices.extend(items.into_iter().flatten().map(|slice| (slice.metadata.name.clone(), slice)));
+            let Some(next) = metadata.next.filter(|next| !next.is_empty()) else {
+                (self.slices, self.has_new_list) = (slices, true);
+                self.listed = Some((client.to_string(), Instant::now()));
+                return Ok(metadata.resource_version);
+            };
+            let next = format!("&continue={}", percent_encode(&next));
+            ensure!(next != page, "the server repeats a page");
+            page = next;
+        }
     }
 
     /// Applies Kubernetes watch events to the known `EndpointSlices`. Returns whether any event added, modified or

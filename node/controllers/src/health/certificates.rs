@@ -1,13 +1,14 @@
-//! Reports health problems of the certificates that the cluster stores or orders through ACME, one problem per affected
-//! certificate.
+//! Reports health problems of certificates, one problem per affected certificate.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use flotilla_api::{
-    health::{ProblemKind, Severity},
+    health::{ProblemKind, Severity, list_names},
     v1::{self, HealthProblem},
 };
 use flotilla_raft_store::Timestamp;
+
+use super::HealthInput;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const EXPIRY_WARNING_DAYS: u64 = 14;
@@ -61,6 +62,38 @@ fn is_expired(certificate: &v1::Certificate, now: Timestamp) -> bool {
 /// Returns the health problems of the listed certificates, such as expiry. `now` is the wall-clock time.
 pub fn certificate_problems(listed: &v1::ListCertificatesReply, now: Timestamp) -> Vec<HealthProblem> {
     listed.certificates.iter().filter_map(|certificate| problem(certificate, now)).collect()
+}
+
+/// Returns the problems of the certificates that nodes serve from files and secrets, which only their reports reveal.
+pub(super) fn file_problems(input: &HealthInput<'_>) -> Vec<HealthProblem> {
+    let is_stored = |name: &str| input.certificates.certificates.iter().any(|stored| stored.name == name);
+    let mut holders = BTreeMap::<_, Vec<String>>::new();
+    for (node, member) in input.fleet.current_members() {
+        let report = input.observed.and_then(|observed| observed.recent_report(node));
+        for one in
+            report.iter().flat_map(|report| report.load.expiring.iter()).filter(|one| !is_stored(&one.name))
+        {
+            holders
+                .entry((&one.name, one.not_before_ms, one.not_after_ms))
+                .or_default()
+                .push(member.name.clone());
+        }
+    }
+    let now = input.fleet.wall_time(input.now);
+    let problem = |((name, from, until), nodes): ((&String, u64, u64), Vec<String>)| {
+        let Expiry { text, is_critical } = expiry(from..until, now)?;
+        let kind =
+            if until < now.0 { ProblemKind::CertificateExpired } else { ProblemKind::CertificateExpiring };
+        let severity = if is_critical { Severity::Critical } else { Severity::Warning };
+        let message = format!("certificate {name} {text} on {}", list_names("node", &nodes));
+        Some(HealthProblem {
+            hint: "replace its file or secret; the nodes reload it automatically".to_owned(),
+            nodes,
+            since_ms: if until < now.0 { until } else { 0 },
+            ..HealthProblem::new(kind, severity, name, message)
+        })
+    };
+    holders.into_iter().filter_map(problem).collect()
 }
 
 fn problem(certificate: &v1::Certificate, now: Timestamp) -> Option<HealthProblem> {

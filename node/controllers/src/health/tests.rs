@@ -131,6 +131,8 @@ impl Scenario {
             me: NODES[0],
             without_leader_for: std::time::Duration::from_millis(61_500),
             is_leader: true,
+            own_disk_problem: "",
+            shows_files: true,
             voters: &NODES.into(),
             now: self.log.now,
             waiting: &self.waiting,

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_api::v1::ExpiringCertificate;
 use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::AppName;
@@ -138,8 +139,9 @@ pub struct ObservedNode {
     pub rotation: Rotation,
     pub disk: DiskStatus,
     /// Whether the leader receives the node's status reports, but gets no response to its Raft messages to that node.
-    /// This field is filled in only while the fleet's health is computed.
     pub is_unreachable: bool,
+    /// How long the node has been unreachable, or unable to write to its disk.
+    pub stuck_for: Duration,
     pub generations: Generations,
     /// Cumulative traffic counters of the old and new config generations that a rollout compares.
     pub stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
@@ -193,6 +195,8 @@ pub struct NodeLoad {
     /// Number of panics since the node's process started.
     pub panics: u64,
     pub has_inexact_limits: bool,
+    /// The certificates in use that are not renewed automatically, and have expired or soon will.
+    pub expiring: Vec<ExpiringCertificate>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -305,9 +309,9 @@ impl ObservedState {
     }
 
     /// Returns the last status report of a node that is up and applying Raft log entries. Returns `None` if the node is
-    /// down or its disk is not writable; such a node catches up later, and rollouts do not wait for it.
+    /// down or unreachable, or its disk is not writable; such a node catches up later, and rollouts do not wait for it.
     pub fn live(&self, node: NodeId) -> Option<&ObservedNode> {
-        self.recent_report(node).filter(|report| !report.disk.is_unwritable)
+        self.recent_report(node).filter(|report| !report.disk.is_unwritable && !report.is_unreachable)
     }
 
     pub fn live_members(&self, fleet: &Fleet) -> BTreeSet<NodeId> {
@@ -325,7 +329,9 @@ impl ObservedState {
     }
 
     pub fn is_lost(&self, node: NodeId) -> bool {
-        self.grace_period_elapsed() && self.lost_after.is_some_and(|after| self.silent_for(node) >= after)
+        let stuck_for = self.recent_report(node).map_or(Duration::ZERO, |report| report.stuck_for);
+        self.grace_period_elapsed()
+            && self.lost_after.is_some_and(|after| self.silent_for(node).max(stuck_for) >= after)
     }
 
     /// Whether nodes that send no status reports to the leader count as down. False shortly after an election, when

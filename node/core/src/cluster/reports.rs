@@ -23,12 +23,16 @@ use crate::{
     raft::{
         disk::DiskStatus,
         liveness::{Heartbeat, Liveness},
+        peer::PendingAppends,
     },
 };
 
 mod events;
 
 use events::EventDetector;
+
+/// How long a follower may fail to respond to the leader's Raft messages before it counts as unreachable.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// A node's periodic status report, as it is sent to the leader.
 #[derive(Clone, Debug, PartialEq)]
@@ -91,6 +95,7 @@ impl GenerationReports {
 
 pub struct Reports {
     pub liveness: Arc<Liveness>,
+    pending_appends: Arc<PendingAppends>,
     latest: Mutex<BTreeMap<NodeId, ReceivedReport>>,
     events: Mutex<EventDetector>,
     /// When this node became the leader; `None` if it is not the leader.
@@ -102,6 +107,9 @@ struct ReceivedReport {
     at: Instant,
     /// Since when the node has been reporting to the leader without a gap long enough for it to count as down.
     live_since: Instant,
+    is_unreachable: bool,
+    /// Since when the node has been unreachable, or unable to write to its disk.
+    stuck_since: Option<Instant>,
     /// The last status report that the leader received from a node. The state of the node's config generations is
     /// stored separately, in `generations`.
     report: Report,
@@ -112,11 +120,18 @@ impl Reports {
     pub fn new(liveness: Arc<Liveness>) -> Self {
         Self {
             liveness,
+            pending_appends: Arc::default(),
             latest: Mutex::default(),
             events: Mutex::default(),
             leader_since: Mutex::default(),
             changed: watch::Sender::new(()),
         }
+    }
+
+    /// Also judges the nodes by their responses to the leader's Raft messages.
+    #[must_use]
+    pub fn watching(self, pending_appends: Arc<PendingAppends>) -> Self {
+        Self { pending_appends, ..self }
     }
 
     /// Stores a node's status report on the leader. Returns false if it is a delta against a report that the leader
@@ -128,14 +143,26 @@ impl Reports {
             return true;
         }
         let still_live = previous.filter(|previous| now.duration_since(previous.at) <= self.liveness.timeout);
+        let mut live_since = still_live.map_or(now, |previous| previous.live_since);
+        let leader_since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+        // The requests may be from an earlier term, or from before the node was started again.
+        let is_unreachable = self.pending_appends.since(node).zip(leader_since).is_some_and(|(sent, led)| {
+            now - sent.max(led).max(live_since) > self.liveness.timeout.max(UNREACHABLE_AFTER)
+        });
+        let was_stuck = still_live.and_then(|previous| previous.stuck_since);
+        let stuck_since = (is_unreachable || report.disk.is_unwritable).then(|| was_stuck.unwrap_or(now));
+        if was_stuck.is_some() && stuck_since.is_none() {
+            // The deadlines of rollouts start again, as for a node that was down.
+            live_since = now;
+        }
         let same = previous.is_some_and(|previous| {
-            previous.report.stopping == report.stopping
+            previous.is_unreachable == is_unreachable
+                && previous.report.stopping == report.stopping
                 && previous.report.rotation == report.rotation
                 && previous.report.disk == report.disk
         });
         let update = std::mem::replace(&mut report.generations, GenerationReports::Unchanged);
         let has_changed = still_live.is_none() || update != GenerationReports::Unchanged || !same;
-        let live_since = still_live.map_or(now, |previous| previous.live_since);
         let Some(generations) = apply_update(previous, update) else { return false };
         if let Some(previous) = previous {
             let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
@@ -149,7 +176,10 @@ impl Reports {
             is_disk_degraded: report.disk.is_degraded,
         };
         self.liveness.record(node, heartbeat);
-        latest.insert(node, ReceivedReport { at: now, live_since, report, generations });
+        latest.insert(
+            node,
+            ReceivedReport { at: now, live_since, is_unreachable, stuck_since, report, generations },
+        );
         drop(latest);
         if has_changed {
             self.changed.send_replace(());
@@ -227,7 +257,8 @@ impl Reports {
                 stopping: received.report.stopping,
                 rotation: received.report.rotation.clone(),
                 disk: received.report.disk.clone(),
-                is_unreachable: false,
+                is_unreachable: received.is_unreachable,
+                stuck_for: received.stuck_since.map_or(Duration::ZERO, |since| since.elapsed()),
             };
             (node, observed)
         });

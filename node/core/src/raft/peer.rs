@@ -24,6 +24,7 @@ mod responses;
 
 use channel::PeerChannel;
 pub use connector::Connector;
+pub use responses::PendingAppends;
 
 /// Maximum size of a message between nodes. The largest is a node's first status report to a leader, which lists every
 /// upstream target of every app. Raft log entries stay below the 4 MiB that Flotilla 0.1 accepts.
@@ -41,7 +42,7 @@ pub struct Peers {
     /// The Raft term in which the leader transferred leadership to this node; 0 if there has been no such transfer.
     pub transfer_term: AtomicU64,
     pub acknowledged: AckedIndexes,
-    pub pending_appends: responses::PendingAppends,
+    pub pending_appends: Arc<PendingAppends>,
     entry_encoder: entry_encoder::EntryEncoder,
 }
 
@@ -71,7 +72,7 @@ impl Peers {
             transfer_term: AtomicU64::default(),
             acknowledged: AckedIndexes::default(),
             entry_encoder: entry_encoder::EntryEncoder::default(),
-            pending_appends: responses::PendingAppends::default(),
+            pending_appends: Arc::default(),
         })
     }
 

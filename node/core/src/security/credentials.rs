@@ -38,7 +38,7 @@ pub struct Credentials {
     identity: RwLock<Option<Arc<Identity>>>,
     /// This node's id in the cluster; `None` until its Raft replica has started.
     node: RwLock<Option<NodeId>>,
-    pub(super) members: KnownMembers,
+    pub members: KnownMembers,
 }
 
 /// The TLS settings of this node's connections to other nodes.

@@ -17,15 +17,37 @@ pub(super) enum KeyStatus {
 /// The cluster state against which this node authenticates its peers. It is empty until the node is a member. Clones
 /// share their contents.
 #[derive(Clone, Debug, Default)]
-pub struct KnownMembers(Arc<RwLock<Option<watch::Receiver<Arc<Fleet>>>>>);
+pub struct KnownMembers(Arc<RwLock<Knowledge>>);
+
+#[derive(Debug, Default)]
+struct Knowledge {
+    fleet: Option<watch::Receiver<Arc<Fleet>>>,
+    /// The keys of the leaders that other members follow.
+    leaders: Vec<KeyDigest>,
+}
 
 impl KnownMembers {
     pub(super) fn track(&self, fleet: watch::Receiver<Arc<Fleet>>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(fleet);
+        self.0.write().unwrap_or_else(PoisonError::into_inner).fleet = Some(fleet);
+    }
+
+    /// Trusts the leaders that authenticated members have just named. A node that was away may know neither the leader
+    /// nor the CA of its certificate, and could then never catch up.
+    pub(crate) fn set_leaders(&self, keys: Vec<KeyDigest>) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).leaders = keys;
+    }
+
+    pub fn is_leader(&self, key: &KeyDigest) -> bool {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).leaders.contains(key)
     }
 
     pub(super) fn fleet(&self) -> Option<Arc<Fleet>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(|fleet| fleet.borrow().clone())
+        self.0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .fleet
+            .as_ref()
+            .map(|fleet| fleet.borrow().clone())
     }
 
     pub(super) fn key_status(&self, key: &KeyDigest) -> KeyStatus {

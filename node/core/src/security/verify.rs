@@ -139,8 +139,10 @@ impl ServerCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let (_, certificate) = X509Certificate::from_der(end_entity).map_err(|_| bad_encoding())?;
-        match self.members.key_status(&digest(certificate.public_key().raw)) {
+        let key = digest(certificate.public_key().raw);
+        match self.members.key_status(&key) {
             KeyStatus::Member(_) => {}
+            KeyStatus::Unknown if self.members.is_leader(&key) => {}
             KeyStatus::Left(_) => return Err(CertificateError::Revoked.into()),
             KeyStatus::Unknown => self.chain.verify_chain(end_entity, intermediates, now)?,
         }

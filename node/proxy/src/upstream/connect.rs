@@ -509,7 +509,10 @@ impl<'a> Attempts<'a> {
             };
             let mut error = match result {
                 Ok(stream) => return Ok(stream),
-                Err(AttemptError::Refused) => ConnectError::Failed,
+                Err(AttemptError::Refused) => {
+                    self.pool.upstream.failures.record(picked.in_flight.0.address.inet());
+                    ConnectError::Failed
+                }
                 Err(AttemptError::Failed) => {
                     had_other_failure = true;
                     ConnectError::Failed

@@ -1,14 +1,22 @@
 //! Pluggable service discovery outside DNS, such as containers or a registry. The embedding program provides the
 //! sources, and targets refer to them by name.
 
-use std::{collections::BTreeMap, future::Future, net::SocketAddr, pin::Pin, sync::Arc};
-
-use tokio::sync::watch;
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    future::{Future, pending},
+    net::SocketAddr,
+    path::PathBuf,
+    pin::Pin,
+    sync::Arc,
+};
 
 use super::{
-    Resolution,
-    resolve::{NameState, Query, ResolvedAddress, ResolverState, SrvData},
+    last_known::Store,
+    life_cycle::{Answer, Publisher, Report},
+    resolve::{Query, ResolvedAddress, SrvData},
 };
+use crate::config::Family;
 
 /// Name of the service discovery source that resolves targets such as `docker:app=web`.
 const DOCKER: &str = "docker";
@@ -29,11 +37,17 @@ pub trait Source: Send + Sync {
     /// Apps with the same target share one future. It runs on the control runtime, never on the traffic path, and is
     /// dropped when no app uses the target any more. If it completes, the last published endpoints remain.
     fn follow(&self, query: &str, endpoints: Endpoints) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+
+    /// Whether [stored](Sources::store_in) endpoints are still of use after the machine has rebooted.
+    fn outlives_reboot(&self) -> bool {
+        true
+    }
 }
 
 /// The handle through which a service discovery [`Source`] publishes the endpoints of an upstream target.
 pub struct Endpoints {
-    sender: watch::Sender<NameState>,
+    publisher: Arc<Publisher>,
+    family: Family,
     is_udp: bool,
 }
 
@@ -70,6 +84,16 @@ impl Endpoints {
         self.is_udp
     }
 
+    /// The target's `resolve.family`. Endpoints of another family are ignored.
+    pub fn family(&self) -> Family {
+        self.family
+    }
+
+    /// Whether any endpoints would stay in use after [`Endpoints::set_error`].
+    pub fn has_last_known(&self) -> bool {
+        self.publisher.has_addresses()
+    }
+
     /// Replaces the upstream endpoints that a service discovery source has found with these addresses. Endpoints that
     /// remain keep their sessions, counters and health state.
     pub fn set(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
@@ -80,54 +104,93 @@ impl Endpoints {
     /// weight, its zone, and whether it is terminating. If an address is listed twice, an entry that is not terminating
     /// is preferred. Endpoints beyond the first 65,536 are ignored.
     pub fn set_discovered(&self, endpoints: impl IntoIterator<Item = DiscoveredEndpoint>) {
-        let mut endpoints: Vec<DiscoveredEndpoint> = endpoints.into_iter().collect();
-        endpoints.sort_by_key(|endpoint| (endpoint.address, endpoint.is_terminating));
-        endpoints.dedup_by_key(|endpoint| endpoint.address);
-        let mut hosts = BTreeMap::new();
-        let addresses = (0..=u16::MAX).zip(&endpoints).map(|(index, endpoint)| ResolvedAddress {
-            ip: endpoint.address.ip(),
-            host: endpoint.host.as_ref().map_or(index, |host| *hosts.entry(host).or_insert(index)),
-            service: Some(SrvData {
-                priority: endpoint.is_terminating.into(),
-                weight: endpoint.weight,
-                port: endpoint.address.port(),
-            }),
-        });
-        let addresses = addresses.collect();
-        let zones = endpoints.into_iter().filter_map(|endpoint| Some((endpoint.address, endpoint.zone?)));
-        NameState { resolution: Resolution::Resolved, addresses, zones: Some(Arc::new(zones.collect())) }
-            .publish(&self.sender);
+        self.publisher.report(Report::Found { answer: answer(endpoints), problem: None, keep_for: None });
+    }
+
+    /// Replaces the endpoints with ones that may be outdated. They are treated as after [`Endpoints::set_error`].
+    pub fn set_stale(
+        &self,
+        endpoints: impl IntoIterator<Item = DiscoveredEndpoint>,
+        reason: impl Into<String>,
+    ) {
+        let answer = answer(endpoints).to_stale();
+        self.publisher.report(Report::Found { answer, problem: Some(reason.into()), keep_for: None });
     }
 
     /// Reports why service discovery failed for an upstream target. The endpoints that were last discovered remain in
-    /// use.
+    /// use. One at which no server is found any more is removed until it is published again.
     pub fn set_error(&self, reason: impl Into<String>) {
-        let last = self.sender.borrow().clone();
-        NameState { resolution: Resolution::Failed(reason.into()), ..last }.publish(&self.sender);
+        self.publisher.report(Report::Failed(reason.into()));
+    }
+
+    /// Reports a problem of the source, although the endpoints that it has last published are current.
+    pub fn set_warning(&self, reason: impl Into<String>) {
+        self.publisher.report(Report::Warning(reason.into()));
     }
 
     /// Removes all endpoints that service discovery has published for an upstream target, and records the reason.
     pub fn clear(&self, reason: impl Into<String>) {
-        NameState { resolution: Resolution::Failed(reason.into()), addresses: Arc::new([]), zones: None }
-            .publish(&self.sender);
+        self.set_stale([], reason);
     }
+}
+
+fn answer(endpoints: impl IntoIterator<Item = DiscoveredEndpoint>) -> Answer {
+    let mut endpoints: Vec<DiscoveredEndpoint> = endpoints.into_iter().collect();
+    endpoints.sort_by_key(|endpoint| (endpoint.address, endpoint.is_terminating));
+    endpoints.dedup_by_key(|endpoint| endpoint.address);
+    let mut hosts = BTreeMap::new();
+    let addresses = (0..=u16::MAX).zip(&endpoints).map(|(index, endpoint)| ResolvedAddress {
+        host: endpoint.host.as_ref().map_or(index, |host| *hosts.entry(host).or_insert(index)),
+        service: Some(SrvData {
+            priority: endpoint.is_terminating.into(),
+            weight: endpoint.weight,
+            port: endpoint.address.port(),
+        }),
+        ..endpoint.address.ip().into()
+    });
+    let addresses = addresses.collect();
+    let zones = endpoints.into_iter().filter_map(|endpoint| Some((endpoint.address, endpoint.zone?)));
+    Answer { addresses, zones: Arc::new(zones.collect()) }
 }
 
 /// The registry of service discovery sources, by name. An upstream target selects a source by its prefix:
 /// `docker:QUERY` selects the source named `docker`, `k8s:QUERY` and `consul:QUERY` those named `k8s:` and `consul:`,
 /// and `custom:NAME:QUERY` any other.
 #[derive(Clone, Default)]
-pub struct Sources(BTreeMap<String, Arc<dyn Source>>);
+pub struct Sources {
+    by_name: BTreeMap<String, Arc<dyn Source>>,
+    pub(super) store: Option<Arc<Store>>,
+}
 
 impl Sources {
     /// Registers a service discovery source under a name, replacing any existing source of that name.
     pub fn register(&mut self, name: impl Into<String>, source: impl Source + 'static) {
-        self.0.insert(name.into(), Arc::new(source));
+        self.by_name.insert(name.into(), Arc::new(source));
     }
 
     /// Returns the names of all registered service discovery sources.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.by_name.keys().map(String::as_str)
+    }
+
+    /// Stores the last known addresses from DNS and from all sources in `directory`, for use after a restart.
+    pub fn store_in(&mut self, directory: impl Into<PathBuf>) {
+        self.store = Some(Arc::new(Store::new(directory.into())));
+    }
+
+    pub(super) fn outlives_reboot(&self, query: &Query) -> bool {
+        let source = parse_target(&query.host).and_then(|(name, _)| self.by_name.get(name));
+        source.is_none_or(|source| source.outlives_reboot())
+    }
+
+    pub(super) async fn run(&self, query: &Query, publisher: Arc<Publisher>) -> Infallible {
+        let endpoints = Endpoints { publisher, family: query.family, is_udp: query.is_udp };
+        let (name, query) = parse_target(&query.host).unwrap_or_default();
+        match self.by_name.get(name) {
+            Some(source) => source.follow(query, endpoints).await,
+            None => endpoints.clear(format!("unknown discovery source `{name}`")),
+        }
+        pending().await
     }
 }
 
@@ -142,30 +205,6 @@ pub(super) fn parse_target(target: &str) -> Option<(&str, &str)> {
     match target.strip_prefix(CUSTOM_PREFIX) {
         Some(custom) => custom.split_once(':'),
         None => target.split_once(':').filter(|(name, query)| *name == DOCKER && !is_port(query)),
-    }
-}
-
-/// Runs the service discovery source of a target until no pool is subscribed to the target's addresses.
-pub(super) async fn run_source(
-    shared: Arc<ResolverState>,
-    resolver_query: Query,
-    sender: watch::Sender<NameState>,
-) {
-    let (name, query) = parse_target(&resolver_query.host).unwrap_or_default();
-    let endpoints = Endpoints { sender: sender.clone(), is_udp: resolver_query.is_udp };
-    let mut watcher = match shared.sources.0.get(name) {
-        Some(source) => source.follow(query, endpoints),
-        None => {
-            endpoints.set_error(format!("unknown discovery source `{name}`"));
-            Box::pin(std::future::pending())
-        }
-    };
-    loop {
-        // Both arms are cancel-safe: the future is kept across iterations, and `closed` only waits for a condition.
-        tokio::select! {
-            () = &mut watcher => watcher = Box::pin(std::future::pending()),
-            () = sender.closed() => if shared.remove_if_unused(&resolver_query, &sender) { return },
-        }
     }
 }
 

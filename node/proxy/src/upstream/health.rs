@@ -2,10 +2,12 @@
 //!
 //! Pure: takes results, durations and random bits, and returns decisions. The checks themselves are in `health_check`.
 
-use std::time::Duration;
+use std::{io::ErrorKind, time::Duration};
 
 use super::weighted_index::scale;
 
+/// The start of the error of a check that got no result in time.
+pub(super) const TIMED_OUT: &str = "timed out after";
 /// Minimum delay between the health checks of a newly discovered endpoint that has not passed one yet.
 const STARTUP_CHECK_DELAY_MIN: Duration = Duration::from_millis(100);
 /// How long a newly discovered endpoint may fail its health checks before it is reported as down, provided that its
@@ -43,6 +45,12 @@ impl Health {
         self.last_error.as_deref()
     }
 
+    /// Whether no server is at the endpoint's address. A single timeout may only be a slow server.
+    pub(super) fn is_vacant(&self) -> bool {
+        let is_silent = |error: &str| self.available == Some(false) && error.starts_with(TIMED_OUT);
+        self.last_error().is_some_and(|error| is_refusal(error) || is_silent(error))
+    }
+
     /// Records the result of a health check. `rise` consecutive passes mark an endpoint up, and `fall` consecutive
     /// failures mark it down (a threshold of 0 counts as 1). The first result applies immediately, so that a new
     /// endpoint serves traffic, or is reported as down, without delay. Returns whether the user-visible status changed.
@@ -61,6 +69,11 @@ impl Health {
         }
         before.0 != self.available || before.1 != self.last_error
     }
+}
+
+/// Whether a check has failed because nothing listens at its address.
+pub(super) fn is_refusal(error: &str) -> bool {
+    [ErrorKind::ConnectionRefused, ErrorKind::HostUnreachable].iter().any(|kind| error == kind.to_string())
 }
 
 /// Returns the delay between one health check and the next.

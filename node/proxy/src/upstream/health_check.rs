@@ -64,7 +64,7 @@ pub(super) async fn run(probe: &Probe) -> Result<(), String> {
             // The endpoint keeps its state until it can be checked.
             Ok(Err(reason)) if reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
             Ok(result) => return result,
-            Err(_) => return Err(format!("timed out after {:?}", probe.timeout)),
+            Err(_) => return Err(format!("{} {:?}", super::health::TIMED_OUT, probe.timeout)),
         }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct Pool {
 
 /// One worker's view of a pool: the published endpoints with the worker's own counters and load balancer.
 pub(crate) struct LocalPool {
-    upstream: Arc<Upstream>,
+    pub(crate) upstream: Arc<Upstream>,
     apps: Rc<LocalApps>,
     pub(crate) app: Arc<str>,
     name: Box<str>,
@@ -220,7 +220,10 @@ impl LocalPool {
             return Ok((endpoint, self.acquire_permit(view, endpoint)?));
         }
         let random = services.random();
-        let chosen = self.strategy_pick(services, view, key, tried, random).ok_or(PickError::NoEndpoint)?;
+        let Some(chosen) = self.strategy_pick(services, view, key, tried, random) else {
+            self.upstream.failures.record(None);
+            return Err(PickError::NoEndpoint);
+        };
         let Some(bounds @ &EndpointLimits { soft, hard, .. }) = self.limits.as_ref() else {
             return Ok((chosen, None));
         };

@@ -1,12 +1,12 @@
 //! The task of one pool: watches its DNS names, health-checks its endpoints, and publishes the set that workers pick from.
 //!
 //! There is one task per pool, whatever its size. It waits for the next DNS update, check result or timer, processes
-//! it, and publishes. `resolve` interprets DNS answers, and `health` interprets check results. Pools
+//! it, and publishes. `life_cycle` interprets the answers of sources, and `health` interprets check results. Pools
 //! with an identical check of an endpoint share it through `shared_check`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
-    net::{IpAddr, SocketAddr},
+    collections::{BTreeMap, BTreeSet, HashSet},
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -21,29 +21,36 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+pub(super) use self::extra_checks::ClientFailures;
+use self::{
+    extra_checks::Rounds,
+    target::{Target, TargetAddress},
+};
 use super::{
-    CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, OnChange, PoolContext, Resolution, TargetStatus,
-    Upstream, Weights,
+    OnChange, PoolContext, Upstream, Weights,
     balance::Layout,
     breaker::{self, Circuit, Transition},
-    discovery,
     endpoint_stats::EndpointStats,
     health::{self, Health},
     health_check::Probe,
+    life_cycle::NameState,
     outlier::{self, Ejection},
-    resolve::{self, NameState, Query, QueryKind, ResolvedAddress, SrvData, Zones},
-    select::{self, Candidate, Selection},
+    resolve::{Query, QueryKind},
+    select::{self, Selection},
     shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
 use crate::{
     config::{
-        CheckConfig, CheckKind, PoolConfig, ProxyVersion, ResolveMode, TargetConfig, TransportProtocol,
-        UpstreamProtocol,
+        CheckConfig, CheckKind, PoolConfig, ProxyVersion, ResolveMode, TransportProtocol, UpstreamProtocol,
     },
     metrics,
-    net::address::{self, Address},
+    net::address::Address,
     tls::upstream::UpstreamTransport,
 };
+
+mod extra_checks;
+mod publish;
+mod target;
 
 /// Maximum number of concurrent health checks per pool. Further checks start when a running one finishes.
 const CHECKS_PER_UPSTREAM_MAX: usize = 64;
@@ -52,9 +59,6 @@ const LOOP_REASON: &str = "the address is a port of the app itself, which would 
 /// The status message that explains why an endpoint gets no traffic and no health checks when it is outside the
 /// networks that the app's group may connect to.
 const DENIED_REASON: &str = "the address is outside the target networks that are granted to the app";
-/// The load balancing priority (the lowest possible) of an endpoint that service discovery has removed. The endpoint is
-/// kept as a last resort until its replacements have a health check result.
-const REPLACED_PRIORITY: u16 = u16::MAX;
 
 pub(super) struct PoolTask {
     upstream: Arc<Upstream>,
@@ -88,59 +92,13 @@ pub(super) struct PoolTask {
     /// One future for each endpoint whose health checks are left to another pool. It yields the check with which this
     /// pool must resume.
     suspended: FuturesUnordered<BoxFuture<'static, (Instant, Address)>>,
+    rounds: Rounds,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
     /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
     weights: Arc<Weights>,
     /// Messages about endpoint state changes since the last notification, for the app's log.
     log_messages: Vec<String>,
-}
-
-/// A configured upstream target, with the addresses that it currently resolves to.
-struct Target {
-    label: Arc<str>,
-    host: Arc<str>,
-    port: u16,
-    weight: u32,
-    is_backup: bool,
-    is_local_zone: bool,
-    /// Receives DNS resolution updates for the upstream target's host name; `None` if the target is a literal address.
-    name_state: Option<watch::Receiver<NameState>>,
-    resolution: Resolution,
-    addresses: Vec<TargetAddress>,
-    /// The zones of discovered endpoints, which override the zone of the target.
-    zones: Option<Arc<Zones>>,
-    /// Whether the addresses come from a service discovery source other than DNS.
-    is_discovered: bool,
-}
-
-/// One address of a target, with its SRV priority, family preference and weight.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct TargetAddress {
-    address: Address,
-    /// Index of the host that this address belongs to, when an upstream target resolves to several hosts (one per DNS
-    /// SRV record).
-    host: u16,
-    /// Priority of the address's SRV record. Only the lowest priority value that has an available endpoint gets
-    /// traffic.
-    priority: u16,
-    family: FamilyPreference,
-    weight: u32,
-}
-
-/// Whether an endpoint's IP address family (IPv4 or IPv6) is preferred, equal or only a fallback among the addresses
-/// that its host resolves to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum FamilyPreference {
-    /// The upstream host has addresses of only one family, IPv4 or IPv6.
-    SingleStack,
-    /// The upstream host has both IPv4 and IPv6 addresses, and its traffic is balanced across both IP families.
-    Equal,
-    /// The host has both IPv4 and IPv6 addresses, and this address is of the preferred family.
-    Preferred,
-    /// The upstream host has both IPv4 and IPv6 addresses, and this address is used only if no endpoint of the other IP
-    /// family is available.
-    Fallback,
 }
 
 /// The state of one upstream endpoint: its health, and the reasons why it may get no traffic.
@@ -193,7 +151,7 @@ impl PoolTask {
                 is_udp: is_udp && kind == QueryKind::Source,
                 ..Query::new(host, kind, &config.resolve)
             };
-            upstream.services.resolver.watch(query)
+            upstream.services.resolver.subscribe(query)
         };
         let mut task = Self {
             transport: upstream.transport().cloned(),
@@ -214,13 +172,11 @@ impl PoolTask {
             due: BTreeSet::new(),
             checking: HashSet::new(),
             suspended: FuturesUnordered::new(),
+            rounds: Rounds::default(),
             published: None,
             weights: Arc::default(),
             log_messages: Vec::new(),
         };
-        for target in &mut task.targets {
-            target.update_addresses(task.mode);
-        }
         task.apply_weights();
         // Endpoints that are there from the beginning need no slow start, as all of them are equally new.
         task.endpoints.values_mut().for_each(|endpoint_state| endpoint_state.slow_start_since = None);
@@ -238,15 +194,15 @@ impl PoolTask {
             // Checks begin when a denied endpoint is allowed.
             && !self.endpoints.values().any(|endpoint_state| endpoint_state.is_denied)
             && self.config.breaker.is_none()
-            && self.targets.iter().all(|target| target.name_state.is_none())
+            && self.targets.iter().all(|target| target.source.is_none())
     }
 
     pub(super) async fn run(mut self, stop: CancellationToken, changed: Arc<OnChange>) {
         let names = self.targets.iter().enumerate();
         let mut name_updates: FuturesUnordered<_> =
-            names.filter_map(|(target, of)| Some(next_name_update(of.name_state.clone()?, target))).collect();
+            names.filter_map(|(target, of)| Some(next_name_update(of.source.clone()?.1, target))).collect();
         let mut checks = FuturesUnordered::new();
-        let mut rechecks = FuturesUnordered::new();
+        let (mut rechecks, mut extra_checks) = (FuturesUnordered::new(), FuturesUnordered::new());
         let outcome_notify = Arc::clone(&self.outcome_notify);
         let upstream = Arc::clone(&self.upstream);
         loop {
@@ -255,15 +211,22 @@ impl PoolTask {
             {
                 checks.push(check);
             }
+            extra_checks.extend(self.start_round());
             let due = self.due.first().filter(|_| checks.len() < CHECKS_PER_UPSTREAM_MAX).map(|(at, _)| *at);
-            let due =
-                due.into_iter().chain(self.next_slow_start_step()).chain(self.next_evaluation_at()).min();
+            let due = due
+                .into_iter()
+                .chain(self.next_slow_start_step())
+                .chain(self.next_evaluation_at())
+                .chain(self.rounds.next_at(self.check.interval))
+                .min();
             let timer = async { tokio::time::sleep_until(due.unwrap_or_else(Instant::now)).await };
-            // All arms are cancel-safe: a token, four sets that keep their pending futures, notifications and a timer.
+            // All arms are cancel-safe: a token, sets that keep their pending futures, notifications and a timer.
             let has_changed = tokio::select! {
                 () = stop.cancelled() => return,
                 Some((name, target)) = name_updates.next() => {
-                    self.update_target(target);
+                    self.targets[target].update(self.mode, &self.endpoints);
+                    self.reconcile();
+                    self.settle_targets();
                     name_updates.push(next_name_update(name, target));
                     true
                 }
@@ -273,7 +236,12 @@ impl PoolTask {
                     while let Some(Some((address, outcome))) = checks.next().now_or_never() {
                         has_changed |= self.record_check(address, outcome);
                     }
-                    has_changed | self.remove_replaced()
+                    has_changed | self.settle_targets()
+                }
+                Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
+                refusing = upstream.failures.next(self.rounds.failures_due_at) => {
+                    self.record_client_failures(&refusing);
+                    false
                 }
                 Some((due_at, address)) = self.suspended.next() => {
                     self.resume_checks(due_at, address);
@@ -281,7 +249,10 @@ impl PoolTask {
                 }
                 () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
                     let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
-                    rechecks.extend(usable.take(CHECKS_PER_UPSTREAM_MAX).map(|(address, _)| self.recheck(address)));
+                    rechecks.extend(usable.take(CHECKS_PER_UPSTREAM_MAX).map(|(address, _)| {
+                        let now = Instant::now();
+                        self.recheck(address).map(move |result| result.is_ok().then_some(now))
+                    }));
                     false
                 }
                 Some(passed_at) = rechecks.next() => {
@@ -310,49 +281,12 @@ impl PoolTask {
         }
     }
 
-    /// Applies the latest DNS or service discovery result for the upstream target at `index`. Endpoints that service
-    /// discovery has removed stay in use until their replacements have been health-checked. A new endpoint gets no
-    /// traffic before its first check, so requests would otherwise fail in between.
-    fn update_target(&mut self, index: usize) {
-        let has_health_checks = self.has_health_checks();
-        let target = &mut self.targets[index];
-        let before =
-            if target.is_discovered && has_health_checks { target.addresses.clone() } else { Vec::new() };
-        target.update_addresses(self.mode);
-        let current: HashSet<&Address> = target.addresses.iter().map(|current| &current.address).collect();
-        let replaced: Vec<TargetAddress> = before
-            .into_iter()
-            .filter(|old| !current.contains(&old.address) && self.endpoints[&old.address].is_usable())
-            .map(|old| TargetAddress {
-                priority: REPLACED_PRIORITY,
-                family: FamilyPreference::SingleStack,
-                ..old
-            })
-            .collect();
-        target.addresses.extend(replaced);
-        self.reconcile();
-        self.remove_replaced();
-    }
-
-    /// Removes fallback endpoints that are no longer needed, and returns whether there were any. A fallback endpoint is
-    /// one that service discovery no longer lists, but that was kept as a last resort (with [`REPLACED_PRIORITY`]). It
-    /// is removed once one of its target's current endpoints is usable, or all of them have been health-checked.
-    fn remove_replaced(&mut self) -> bool {
-        let is_replaced = |address: &TargetAddress| address.priority == REPLACED_PRIORITY;
+    /// Removes the endpoints that are replaced, and reports the stale ones that are vacant. Returns whether any was removed.
+    fn settle_targets(&mut self) -> bool {
+        self.withdraw(|_, state| state.health.is_vacant());
         let mut has_changed = false;
         for target in &mut self.targets {
-            // Replaced endpoints are at the end of the list.
-            if !target.is_discovered || !target.addresses.last().is_some_and(is_replaced) {
-                continue;
-            }
-            let others = target.addresses.iter().filter(|address| !is_replaced(address));
-            let mut others = others.map(|other| &self.endpoints[&other.address]);
-            if others.clone().any(EndpointState::is_usable)
-                || others.all(|other| other.health.available().is_some())
-            {
-                target.addresses.retain(|address| !is_replaced(address));
-                has_changed = true;
-            }
+            has_changed |= target.remove_replaced(&self.endpoints);
         }
         if has_changed {
             self.reconcile();
@@ -366,9 +300,9 @@ impl PoolTask {
         self.weights = self.upstream.weights.load_full();
         for (target, config) in self.targets.iter_mut().zip(&self.config.targets) {
             target.weight = self.weights.get(&config.address).copied().unwrap_or(config.weight);
-            match &target.name_state {
+            match &target.source {
                 // The weights of SRV records are scaled by the weight of the target.
-                Some(_) => target.update_addresses(self.mode),
+                Some(_) => target.update(self.mode, &self.endpoints),
                 None => target
                     .addresses
                     .iter_mut()
@@ -376,6 +310,7 @@ impl PoolTask {
             }
         }
         self.reconcile();
+        self.settle_targets();
     }
 
     /// Returns the load balancing weight of an endpoint address: its override if one is set, otherwise its share of its
@@ -441,6 +376,9 @@ impl PoolTask {
             }
         }
         before.into_values().for_each(EndpointState::remove);
+        let is_stale =
+            is_checked && self.targets.iter().any(|target| target.is_discovered && target.is_stale);
+        self.rounds.set_stale(is_stale, Instant::now());
         if self.may_delay_checks() {
             self.endpoints.values_mut().for_each(|endpoint_state| endpoint_state.subscription = None);
         }
@@ -488,13 +426,11 @@ impl PoolTask {
         }
     }
 
-    /// Returns a future that health-checks an endpoint outside its schedule, and yields the current time if the check
-    /// passes. The result does not count towards the `rise` and `fall` thresholds, because those assume the configured
-    /// interval.
-    fn recheck(&self, address: &Address) -> impl Future<Output = Option<Instant>> + use<> {
+    /// Returns a future that health-checks an endpoint outside its schedule.
+    fn recheck(&self, address: &Address) -> impl Future<Output = Result<(), String>> + use<> {
         let (probe, now) = (self.probe(address), Instant::now());
         let shared_check = self.upstream.services.checks.get_or_create(&probe, self.check.interval);
-        async move { shared_check.outcome(&probe, now).await.result.is_ok().then_some(now) }
+        async move { shared_check.outcome(&probe, now).await.result }
     }
 
     fn probe(&self, address: &Address) -> Probe {
@@ -599,24 +535,12 @@ impl PoolTask {
         let counter = metrics::target_checks(&self.app, result.is_ok());
         counter.increment(1);
         // The endpoint may have been removed or denied while its check was running.
-        let Some(EndpointState {
-            health,
-            subscription,
-            is_suspended,
-            slow_start_since,
-            session_token,
-            starting_since,
-            stats,
-            is_denied: false,
-            ..
-        }) = self.endpoints.get_mut(&address)
+        let Some(EndpointState { starting_since, is_denied: false, .. }) = self.endpoints.get_mut(&address)
         else {
             return false;
         };
-        let before = health.available();
         let now = Instant::now();
         let was_starting = starting_since.is_some();
-        let rise = if was_starting { 1 } else { self.check.rise };
         let delay = starting_since
             .filter(|_| result.is_err())
             .and_then(|since| health::startup_check_delay(self.check.interval, now - since));
@@ -624,28 +548,43 @@ impl PoolTask {
             Some(delay) => next_at = next_at.min(now + delay),
             None => *starting_since = None,
         }
+        let has_changed =
+            self.record_health(&address, result, if was_starting { 1 } else { self.check.rise });
+        let Some(EndpointState { health, subscription, is_suspended, .. }) = self.endpoints.get_mut(&address)
+        else {
+            return false;
+        };
+        let is_steady = health.available() == Some(true) && health.last_error().is_none();
+        match subscription.as_ref().filter(|_| is_steady).and_then(|check| check.suspend(next_at, counter)) {
+            Some(resumed) => {
+                *is_suspended = true;
+                self.suspended.push(resumed.map(move |due_at| (due_at.unwrap_or(next_at), address)).boxed());
+            }
+            None => drop(self.due.insert((next_at, address))),
+        }
         // The status of a starting endpoint also depends on its age.
-        let has_changed = health.record(result, rise, self.check.fall) || was_starting;
+        has_changed || was_starting
+    }
+
+    fn record_health(&mut self, address: &Address, result: Result<(), String>, rise: u32) -> bool {
+        let Some(EndpointState { health, slow_start_since, session_token, stats, .. }) =
+            self.endpoints.get_mut(address)
+        else {
+            return false;
+        };
+        let before = health.available();
+        let has_changed = health.record(result, rise, self.check.fall);
         if let (Some(false), Some(true), Some(stats)) = (before, health.available(), stats) {
             // The requests failed before the endpoint recovered.
             stats.reset_failures();
         }
         if before != health.available() {
-            *slow_start_since = Some(now);
+            *slow_start_since = Some(Instant::now());
             if let Some(session_token) = session_token.as_mut().filter(|_| health.available() == Some(false))
             {
                 // Sessions that still start there, in panic mode, get a new token and live until it is next marked down.
                 std::mem::take(session_token).cancel();
             }
-        }
-        let is_steady = health.available() == Some(true) && health.last_error().is_none();
-        match subscription.as_ref().filter(|_| is_steady).and_then(|check| check.suspend(next_at, counter)) {
-            Some(resumed) => {
-                *is_suspended = true;
-                let address = address.clone();
-                self.suspended.push(resumed.map(move |due_at| (due_at.unwrap_or(next_at), address)).boxed());
-            }
-            None => drop(self.due.insert((next_at, address.clone()))),
         }
         let (app, pool) = (&self.app, &self.pool);
         match (before, health.available(), health.last_error()) {
@@ -691,199 +630,8 @@ impl PoolTask {
         next
     }
 
-    /// Publishes the pool's current endpoint set and target status. Returns whether either has changed.
-    fn publish(&mut self) -> bool {
-        let (endpoints, selection) = self.select_endpoints();
-        let Upstream { set: old_set, status: old_status, .. } = &*self.upstream;
-        let old = old_set.load();
-        // An equal set is not published again, because workers keep their state by the identity of the set.
-        let is_same_set = old.endpoints == endpoints && self.published.as_ref() == Some(&selection);
-        if !is_same_set {
-            if selection.is_panic && !self.published.as_ref().is_some_and(|before| before.is_panic) {
-                let (app, pool) = (&self.app, &self.pool);
-                warn!(%app, pool, "too few healthy endpoints: entering panic mode and using all endpoints");
-            }
-            let mut set = EndpointSet::from_selection(endpoints, selection.clone());
-            if let Some(layout) = &self.layout {
-                let is_same_layout = old.endpoints == set.endpoints && old.available == set.available;
-                set = if is_same_layout { set.with_layout_of(&old) } else { set.with_layout(layout) };
-            }
-            self.upstream.publish(set);
-            self.published = Some(selection);
-        }
-        let status = self.status();
-        let is_same_status = **old_status.load() == status;
-        if !is_same_status {
-            for TargetStatus { target, endpoints, .. } in status.iter().filter(|_| self.has_health_checks()) {
-                let is_healthy = endpoints.iter().any(|endpoint| endpoint.available == Some(true));
-                metrics::target_healthy(&self.app, target, is_healthy);
-            }
-            old_status.store(Arc::new(status));
-        }
-        !(is_same_set && is_same_status)
-    }
-
     fn has_health_checks(&self) -> bool {
         self.check.kind != CheckKind::None
-    }
-
-    /// Returns all of the pool's endpoints without duplicates, and the subset that the load balancer may currently
-    /// pick.
-    fn select_endpoints(&self) -> (Vec<Endpoint>, Selection) {
-        let now = Instant::now();
-        let mut seen = HashSet::new();
-        let mut endpoints = Vec::with_capacity(self.endpoints.len());
-        let mut candidates = Vec::with_capacity(self.endpoints.len());
-        let has_ready_primary = self.has_ready_endpoint(|target| !target.is_backup);
-        let has_ready_backup = self.has_ready_endpoint(|target| target.is_backup);
-        for target in &self.targets {
-            let lowest = self.lowest_priority(target);
-            let on_preferred_family = self.hosts_on_preferred_family(target);
-            for target_address in &target.addresses {
-                let &TargetAddress { ref address, host, priority, family, weight: _ } = target_address;
-                let weight = self.weight(target_address);
-                let endpoint_state = &self.endpoints[address];
-                // Retries and the panic mode use endpoints that are down, so a denied one is not listed at all.
-                if endpoint_state.is_denied || !seen.insert(address) {
-                    continue;
-                }
-                let is_fallback = family == FamilyPreference::Fallback && on_preferred_family.contains(&host);
-                // A terminating endpoint ranks below the ready ones of all targets, including the backups.
-                let is_terminating = target.is_terminating(target_address);
-                let is_outranked = priority > lowest || is_terminating && has_ready_primary;
-                candidates.push(Candidate {
-                    weight: if is_terminating && !has_ready_primary && has_ready_backup { 0 } else { weight },
-                    is_backup: target.is_backup || is_outranked || is_fallback,
-                    is_local_zone: self.is_local_zone(target, address),
-                    is_passing: endpoint_state.health.available(),
-                    is_ejected: endpoint_state.ejection.is_ejected(),
-                    is_circuit_open: endpoint_state.circuit.state.is_open(),
-                    slow_start_tenths: self.slow_start_tenths(endpoint_state, now),
-                });
-                endpoints.push(Endpoint {
-                    stats: endpoint_state.stats.clone(),
-                    down_token: endpoint_state.session_token.clone(),
-                    is_removed: endpoint_state.is_removed.clone(),
-                    is_half_open: endpoint_state.circuit.state.is_half_open(),
-                    keeps_sessions: self.config.sticky_cookie.is_some()
-                        && endpoint_state.is_usable()
-                        && !endpoint_state.circuit.state.is_open()
-                        && !endpoint_state.circuit.state.is_half_open(),
-                    dual_stack: (family != FamilyPreference::SingleStack).then_some(host),
-                    ..Endpoint::new(address.clone(), target.label.clone(), weight)
-                });
-            }
-        }
-        (endpoints, select::select(&candidates, self.config.balance.panic_threshold))
-    }
-
-    /// Whether any target for which `is_selected` returns true has an endpoint that gets traffic and is not shutting
-    /// down.
-    fn has_ready_endpoint(&self, is_selected: impl Fn(&Target) -> bool) -> bool {
-        self.targets.iter().filter(|target| is_selected(target)).any(|target| {
-            let mut ready = target.addresses.iter().filter(|address| !target.is_terminating(address));
-            ready.any(|address| self.is_available(address) && self.weight(address) > 0)
-        })
-    }
-
-    /// Whether an endpoint is in the zone of the proxy; always true if load balancing is not zone-aware.
-    fn is_local_zone(&self, target: &Target, address: &Address) -> bool {
-        let by_source = || Some(self.zone.as_ref()? == target.zones.as_ref()?.get(&address.inet()?)?);
-        by_source().unwrap_or(target.is_local_zone)
-    }
-
-    /// Returns the lowest SRV priority that has an available endpoint. Endpoints with higher priority values are backups.
-    fn lowest_priority(&self, target: &Target) -> u16 {
-        let lowest_available = target
-            .addresses
-            .iter()
-            .filter(|target_address| self.is_available(target_address))
-            .map(|target_address| target_address.priority)
-            .min();
-        lowest_available
-            .or_else(|| target.addresses.iter().map(|target_address| target_address.priority).min())
-            .unwrap_or(0)
-    }
-
-    /// For an upstream target, returns the hosts that have both IPv4 and IPv6 addresses and for which the preferred
-    /// address family should be used. The other family is used only if it has an available endpoint and the preferred
-    /// one has none.
-    fn hosts_on_preferred_family(&self, target: &Target) -> HashSet<u16> {
-        if target.addresses.iter().all(|target_address| target_address.family != FamilyPreference::Fallback) {
-            return HashSet::new();
-        }
-        let available_in = |family: FamilyPreference| -> HashSet<u16> {
-            let addresses = target.addresses.iter().filter(|target_address| {
-                target_address.family == family && self.is_available(target_address)
-            });
-            addresses.map(|target_address| target_address.host).collect()
-        };
-        let (preferred, fallback) =
-            (available_in(FamilyPreference::Preferred), available_in(FamilyPreference::Fallback));
-        let all = target.addresses.iter().map(|target_address| target_address.host);
-        all.filter(|host| preferred.contains(host) || !fallback.contains(host)).collect()
-    }
-
-    fn is_available(&self, target_address: &TargetAddress) -> bool {
-        let endpoint_state = &self.endpoints[&target_address.address];
-        // An endpoint that an operator has drained must not keep lower-ranked endpoints from being used.
-        let is_drained = !self.weights.is_empty() && self.weight(target_address) == 0;
-        !is_drained
-            && endpoint_state.health.available() == Some(true)
-            && !endpoint_state.ejection.is_ejected()
-            && !endpoint_state.circuit.state.is_open()
-    }
-
-    /// Returns how many tenths of its weight an endpoint gets during slow start.
-    fn slow_start_tenths(&self, endpoint_state: &EndpointState, now: Instant) -> u32 {
-        let slow_start = self.config.balance.slow_start;
-        match endpoint_state.slow_start_since {
-            Some(since) if now < since + slow_start => {
-                let tenths = (now - since).as_millis() * u128::from(select::FULL_WEIGHT_TENTHS)
-                    / slow_start.as_millis();
-                u32::try_from(tenths)
-                    .unwrap_or(select::FULL_WEIGHT_TENTHS)
-                    .clamp(1, select::FULL_WEIGHT_TENTHS)
-            }
-            Some(_) | None => select::FULL_WEIGHT_TENTHS,
-        }
-    }
-
-    fn status(&self) -> Vec<TargetStatus> {
-        let endpoint = |target: &Target, target_address: &TargetAddress, is_target_usable: bool| {
-            let (address, is_terminating) = (&target_address.address, target.is_terminating(target_address));
-            let state @ EndpointState { health, ejection, circuit, .. } = &self.endpoints[address];
-            if is_target_usable && state.is_starting() {
-                return EndpointStatus {
-                    address: address.clone(),
-                    available: None,
-                    last_error: None,
-                    ejected: false,
-                    is_terminating,
-                };
-            }
-            let is_circuit_open = state.is_usable() && circuit.state.is_open();
-            EndpointStatus {
-                address: address.clone(),
-                available: health.available(),
-                last_error: is_circuit_open
-                    .then_some(CIRCUIT_OPEN)
-                    .or(health.last_error())
-                    .map(str::to_owned),
-                ejected: ejection.is_ejected(),
-                is_terminating,
-            }
-        };
-        let targets = self.targets.iter().map(|target| {
-            let is_usable = target.addresses.iter().any(|one| self.endpoints[&one.address].is_usable());
-            TargetStatus {
-                pool: self.pool.clone(),
-                target: target.label.clone(),
-                resolution: target.resolution.clone(),
-                endpoints: target.addresses.iter().map(|one| endpoint(target, one, is_usable)).collect(),
-            }
-        });
-        targets.collect()
     }
 }
 
@@ -893,10 +641,15 @@ impl EndpointState {
         self.health.available() == Some(true) && !self.ejection.is_ejected()
     }
 
+    /// Whether the endpoint has failed its checks, and may pass them again.
+    fn is_down(&self) -> bool {
+        !self.is_loop && !self.is_denied && self.health.available() == Some(false)
+    }
+
     /// Whether service discovery has just added the endpoint, and its server may not be listening yet.
     fn is_starting(&self) -> bool {
         let is_new = self.starting_since.is_some_and(|since| since.elapsed() < health::STARTUP_GRACE);
-        is_new && !self.is_loop && !self.is_denied && self.health.available() == Some(false)
+        is_new && self.is_down()
     }
 
     /// Ends the sessions of an endpoint that service discovery has removed: always its UDP sessions, and also its TCP
@@ -912,134 +665,6 @@ impl EndpointState {
             session_token.cancel();
         }
     }
-}
-
-impl Target {
-    fn new(
-        config: &TargetConfig,
-        zone: Option<&str>,
-        watch: &mut impl FnMut(&str, QueryKind) -> watch::Receiver<NameState>,
-    ) -> Self {
-        let mut target = Self {
-            label: config.address.as_str().into(),
-            host: "".into(),
-            port: 0,
-            weight: config.weight,
-            is_backup: config.backup,
-            is_local_zone: zone.is_none_or(|zone| config.zone.as_deref() == Some(zone)),
-            name_state: None,
-            resolution: Resolution::Failed(
-                "invalid target: expected `host:port`, `unix:/path` or `srv:_service._proto.name`".to_owned(),
-            ),
-            addresses: Vec::new(),
-            zones: None,
-            is_discovered: discovery::parse_target(&config.address).is_some(),
-        };
-        if target.is_discovered {
-            // Discovered endpoints have no host name, so health checks use `localhost` unless they configure a host.
-            target.host = "localhost".into();
-            target.name_state = Some(watch(&config.address, QueryKind::Source));
-            return target;
-        }
-        if let Some(service) = config.address.strip_prefix("srv:") {
-            // Health checks use the domain after the service and protocol labels as their host.
-            let mut labels = service.splitn(3, '.');
-            if let (Some(_), Some(_), Some(domain)) = (labels.next(), labels.next(), labels.next()) {
-                target.host = domain.into();
-                target.name_state = Some(watch(service, QueryKind::Srv));
-            }
-            return target;
-        }
-        if address::is_unix_socket(&config.address) {
-            // Health checks of a Unix socket use the host `localhost` unless they configure another one.
-            target.host = "localhost".into();
-            if let Some(address) = Address::parse_unix(&config.address) {
-                target.resolution = Resolution::Resolved;
-                target.addresses = vec![TargetAddress::single(address, config.weight)];
-            }
-            return target;
-        }
-        let host_and_port = config.address.rsplit_once(':').and_then(|(h, p)| Some((h, p.parse().ok()?)));
-        let Some((host, port)) = host_and_port else { return target };
-        (target.host, target.port) = (host.into(), port);
-        if let Ok(address) = config.address.parse::<SocketAddr>() {
-            target.resolution = Resolution::Resolved;
-            target.addresses = vec![TargetAddress::single(address.into(), config.weight)];
-        } else if !host.is_empty() && !host.contains([':', '[', ']']) {
-            target.name_state = Some(watch(host, QueryKind::Host));
-        }
-        target
-    }
-
-    /// Whether service discovery lists the target's endpoint as shutting down, or has already replaced it.
-    fn is_terminating(&self, address: &TargetAddress) -> bool {
-        self.is_discovered && address.priority > 0
-    }
-
-    /// Updates an upstream target's addresses from the latest resolution of its host name.
-    fn update_addresses(&mut self, mode: ResolveMode) {
-        let Some(name) = &mut self.name_state else { return };
-        let state = name.borrow_and_update();
-        let current = self.addresses.iter().filter_map(|target_address| target_address.address.inet());
-        let current: Vec<IpAddr> = current.map(|address| address.ip()).collect();
-        let chosen = resolve::select_addresses(mode, &state.addresses, &current);
-        self.resolution = state.resolution.clone();
-        self.zones.clone_from(&state.zones);
-        self.addresses = target_addresses(&chosen, self.port, self.weight);
-    }
-}
-
-impl TargetAddress {
-    /// Creates the address entry for an upstream target that is a single literal address and needs no DNS lookup.
-    fn single(address: Address, weight: u32) -> TargetAddress {
-        TargetAddress { address, host: 0, priority: 0, family: FamilyPreference::SingleStack, weight }
-    }
-}
-
-/// Returns the addresses of a target with their priority, family preference and weight, ordered by address.
-///
-/// A host with both IPv4 and IPv6 addresses is treated as one dual-stack host: IPv6 is preferred, as in RFC 6724 §2.1,
-/// and IPv4 is a backup. But if there are fewer IPv6 than IPv4 addresses, some of the machines are probably IPv4-only,
-/// so all addresses share the traffic. Without that exception, the first AAAA record added to a host would receive all
-/// traffic. [`crate::upstream::connect()`] describes how connecting falls back from one family to the other.
-///
-/// For SRV records, the record with the highest weight in each priority gets the weight of the target, and the others
-/// are scaled in proportion. A record of weight 0 gets minimal traffic, as RFC 2782 specifies, unless all records have
-/// weight 0.
-fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec<TargetAddress> {
-    let mut max_weights: HashMap<u16, u16> = HashMap::new();
-    for service in resolved.iter().filter_map(|resolved| resolved.service) {
-        let max_weight = max_weights.entry(service.priority).or_default();
-        *max_weight = service.weight.max(*max_weight);
-    }
-    let share = |service: SrvData| match max_weights[&service.priority] {
-        0 => weight,
-        max_weight => {
-            let share = u64::from(weight) * u64::from(service.weight) / u64::from(max_weight);
-            u32::try_from(share).unwrap_or(weight).max(weight.min(1))
-        }
-    };
-    let mut families: HashMap<u16, [usize; 2]> = HashMap::new();
-    for resolved in resolved {
-        families.entry(resolved.host).or_default()[usize::from(resolved.ip.is_ipv6())] += 1;
-    }
-    let family = |resolved: &ResolvedAddress| match families[&resolved.host] {
-        [0, _] | [_, 0] => FamilyPreference::SingleStack,
-        [v4, v6] if v6 < v4 => FamilyPreference::Equal,
-        [..] if resolved.ip.is_ipv6() => FamilyPreference::Preferred,
-        [..] => FamilyPreference::Fallback,
-    };
-    let target_address = |resolved: &ResolvedAddress| {
-        let (port, priority, weight) = match resolved.service {
-            None => (port, 0, weight),
-            Some(service) => (service.port, service.priority, share(service)),
-        };
-        let address = SocketAddr::new(resolved.ip, port).into();
-        TargetAddress { address, host: resolved.host, priority, family: family(resolved), weight }
-    };
-    let mut addresses: Vec<TargetAddress> = resolved.iter().map(target_address).collect();
-    addresses.sort_unstable();
-    addresses
 }
 
 /// Waits until the DNS resolver publishes a new result for one target's name.

@@ -1,22 +1,23 @@
 //! Resolves names to addresses, and decides how long a DNS answer is cached.
 //!
-//! One task refreshes each distinct name, however many apps use it. It queries again before the answer expires, serves
-//! the last good answer while the name cannot be resolved, and exits when the name is no longer used. [`CacheEntry`],
-//! which is pure, decides what to publish and when to query again. This module handles ports and weights only for SRV
-//! records (RFC 2782), and does not handle health.
+//! One task follows each distinct name or discovered target, however many apps use it, and exits when none does. It
+//! queries DNS again before an answer expires; [`Schedule`], which is pure, decides when. `life_cycle` decides which
+//! addresses are in use. This module handles ports and weights only for SRV records (RFC 2782), and does not handle health.
 
 use std::{
     collections::HashMap,
+    convert::Infallible,
     hash::{BuildHasher, RandomState},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    pin::pin,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
-    time::Instant,
+    time::{Instant, sleep},
 };
 use tracing::{info, warn};
 
@@ -27,11 +28,13 @@ use self::{
 };
 use super::{
     Resolution,
-    discovery::{self, Sources},
+    discovery::Sources,
+    life_cycle::{Answer, NameState, Publisher, Report},
     scale,
 };
 use crate::{
     config::{Family, ResolveConfig, ResolveMode},
+    limit::lock,
     metrics,
 };
 
@@ -55,6 +58,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const NO_RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Timeout of a whole DNS lookup. It bounds the sum of the timeouts of all servers, attempts and search domains.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay between the lookups of a failing name while clients are refused for lack of its addresses.
+const URGENT_RETRY: Duration = Duration::from_millis(500);
 const SOCKETS_MAX: usize = 1_024;
 
 /// A DNS name to resolve, with its resolver settings. Apps with the same name and settings share one resolver task and
@@ -99,10 +104,12 @@ pub(super) struct ResolvedAddress {
     /// name have the same index.
     pub(super) host: u16,
     pub(super) service: Option<SrvData>,
+    /// Whether the source has failed to confirm the address.
+    pub(super) is_stale: bool,
 }
 
 /// The data of an SRV record (RFC 2782).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SrvData {
     /// Priority of the SRV record's host. Of the hosts that can be reached, those with the lowest priority value are
     /// used.
@@ -113,37 +120,13 @@ pub(super) struct SrvData {
 
 impl From<IpAddr> for ResolvedAddress {
     fn from(ip: IpAddr) -> Self {
-        Self { ip, host: 0, service: None }
+        Self { ip, host: 0, service: None, is_stale: false }
     }
 }
 
-/// The current DNS resolution state of a name, as published to the upstream pools that subscribe to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct NameState {
-    pub(super) resolution: Resolution,
-    /// The resolved addresses, in the order of the DNS answer. After a failed lookup, the last good addresses are kept
-    /// while they are younger than the configured `stale` limit.
-    pub(super) addresses: Arc<[ResolvedAddress]>,
-    /// The availability zone that service discovery has reported for each resolved address; `None` if the addresses
-    /// come from DNS.
-    pub(super) zones: Option<Arc<Zones>>,
-}
-
-/// The zone of each discovered endpoint that has one.
-pub(super) type Zones = HashMap<SocketAddr, String>;
-
-impl NameState {
-    /// Publishes this DNS resolution state. Subscribers are notified only if it has changed.
-    pub(super) fn publish(self, sender: &watch::Sender<NameState>) {
-        sender.send_if_modified(|current| {
-            let is_new = *current != self;
-            *current = self;
-            is_new
-        });
-    }
-
-    fn pending() -> Self {
-        Self { resolution: Resolution::Pending, addresses: Arc::new([]), zones: None }
+impl ResolvedAddress {
+    pub(super) fn is_at(&self, endpoint: SocketAddr) -> bool {
+        self.ip == endpoint.ip() && self.service.is_none_or(|service| service.port == endpoint.port())
     }
 }
 
@@ -181,20 +164,20 @@ pub(crate) struct Resolver {
     tasks: Mutex<JoinSet<()>>,
 }
 
-pub(super) struct ResolverState {
+struct ResolverState {
     system: watch::Sender<Arc<SystemConfig>>,
-    names: Mutex<HashMap<Query, watch::Sender<NameState>>>,
+    names: Mutex<HashMap<Query, Arc<Publisher>>>,
     /// A permit for each query that may be under way. The wait for one does not count towards the query's timeout.
     sockets: Semaphore,
-    pub(super) sources: Sources,
+    sources: Sources,
 }
 
 impl ResolverState {
-    /// Removes a DNS query from the resolver if nothing subscribes to its results. Returns whether it was removed.
-    pub(super) fn remove_if_unused(&self, query: &Query, sender: &watch::Sender<NameState>) -> bool {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Removes a query from the resolver if nothing subscribes to its results. Returns whether it was removed.
+    fn remove_if_unused(&self, query: &Query, publisher: &Publisher) -> bool {
+        let mut names = lock(&self.names);
         // No subscriber can be added while the lock is held, but one may have been added just before.
-        let is_unused = sender.receiver_count() == 0;
+        let is_unused = publisher.sender.receiver_count() == 0;
         if is_unused {
             names.remove(query);
         }
@@ -233,35 +216,55 @@ impl Resolver {
 
     /// Subscribes to the addresses that an upstream target's name resolves to. Must be called inside a tokio runtime.
     pub(super) fn watch(&self, query: Query) -> watch::Receiver<NameState> {
-        let mut names = self.shared.names.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(sender) = names.get(&query) {
-            return sender.subscribe();
-        }
-        let (sender, receiver) = watch::channel(NameState::pending());
-        names.insert(query.clone(), sender.clone());
-        drop(names);
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        while tasks.try_join_next().is_some() {}
-        match query.kind {
-            QueryKind::Source => tasks.spawn(discovery::run_source(self.shared.clone(), query, sender)),
-            QueryKind::Host | QueryKind::Srv => tasks.spawn(refresh_loop(self.shared.clone(), query, sender)),
-        };
-        receiver
+        self.subscribe(query).1
+    }
+
+    /// Like [`Resolver::watch`], for a subscriber that also reports what it learns about the addresses.
+    pub(super) fn subscribe(&self, query: Query) -> (Arc<Publisher>, watch::Receiver<NameState>) {
+        let mut names = lock(&self.shared.names);
+        let publisher = names.entry(query).or_insert_with_key(|query| {
+            let (publisher, mut tasks) = (Arc::new(Publisher::new(query.family)), lock(&self.tasks));
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn(follow(self.shared.clone(), query.clone(), publisher.clone()));
+            publisher
+        });
+        (publisher.clone(), publisher.sender.subscribe())
     }
 }
 
-/// Keeps the DNS result for one name up to date: queries DNS, publishes the result and sleeps in a loop, until the name
-/// has no subscribers.
-async fn refresh_loop(shared: Arc<ResolverState>, query: Query, sender: watch::Sender<NameState>) {
-    let (mut cache, mut family_cache) = (CacheEntry::default(), FamilyCache::default());
+/// Runs the source of one target, and stores its answers, until the target has no subscribers.
+async fn follow(shared: Arc<ResolverState>, query: Query, publisher: Arc<Publisher>) {
+    let is_dns = query.kind != QueryKind::Source;
+    let mut run = pin!(async {
+        let source = async {
+            match is_dns {
+                true => refresh(&shared, &query, &publisher).await,
+                false => shared.sources.run(&query, publisher.clone()).await,
+            }
+        };
+        let Some(store) = &shared.sources.store else { return source.await };
+        let entry = store.open(&query, shared.sources.outlives_reboot(&query)).await;
+        publisher.report(Report::Stored { answer: entry.answer(), keep_for: is_dns.then_some(query.stale) });
+        // Storing runs concurrently, so that a slow disk does not delay updates.
+        tokio::join!(source, entry.follow(&publisher)).0
+    });
+    loop {
+        // Both arms are cancel-safe: the future is kept across iterations, and `closed` only waits for a condition.
+        tokio::select! {
+            never = &mut run => match never {},
+            () = publisher.sender.closed() => if shared.remove_if_unused(&query, &publisher) { return },
+        }
+    }
+}
+
+async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -> Infallible {
+    let (mut schedule, mut family_cache) = (Schedule::default(), FamilyCache::default());
     let random = RandomState::new();
     let mut system = shared.system.subscribe();
     loop {
         let config = Arc::clone(&system.borrow_and_update());
-        let lookup = tokio::time::timeout(
-            LOOKUP_TIMEOUT,
-            look_up(&config, &shared.sockets, &query, &mut family_cache),
-        );
+        let lookup =
+            tokio::time::timeout(LOOKUP_TIMEOUT, look_up(&config, &shared.sockets, query, &mut family_cache));
         // Abandon the lookup if the resolver configuration changes.
         let answer = tokio::select! {
             answer = lookup => answer,
@@ -270,15 +273,20 @@ async fn refresh_loop(shared: Arc<ResolverState>, query: Query, sender: watch::S
         let answer = answer
             .unwrap_or_else(|_| Err(LookupError::NoResponse(format!("timed out after {LOOKUP_TIMEOUT:?}"))));
         metrics::dns_lookup_finished(answer.is_ok());
-        let (state, wait) = cache.update(answer, Instant::now(), &query);
+        let (report, wait) = schedule.update(answer, query);
+        let before = publisher.sender.borrow().resolution.clone();
+        publisher.report(report);
+        log_change(&query.host, &before, &publisher.sender.borrow());
         let wait = with_jitter(wait, random.hash_one(Instant::now()));
-        log_change(&query.host, &sender.borrow().resolution, &state);
-        state.publish(&sender);
-        // All arms are cancel-safe: a timer, and waits for conditions.
+        let wanted = async {
+            sleep(URGENT_RETRY).await;
+            publisher.wanted.notified().await;
+        };
+        // All arms are cancel-safe: timers, and waits for conditions.
         tokio::select! {
-            () = tokio::time::sleep(wait) => {}
+            () = sleep(wait.min(publisher.time_left().unwrap_or(wait))) => {}
             Ok(()) = system.changed() => {}
-            () = sender.closed() => if shared.remove_if_unused(&query, &sender) { return },
+            () = wanted, if schedule.failures > 0 => {}
         }
     }
 }
@@ -293,39 +301,28 @@ fn log_change(host: &str, before: &Resolution, state: &NameState) {
     match (before, &state.resolution) {
         (Resolution::Failed(_), Resolution::Failed(_)) => {}
         (_, Resolution::Failed(error)) => {
-            warn!(host, error, kept = state.addresses.len(), "failed to resolve name")
+            warn!(host, error, kept = state.answer.addresses.len(), "failed to resolve name")
         }
         (Resolution::Failed(_), Resolution::Resolved) => info!(host, "name resolved again"),
         (_, Resolution::Pending | Resolution::Resolved) => {}
     }
 }
 
-/// The cached DNS answer and the count of failed lookups for one name, kept between lookups.
+/// Decides when a name is looked up again.
 #[derive(Debug, Default)]
-struct CacheEntry {
-    /// The addresses of the last successful DNS answer, and when its TTL expires.
-    last_good: Option<(Arc<[ResolvedAddress]>, Instant)>,
+struct Schedule {
     failures: u32,
 }
 
-impl CacheEntry {
-    /// Processes the result of a DNS lookup for an upstream target. Returns the resolution state to publish to the
-    /// upstream pools, and the delay until the next lookup.
+impl Schedule {
+    /// Returns the report on a DNS lookup, and the delay until the next one.
     ///
     /// NXDOMAIN is treated like any other failure, so the last known addresses stay in use for a limited time, contrary
-    /// to RFC 8767 §4. A service registry that loses its records must not take down endpoints that still work. Health
-    /// checks detect the endpoints that are really gone.
-    fn update(
-        &mut self,
-        answer: Result<DnsAnswer, LookupError>,
-        now: Instant,
-        query: &Query,
-    ) -> (NameState, Duration) {
+    /// to RFC 8767 §4. A service registry that loses its records must not take down endpoints that still work.
+    fn update(&mut self, answer: Result<DnsAnswer, LookupError>, query: &Query) -> (Report, Duration) {
         match answer {
-            Ok(DnsAnswer { addresses, ttl, is_partial }) => {
+            Ok(DnsAnswer { addresses, ttl, is_partial, problem }) => {
                 let ttl = ttl.min(query.max_ttl).max(query.min_ttl).max(TTL_FLOOR);
-                let addresses: Arc<[ResolvedAddress]> = addresses.into();
-                self.last_good = Some((addresses.clone(), now + ttl));
                 // The last tenth of the TTL is reserved for the refresh.
                 let mut wait = ttl * 9 / 10;
                 if is_partial {
@@ -333,24 +330,13 @@ impl CacheEntry {
                 } else {
                     self.failures = 0;
                 }
-                (NameState { resolution: Resolution::Resolved, addresses, zones: None }, wait)
+                let answer = Answer { addresses: addresses.into(), ..Answer::default() };
+                (Report::Found { answer, problem, keep_for: Some(ttl + query.stale) }, wait)
             }
             Err(error) => {
                 let is_no_response = matches!(error, LookupError::NoResponse(_));
-                let mut wait =
-                    self.back_off(if is_no_response { NO_RESPONSE_BACKOFF_MAX } else { BACKOFF_MAX });
-                let addresses: Arc<[ResolvedAddress]> = match &self.last_good {
-                    Some((addresses, expires)) if now < *expires + query.stale => {
-                        // The task must wake up when the stale addresses expire.
-                        wait = wait.min(*expires + query.stale - now);
-                        addresses.clone()
-                    }
-                    _ => Arc::new([]),
-                };
-                (
-                    NameState { resolution: Resolution::Failed(error.to_string()), addresses, zones: None },
-                    wait,
-                )
+                let wait = self.back_off(if is_no_response { NO_RESPONSE_BACKOFF_MAX } else { BACKOFF_MAX });
+                (Report::Failed(error.to_string()), wait)
             }
         }
     }

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use flotilla_proxy::{
     Proxy,
     config::{
+        CheckConfig, CheckKind,
         Protocol::{self, Http, Tcp},
         ResolveConfig, TargetConfig,
     },
@@ -41,12 +42,17 @@ struct DnsFixture {
 
 impl DnsFixture {
     async fn start(protocol: Protocol, port: u16) -> DnsFixture {
+        Self::with_check(protocol, port, None).await
+    }
+
+    async fn with_check(protocol: Protocol, port: u16, check: Option<CheckConfig>) -> DnsFixture {
         let dns_server = NameServer::start().await;
         dns_server.set("web.test", FIRST);
         let proxy = proxy_with(|config| config.name_server = Some(dns_server.address));
         let (mut config, listen) = app(protocol, &[]);
         let pool = config.pools.get_mut("default").unwrap();
         pool.targets = vec![TargetConfig::new(format!("web.test:{port}"), 100)];
+        pool.check = check.unwrap_or(pool.check.clone());
         pool.balance.strategy = "round_robin".to_owned();
         pool.resolve =
             ResolveConfig { min_ttl: Duration::ZERO, max_ttl: Duration::ZERO, ..ResolveConfig::default() };
@@ -181,4 +187,63 @@ async fn an_in_flight_response_completes_and_the_next_request_goes_to_the_new_ad
     assert!(second.accepted() >= 1);
     let stats = fixture.proxy.status()[0].tally.clone();
     assert_eq!((stats.resets, stats.errors), (0, 0));
+}
+
+#[tokio::test]
+async fn the_old_address_serves_until_the_new_one_has_passed_its_first_check() {
+    let [first, second] = same_port_listeners().await;
+    let port = first.local_addr().unwrap().port();
+    let origin = |listener, name: &'static str| {
+        Origin::on(listener, move |mut stream| {
+            Box::pin(async move {
+                while read_head(&mut stream).await.is_ok() {
+                    send(&mut stream, &format!("HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\n{name}")).await;
+                }
+            })
+        })
+    };
+    let _old = origin(first, "old");
+    let kind = CheckKind::Http { path: "/".to_owned(), host: None, expect: vec![(200, 200)] };
+    let check = CheckConfig { kind, timeout: TIMEOUT * 3, ..CheckConfig::default() };
+    let fixture = DnsFixture::with_check(Http, port, Some(check)).await;
+    let endpoints = || fixture.proxy.status().remove(0).targets.remove(0).endpoints;
+    eventually("the old address is checked", || endpoints()[0].available == Some(true)).await;
+    // The check of the new address waits in the listen backlog.
+    fixture.dns_server.set("web.test", SECOND);
+    eventually("both addresses are known", || endpoints().len() == 2).await;
+    let mut client = connect(fixture.listen).await;
+    assert_eq!(get(&mut client, "/").await, (200, "old".to_owned()));
+    let _new = origin(second, "new");
+    fixture.set_addresses(SECOND).await;
+    assert_eq!(get(&mut client, "/").await, (200, "new".to_owned()));
+}
+
+#[tokio::test]
+async fn an_address_that_refuses_a_client_while_dns_fails_is_not_used_until_dns_confirms_it() {
+    let [listener, _] = same_port_listeners().await;
+    let address = listener.local_addr().unwrap();
+    let unchecked = CheckConfig { kind: CheckKind::None, ..CheckConfig::default() };
+    let fixture = DnsFixture::with_check(Http, address.port(), Some(unchecked)).await;
+    let target = || fixture.proxy.status().remove(0).targets.remove(0);
+    fixture.dns_server.fail("web.test");
+    eventually("the lookup fails", || target().resolution != flotilla_proxy::Resolution::Resolved).await;
+    drop(listener);
+    assert!(get(&mut connect(fixture.listen).await, "/").await.0 >= 502);
+    eventually("the address is withdrawn", || target().endpoints.is_empty()).await;
+    let _stranger = TcpListener::bind(address).await.unwrap();
+    assert_eq!(get(&mut connect(fixture.listen).await, "/").await.0, 503);
+    fixture.set_addresses(FIRST).await;
+}
+
+#[tokio::test]
+async fn a_refused_client_brings_the_next_check_forward() {
+    let address = free_addr();
+    let check =
+        CheckConfig { kind: CheckKind::Tcp, interval: Duration::from_secs(3600), ..CheckConfig::default() };
+    let fixture = DnsFixture::with_check(Http, address.port(), Some(check)).await;
+    let available = || fixture.proxy.status()[0].targets[0].endpoints[0].available;
+    eventually("the target is down", || available() == Some(false)).await;
+    assert_eq!(get(&mut connect(fixture.listen).await, "/").await.0, 503);
+    let _server = TcpListener::bind((FIRST, address.port())).await.unwrap();
+    eventually("the target is up", || available() == Some(true)).await;
 }

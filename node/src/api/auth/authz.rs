@@ -2,6 +2,7 @@
 
 use std::{
     net::IpAddr,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     task::{Context, Poll},
 };
 
@@ -15,7 +16,7 @@ use http::{HeaderValue, Request, Response};
 use http_body_util::Limited;
 use tonic::{Code, Status, body::Body, metadata::AsciiMetadataValue};
 use tower::{Layer, Service};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{
     access::{Access, Credential},
@@ -135,6 +136,11 @@ impl AuthzLayer {
     pub(crate) fn authenticate_peer(&self, connection: &ConnectionInfo) -> Caller {
         let fleet = self.shared.fleet();
         let caller = authenticate(connection, self.shared.is_secured(), fleet.as_deref(), self.now());
+        let is_leader =
+            || connection.key().is_some_and(|key| self.shared.credentials.members.is_leader(&key));
+        if caller == Caller::Nobody(AuthError::KnownKey) && is_leader() {
+            return Caller::Node(None);
+        }
         if !matches!(caller, Caller::Left(_) | Caller::Returning(_)) {
             return caller;
         }
@@ -164,6 +170,12 @@ impl AuthzLayer {
             apply_preauth_limits(request, principal.from)?;
         }
         self.authorize(&principal, request.uri().path(), permission)?;
+        // While it drains its sessions, a removed node would answer for the cluster from an outdated state.
+        if self.shared.removed.is_cancelled() && matches!(permission, Permission::Role(_)) {
+            let id =
+                self.shared.serving.borrow().as_ref().map(|serving| serving.desired.borrow().identity.node);
+            return Err(Box::new(ApiError::Removed(id.unwrap_or_default()).into()));
+        }
         request.extensions_mut().insert(principal);
         Ok(access)
     }
@@ -197,6 +209,21 @@ impl AuthzLayer {
         Ok(AuthenticatedCaller(principal, access))
     }
 
+    /// Explains, once a minute, why a node without a leader rejects a caller that acts like one.
+    fn warn_of_unknown_leader(&self, principal: &Principal) {
+        static WARNED_IN_MINUTE: AtomicU64 = AtomicU64::new(0);
+        let Ok(status) = self.shared.replica().map(|replica| replica.leader_status()) else { return };
+        let (is_cut_off, minute) =
+            (status.leader.is_none() && status.since.elapsed().as_secs() >= 10, clock::now().0 / 60_000);
+        if is_cut_off && WARNED_IN_MINUTE.swap(minute, Relaxed) != minute {
+            warn!(
+                from = %principal.from,
+                "rejecting a node whose key and CA are unknown. If that is the leader, the CA was rotated while this node \
+                 was away, and no member that it knows is reachable: start one, or remove this node and join it again"
+            );
+        }
+    }
+
     pub(crate) fn authorize(
         &self,
         principal: &Principal,
@@ -210,6 +237,10 @@ impl AuthzLayer {
         };
         if matches!(denied, DenyReason::Role { .. } | DenyReason::ConfinedToTeam | DenyReason::Removed) {
             info!(who = %principal, call, "call denied");
+        }
+        if permission == Ok(Permission::Member) && denied == DenyReason::Unauthenticated(AuthError::KnownKey)
+        {
+            self.warn_of_unknown_leader(principal);
         }
         let fleet = self.shared.fleet();
         let cluster = fleet.map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));

@@ -57,6 +57,6 @@ proptest! {
         let mut chunks: Vec<_> = split(9, &entry).collect();
         let byte = byte.index(chunks[0].1.len());
         chunks[0].1[byte] ^= 1_u8 << bit;
-        prop_assert!(reassemble(chunks).is_err());
+        prop_assert_eq!(reassemble(chunks), Err(ChunkError::ChecksumMismatch { index: 9, part: 0 }));
     }
 }

@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
+use flotilla_proxy::config::Family;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -23,6 +24,7 @@ pub(super) struct Query {
     pub(super) port: Option<u16>,
     /// Whether the app connects over UDP to the Docker containers that are its upstream targets.
     pub(super) is_udp: bool,
+    pub(super) family: Family,
 }
 
 /// The properties of the node's machine that determine at which address the node can reach a Docker container.
@@ -41,7 +43,7 @@ impl Query {
         if labels.iter().any(|label| label.is_empty() || label.starts_with('=')) {
             return Err(format!("`{text}` has an empty label: expected a target such as `docker:app=web`"));
         }
-        Ok(Self { labels, port, is_udp: false })
+        Ok(Self { labels, port, is_udp: false, family: Family::Any })
     }
 
     /// Returns the container labels to match as the value of the Docker API's `filters` parameter.
@@ -136,6 +138,17 @@ impl ContainerDetails {
                 "the label `{PORT_LABEL}` of container {name} is {text:?}, and not a number from 1 to 65535"
             )
         })
+    }
+
+    /// Forgets the container's addresses of the other family.
+    pub(super) fn retain_family(&mut self, family: Family) {
+        for network in self.network_settings.networks.iter_mut().flat_map(BTreeMap::values_mut) {
+            match family {
+                Family::Any => {}
+                Family::V4 => network.v6.clear(),
+                Family::V6 => network.v4.clear(),
+            }
+        }
     }
 
     /// Returns the id or name of the container whose network stack this one shares (`--network container:ID`).
@@ -275,6 +288,7 @@ mod tests {
                 labels: labels.iter().map(|label| (*label).to_owned()).collect(),
                 port,
                 is_udp: false,
+                family: Family::Any,
             })
         };
         assert_eq!(Query::parse("app=web"), query(&["app=web"], None));
@@ -299,7 +313,7 @@ mod tests {
             serde_json::from_value::<ContainerDetails>(details).unwrap()
         };
         let check = |change: &dyn Fn(&mut Value), port, expected: &str| {
-            let query = Query { labels: Vec::new(), port, is_udp: false };
+            let query = Query { labels: Vec::new(), port, is_udp: false, family: Family::Any };
             let found = endpoint(&container(change), &query, &Host::default());
             let text =
                 found.map_or_else(|error| error, |at| at.map_or("none".to_owned(), |at| at.to_string()));
@@ -360,7 +374,7 @@ mod tests {
             }
             let interface = Interface { address: own.parse().unwrap(), netmask: [255, 255, 0, 0].into() };
             let host = Host { is_rootless, interfaces: vec![interface] };
-            let query = Query { labels: Vec::new(), port: None, is_udp };
+            let query = Query { labels: Vec::new(), port: None, is_udp, family: Family::Any };
             let found = endpoint(&serde_json::from_value(details).unwrap(), &query, &host);
             let text = found.map_or_else(|error| error, |address| address.unwrap().to_string());
             assert!(text.contains(expected), "{text}, not {expected}");

@@ -9,7 +9,9 @@ use std::{
 use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
+use tokio::task::spawn_blocking;
 
+use super::exec::{Credentials, Plugin};
 use crate::{
     config::KubernetesSection,
     discovery::client::{Client, TlsSettings, read_file, read_text},
@@ -18,10 +20,48 @@ use crate::{
 /// The directory in which the kubelet keeps the token and the CA of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The fields of a kubeconfig user that select an unsupported kind of authentication, or impersonation.
-const UNSUPPORTED_USER_FIELDS: [&str; 4] = ["exec", "auth-provider", "username", "as"];
+const UNSUPPORTED_USER_FIELDS: [&str; 3] = ["auth-provider", "username", "as"];
 
-/// Creates a client for the Kubernetes API server. Blocks while it reads files.
-pub(super) fn client(settings: &KubernetesSection) -> anyhow::Result<Client> {
+/// The settings for the API server, and the credential that all `k8s:` targets of a process share.
+pub(in crate::discovery) struct KubernetesApi {
+    settings: KubernetesSection,
+    credentials: Credentials,
+}
+
+struct Access {
+    server: String,
+    tls: TlsSettings,
+    token: Option<String>,
+    plugin: Option<Plugin>,
+}
+
+impl KubernetesApi {
+    pub(in crate::discovery) fn new(settings: KubernetesSection) -> Self {
+        Self { settings, credentials: Credentials::default() }
+    }
+
+    /// Creates a client from the files as they are now.
+    pub(super) async fn client(&self) -> anyhow::Result<Client> {
+        let settings = self.settings.clone();
+        let Access { server, mut tls, mut token, plugin } =
+            spawn_blocking(move || access(&settings)).await??;
+        if let Some(plugin) = plugin {
+            let credential = self.credentials.get(plugin).await?;
+            (token, tls.identity) = (credential.token.or(token), credential.identity.or(tls.identity));
+        }
+        // As in kubectl, the token is never sent without TLS.
+        let token = token.filter(|_| server.starts_with("https://"));
+        spawn_blocking(move || Client::new(&server, tls, token)).await?
+    }
+
+    /// Makes the next client get a new credential, because the server has rejected the current one.
+    pub(super) async fn forget_credential(&self) {
+        self.credentials.forget().await;
+    }
+}
+
+/// Blocks while it reads files.
+fn access(settings: &KubernetesSection) -> anyhow::Result<Access> {
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(path) = settings.kubeconfig.clone().or_else(|| variable("KUBECONFIG").map(PathBuf::from)) {
         let directory = path.parent().unwrap_or(Path::new(""));
@@ -37,11 +77,11 @@ pub(super) fn client(settings: &KubernetesSection) -> anyhow::Result<Client> {
     let directory = Path::new(SERVICE_ACCOUNT);
     let token = read_text(&directory.join("token")).context("the pod has no service account token")?;
     let tls = TlsSettings { ca: Some(read_file(&directory.join("ca.crt"))?), ..TlsSettings::default() };
-    Client::new(&format!("https://{host}:{port}"), tls, Some(token))
+    Ok(Access { server: format!("https://{host}:{port}"), tls, token: Some(token), plugin: None })
 }
 
-/// Creates a client from the text of a kubeconfig file, whose relative paths start at `directory`.
-fn from_kubeconfig(text: &str, directory: &Path, context: Option<&str>) -> anyhow::Result<Client> {
+/// Reads the text of a kubeconfig file, whose relative paths start at `directory`.
+fn from_kubeconfig(text: &str, directory: &Path, context: Option<&str>) -> anyhow::Result<Access> {
     let file = flotilla_spec::parse_untyped_yaml(text)
         .map_err(|line| anyhow!("invalid or unsupported YAML in line {line}"))?;
     let context = context.or(field(&file, "current-context"));
@@ -53,7 +93,9 @@ fn from_kubeconfig(text: &str, directory: &Path, context: Option<&str>) -> anyho
     if let Some(name) =
         UNSUPPORTED_USER_FIELDS.iter().find(|name| !user[**name].is_null() && user[**name] != "")
     {
-        bail!("`{name}` is not supported: give the user a `token`, a `tokenFile` or a client certificate");
+        bail!(
+            "`{name}` is not supported: give the user an `exec` plugin, a `token`, a `tokenFile` or a client certificate"
+        );
     }
     ensure!(
         field(cluster, "insecure-skip-tls-verify").is_none_or(|value| value.eq_ignore_ascii_case("false")),
@@ -83,12 +125,13 @@ fn from_kubeconfig(text: &str, directory: &Path, context: Option<&str>) -> anyho
         None => field(user, "token").map(str::to_owned),
     };
     let server = field(cluster, "server").context("the cluster has no `server`")?;
-    // As in kubectl, the token is never sent without TLS.
-    Client::new(server, tls, token.filter(|_| server.starts_with("https://")))
+    let plugin = Some(&user["exec"]).filter(|exec| !exec.is_null());
+    let plugin = plugin.map(|exec| Plugin::new(exec, directory, server, tls.ca.as_deref())).transpose()?;
+    Ok(Access { server: server.to_owned(), tls, token, plugin })
 }
 
 /// Returns a string field of a kubeconfig table, unless it is absent or empty.
-fn field<'a>(table: &'a Value, name: &str) -> Option<&'a str> {
+pub(super) fn field<'a>(table: &'a Value, name: &str) -> Option<&'a str> {
     table[name].as_str().filter(|value| !value.is_empty())
 }
 
@@ -112,7 +155,7 @@ mod tests {
              users:\n- name: a\n  user: {{ token: s3cret, {user} }}\n"
         );
         let client = from_kubeconfig(&text, Path::new("/nonexistent"), context);
-        client.map(|client| client.to_string()).map_err(|error| format!("{error:#}"))
+        client.map(|access| access.server).map_err(|error| format!("{error:#}"))
     }
 
     #[test]
@@ -128,7 +171,7 @@ mod tests {
     #[test]
     fn an_error_names_the_field_and_quotes_no_credential() {
         for (cluster, user, reason) in [
-            ("", "exec: { command: aws }", "`exec` is not supported"),
+            ("", "exec: { args: [s3cret] }", "`exec` has no `command`"),
             ("", "auth-provider: { name: oidc }", "`auth-provider` is not supported"),
             ("", "username: a, password: s3cret", "`username` is not supported"),
             ("insecure-skip-tls-verify: true", "", "`insecure-skip-tls-verify` is not supported"),
@@ -151,7 +194,7 @@ mod tests {
         let load = |cluster: &str| {
             let text = format!("{text}clusters: [{{ name: a, cluster: {cluster} }}]\n");
             let client = from_kubeconfig(&text, Path::new(""), None);
-            client.map_or_else(|error| error.to_string(), |client| client.to_string())
+            client.map_or_else(|error| error.to_string(), |access| access.server)
         };
         assert_eq!(load("*one"), "http://one.test:1");
         assert_eq!(load("{ <<: [*two, *one] }"), "http://two.test:2");

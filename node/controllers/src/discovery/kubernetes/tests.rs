@@ -4,10 +4,13 @@ use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, join};
 
 use super::*;
-use crate::discovery::mock_server::MockServer;
+use crate::{
+    config::KubernetesSection,
+    discovery::{client::retry_after, mock_server::MockServer},
+};
 
 /// The end of the URL that lists the Kubernetes `EndpointSlices` of the Service `web`.
-const LIST: &str = "service-name%3Dweb";
+const LIST: &str = "service-name%3Dweb&limit=500";
 const OK: &str = "200 OK\r\n\r\n";
 
 fn slice(name: &str, version: &str, ip: &str) -> Value {
@@ -33,17 +36,61 @@ async fn next(watcher: &mut KubernetesWatcher) -> String {
     }
 }
 
-#[tokio::test]
-async fn a_watch_resumes_from_bookmarks_and_lists_again_after_410_and_after_silence() {
-    let (server, file) = (MockServer::start().await, tempfile::NamedTempFile::new().unwrap());
+fn write_kubeconfig(file: &tempfile::NamedTempFile, server: &MockServer) {
     let kubeconfig = json!({
         "current-context": "a",
         "contexts": [{ "name": "a", "context": { "cluster": "a" } }],
         "clusters": [{ "name": "a", "cluster": { "server": server.url() } }],
     });
     std::fs::write(file.path(), kubeconfig.to_string()).unwrap();
+}
+
+fn new_watcher(file: &tempfile::NamedTempFile) -> KubernetesWatcher {
     let settings = KubernetesSection { kubeconfig: Some(file.path().to_owned()), context: None };
-    let watcher = &mut KubernetesWatcher::new(&settings, "shop/web", Transport::Tcp).unwrap();
+    KubernetesWatcher::new(&Arc::new(KubernetesApi::new(settings)), "shop/web", Transport::Tcp, Family::Any)
+        .unwrap()
+}
+
+fn bookmark(version: &str) -> String {
+    event("BOOKMARK", &json!({ "metadata": { "resourceVersion": version }, "endpoints": null }))
+}
+
+#[tokio::test]
+async fn a_list_has_pages_and_is_repeated_after_a_silent_watch_and_in_another_cluster() {
+    let (old, new, file) =
+        (MockServer::start().await, MockServer::start().await, tempfile::NamedTempFile::new().unwrap());
+    write_kubeconfig(&file, &old);
+    let watcher = &mut new_watcher(&file);
+    let (throttled, _) =
+        join!(watcher.next(), async { drop(old.respond(LIST, "429 No\r\nRetry-After: 7\r\n\r\n").await) });
+    assert_eq!(retry_after(&throttled.unwrap_err()), Duration::from_secs(7));
+
+    let page = json!({ "metadata": { "resourceVersion": "900", "continue": "a+b" }, "items": [slice("b", "1", "10.0.0.2")] });
+    let (found, ()) = join!(next(watcher), async {
+        old.respond(LIST, &format!("{OK}{page}")).await;
+        old.respond("&limit=500&continue=a%2Bb", &list("900", "10.0.0.1")).await;
+        old.respond("resourceVersion=900", OK).await;
+    });
+    assert_eq!(found, "10.0.0.1 10.0.0.2");
+    let (found, ()) = join!(next(watcher), async {
+        old.respond(LIST, &list("800", "10.0.0.3")).await;
+        old.respond("resourceVersion=800", &format!("{OK}{}", bookmark("801"))).await;
+    });
+    assert_eq!(found, "10.0.0.3");
+
+    write_kubeconfig(&file, &new);
+    let (found, ()) = join!(next(watcher), async {
+        new.respond(LIST, &list("3", "10.0.0.4")).await;
+        new.respond("resourceVersion=3", OK).await;
+    });
+    assert_eq!(found, "10.0.0.4");
+}
+
+#[tokio::test]
+async fn a_watch_resumes_from_bookmarks_and_lists_again_after_410_and_after_silence() {
+    let (server, file) = (MockServer::start().await, tempfile::NamedTempFile::new().unwrap());
+    write_kubeconfig(&file, &server);
+    let watcher = &mut new_watcher(&file);
     let list_and_watch = async |version: &str, ip: &str| {
         server.respond(LIST, &list(version, ip)).await;
         server.respond(&format!("resourceVersion={version}"), OK).await
@@ -59,16 +106,16 @@ async fn a_watch_resumes_from_bookmarks_and_lists_again_after_410_and_after_sile
     stream.write_all(second.as_bytes()).await.unwrap();
     assert_eq!(next(watcher).await, "10.0.0.2");
 
-    let bookmark = event("BOOKMARK", &json!({ "metadata": { "resourceVersion": "9" }, "endpoints": null }));
-    stream.write_all(bookmark.as_bytes()).await.unwrap();
+    stream.write_all(bookmark("9").as_bytes()).await.unwrap();
     drop(stream);
-    let (found, stream) = join!(next(watcher), async {
+    let (found, mut stream) = join!(next(watcher), async {
         let gone = event("ERROR", &json!({ "kind": "Status", "code": 410, "message": "too old" }));
         let _open = server.respond("resourceVersion=9", &format!("{OK}{gone}")).await;
         list_and_watch("20", "10.0.0.3").await
     });
     assert_eq!(found, "10.0.0.3");
 
+    stream.write_all(bookmark("20").as_bytes()).await.unwrap();
     drop(stream);
     let (found, _silent) = join!(next(watcher), async {
         server.respond("resourceVersion=20", "410 Gone\r\n\r\n").await;
@@ -84,7 +131,7 @@ async fn a_watch_resumes_from_bookmarks_and_lists_again_after_410_and_after_sile
     assert_eq!(watcher.take_partial(), None);
 
     // Without the permission to watch, the list is still used.
-    let watcher = &mut KubernetesWatcher::new(&settings, "shop/web", Transport::Tcp).unwrap();
+    let watcher = &mut new_watcher(&file);
     let (error, ()) = join!(next(watcher), async {
         server.respond(LIST, &list("3", "10.0.0.6")).await;
         server.respond("resourceVersion=3", "403 Forbidden\r\n\r\n").await;

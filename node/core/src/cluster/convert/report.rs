@@ -33,6 +33,7 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         overloaded: load.overloaded,
         panics: load.panics,
         has_inexact_limits: load.has_inexact_limits,
+        expiring: load.expiring.clone(),
     }
 }
 
@@ -49,6 +50,7 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         overloaded: load.overloaded,
         panics: load.panics,
         has_inexact_limits: load.has_inexact_limits,
+        expiring: load.expiring,
     })
 }
 
@@ -370,6 +372,11 @@ mod tests {
             overloaded: true,
             panics: 7,
             has_inexact_limits: true,
+            expiring: vec![v1::ExpiringCertificate {
+                name: "shop".to_owned(),
+                not_before_ms: 1,
+                not_after_ms: 2,
+            }],
         };
         assert_eq!(load(load_to_pb(&original)).unwrap(), original);
     }

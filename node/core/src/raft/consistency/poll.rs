@@ -4,7 +4,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
-use flotilla_raft_store::{Availability, ClusterId, EventId, Fleet, LogEnd, NodeId, Timestamp, types::LogId};
+use flotilla_raft_store::{
+    Availability, ClusterId, EventId, Fleet, KeyDigest, LogEnd, NodeId, Timestamp, types::LogId,
+};
 use futures_util::future::join_all;
 
 use super::decide::{
@@ -115,6 +117,12 @@ pub async fn collect_view(
     }
     let mut replies: Vec<_> = join_all(targets.into_iter().map(call)).await.into_iter().flatten().collect();
     // An outdated store may not know the current leader.
+    let own = replies
+        .iter()
+        .filter(|(target, reply)| reply.successor.is_none() && target.cluster == replica.identity.cluster);
+    let keys =
+        own.filter_map(|(_, reply)| Some(KeyDigest(reply.state.as_ref()?.leader_key[..].try_into().ok()?)));
+    replica.credentials.members.set_leaders(keys.collect());
     let unknown_leader = replies.iter().find_map(|(target, reply)| {
         let address = reply.state.as_ref()?.leader_address.clone();
         let is_new = !address.is_empty() && reply.leader != replica.me().0 && !addresses.contains(&address);
@@ -339,7 +347,9 @@ impl Replica {
             history.is_some() && event.is_some_and(|id| fleet.lacks_event(event_id(id)))
         };
         let log = self.log().unwrap_or_default();
-        let leader = self.leader_status().leader.and_then(|leader| fleet.members.get(&leader));
+        let leader = self.leader_status().leader;
+        let leader_key = leader.and_then(|leader| fleet.trust.as_ref()?.nodes.get(&leader));
+        let leader = leader.and_then(|leader| fleet.members.get(&leader));
         let is_stale = self.consistency.is_stale();
         let state = self.consistency.state();
         let decision = state.decision.as_ref();
@@ -354,6 +364,7 @@ impl Replica {
             voters: log.voters.iter().map(|node| node.0).collect(),
             is_leader: is_leader && !is_stale,
             leader_address: leader.map(|leader| leader.cluster_address.clone()).unwrap_or_default(),
+            leader_key: leader_key.map(|key| key.digest.0.to_vec()).unwrap_or_default(),
             is_stale,
             is_read_only: decision.is_some_and(|decision| decision.is_read_only),
             keeps_history: decision.is_some_and(|decision| decision.keeps_history),

@@ -4,9 +4,8 @@
 //! still arrive from a follower whose firewall blocks incoming connections to the cluster port.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use flotilla_raft_store::NodeId;
@@ -25,9 +24,8 @@ impl PendingAppends {
         self.lock().remove(&node);
     }
 
-    /// Returns the followers that have not responded to the leader's AppendEntries requests for longer than `limit`.
-    pub fn overdue(&self, limit: Duration) -> BTreeSet<NodeId> {
-        self.lock().iter().filter(|(_, since)| since.elapsed() > limit).map(|(node, _)| *node).collect()
+    pub(crate) fn since(&self, node: NodeId) -> Option<Instant> {
+        self.lock().get(&node).copied()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {

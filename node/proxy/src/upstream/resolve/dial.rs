@@ -92,7 +92,7 @@ pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
             Err(io::Error::new(io::ErrorKind::NotFound, format!("{host}: {reason}")))
         }
         Resolution::Pending | Resolution::Resolved => {
-            Ok(state.addresses.iter().map(|resolved| resolved.ip).collect())
+            Ok(state.answer.addresses.iter().map(|resolved| resolved.ip).collect())
         }
     }
 }

@@ -30,12 +30,14 @@ const HOSTS_FILE_TTL: u32 = u32::MAX;
 pub(super) struct DnsAnswer {
     pub(super) addresses: Vec<ResolvedAddress>,
     pub(super) ttl: Duration,
-    /// Whether the DNS answer is incomplete, because the A or the AAAA query got no answer.
+    /// Whether one of the queries for it has failed.
     pub(super) is_partial: bool,
+    /// Why a host of an SRV record has failed to resolve.
+    pub(super) problem: Option<String>,
 }
 
-/// A cache of the last DNS answer for each host name and address family (A or AAAA), with the time at which it was
-/// received.
+/// A cache of the last DNS answer for each host name and address family (A or AAAA), with the time until which it
+/// may be used.
 #[derive(Debug, Default)]
 pub(super) struct FamilyCache(HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>);
 
@@ -47,21 +49,26 @@ struct HostAnswer {
 }
 
 impl FamilyCache {
-    /// Fills in the A or AAAA addresses that are missing from a DNS answer with cached ones younger than the duration
-    /// `stale`, and caches the addresses that were received.
-    fn fill_missing(&mut self, name: &str, host: &mut HostAnswer, now: Instant, stale: Duration) {
+    /// Returns the addresses of a DNS answer, and caches them. Those of a query that failed come from the cache, for
+    /// the duration `stale` after they would have been refreshed.
+    fn complete(&mut self, name: &str, host: &HostAnswer, query: &Query) -> Vec<ResolvedAddress> {
+        let now = Instant::now();
+        let mut all: Vec<ResolvedAddress> = host.addresses.iter().copied().map(Into::into).collect();
         for kind in [RecordType::A, RecordType::AAAA] {
             let key = (name.to_owned(), kind);
             if host.missing.contains(&kind) {
-                let cached = self.0.get(&key).filter(|(_, at)| now < *at + stale);
-                host.addresses.extend(cached.into_iter().flat_map(|(addresses, _)| addresses));
+                let cached = self.0.get(&key).filter(|(_, until)| now < *until);
+                let cached = cached.into_iter().flat_map(|(addresses, _)| addresses);
+                all.extend(cached.map(|&ip| ResolvedAddress { is_stale: true, ..ip.into() }));
             } else {
                 let of_kind = |ip: &&IpAddr| ip.is_ipv6() == (kind == RecordType::AAAA);
                 let addresses = host.addresses.iter().filter(of_kind).copied().collect();
-                self.0.insert(key, (addresses, now));
+                let ttl = Duration::from_secs(host.ttl.into()).min(query.max_ttl).max(query.min_ttl);
+                self.0.insert(key, (addresses, now + ttl + query.stale));
             }
         }
-        self.0.retain(|_, (_, at)| now < *at + stale);
+        self.0.retain(|_, (_, until)| now < *until);
+        all
     }
 }
 
@@ -81,15 +88,15 @@ pub(super) async fn look_up(
     query: &Query,
     family_cache: &mut FamilyCache,
 ) -> Result<DnsAnswer, LookupError> {
-    let Query { host: name, kind, family, stale, .. } = query;
+    let Query { host: name, kind, family, .. } = query;
     match kind {
         QueryKind::Host => {
-            let mut host = look_up_host(system, sockets, name, *family).await?;
-            family_cache.fill_missing(name, &mut host, Instant::now(), *stale);
+            let host = look_up_host(system, sockets, name, *family).await?;
             Ok(DnsAnswer {
-                addresses: host.addresses.into_iter().map(ResolvedAddress::from).collect(),
+                addresses: family_cache.complete(name, &host, query),
                 ttl: Duration::from_secs(host.ttl.into()),
                 is_partial: !host.missing.is_empty(),
+                problem: None,
             })
         }
         QueryKind::Srv => look_up_srv(system, sockets, query, family_cache).await,
@@ -98,7 +105,7 @@ pub(super) async fn look_up(
 }
 
 /// Resolves the SRV records of a service and then each of their target hosts. The answer has the lowest TTL of all
-/// these records. A host that cannot be resolved does not affect the others.
+/// these records. A host that cannot be resolved keeps its last addresses, and does not affect the others.
 async fn look_up_srv(
     system: &SystemConfig,
     sockets: &Semaphore,
@@ -119,32 +126,39 @@ async fn look_up_srv(
     hosts.sort();
     let lookups = hosts.iter().map(|(_, name)| look_up_host(system, sockets, name, query.family));
     let answers = join_all(lookups).await;
-    let (mut addresses, mut failure, mut is_partial) = (Vec::new(), None, false);
+    let (mut addresses, mut failure, mut problem, mut is_partial) = (Vec::new(), None, None, false);
     for (((service, name), answer), number) in hosts.iter().zip(answers).zip(0..) {
-        match answer {
-            Ok(mut host) => {
-                family_cache.fill_missing(name, &mut host, Instant::now(), query.stale);
-                ttl = ttl.min(host.ttl);
-                is_partial |= !host.missing.is_empty();
-                let service = Some(*service);
-                addresses.extend(host.addresses.iter().map(|&ip| ResolvedAddress {
-                    ip,
-                    host: number,
-                    service,
-                }));
+        let failed =
+            HostAnswer { addresses: Vec::new(), ttl, missing: vec![RecordType::A, RecordType::AAAA] };
+        let host = answer.as_ref().unwrap_or(&failed);
+        let found = family_cache.complete(name, host, query);
+        ttl = ttl.min(host.ttl);
+        match &answer {
+            Ok(host) => is_partial |= !host.missing.is_empty(),
+            Err(error) => {
+                let reason = format!("{name}: {error}");
+                // A record whose host does not exist is the zone's own business.
+                if !found.is_empty() || matches!(error, LookupError::Failed(_) | LookupError::NoResponse(_)) {
+                    (problem, is_partial) = (Some(reason.clone()), true);
+                }
+                failure = Some(match error {
+                    LookupError::NoResponse(_) => LookupError::NoResponse(reason),
+                    _ => LookupError::Failed(reason),
+                });
             }
-            Err(LookupError::NoResponse(reason)) => {
-                failure = Some(LookupError::NoResponse(format!("{name}: {reason}")))
-            }
-            Err(error) => failure = Some(LookupError::Failed(format!("{name}: {error}"))),
         }
+        addresses.extend(found.into_iter().map(|one| ResolvedAddress {
+            host: number,
+            service: Some(*service),
+            ..one
+        }));
     }
-    if addresses.is_empty() {
+    if addresses.iter().all(|address| address.is_stale) {
         return Err(
             failure.unwrap_or_else(|| LookupError::Failed("the service has no SRV targets".to_owned()))
         );
     }
-    Ok(DnsAnswer { addresses, ttl: Duration::from_secs(ttl.into()), is_partial })
+    Ok(DnsAnswer { addresses, ttl: Duration::from_secs(ttl.into()), is_partial, problem })
 }
 
 async fn look_up_host(

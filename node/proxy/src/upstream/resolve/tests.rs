@@ -27,11 +27,40 @@ fn resolved_addresses(text: &str) -> Vec<ResolvedAddress> {
 }
 
 fn complete_answer(text: &str, ttl: Duration) -> DnsAnswer {
-    DnsAnswer { addresses: resolved_addresses(text), ttl, is_partial: false }
+    DnsAnswer { addresses: resolved_addresses(text), ttl, is_partial: false, problem: None }
+}
+
+fn state(resolution: Resolution, addresses: &str) -> NameState {
+    let answer = Answer { addresses: resolved_addresses(addresses).into(), ..Answer::default() };
+    let answer = if resolution == Resolution::Resolved { answer } else { answer.to_stale() };
+    NameState { resolution, answer, withdrawn: [].into() }
 }
 
 mod cache_entry {
     use super::*;
+    use crate::upstream::life_cycle::LifeCycle;
+
+    /// The pure parts of the task that refreshes a name.
+    struct CacheEntry(Schedule, LifeCycle);
+
+    impl Default for CacheEntry {
+        fn default() -> Self {
+            Self(Schedule::default(), LifeCycle::new(Family::Any))
+        }
+    }
+
+    impl CacheEntry {
+        fn update(
+            &mut self,
+            answer: Result<DnsAnswer, LookupError>,
+            now: Instant,
+            query: &Query,
+        ) -> (NameState, Duration) {
+            let (report, wait) = self.0.update(answer, query);
+            self.1.apply(report, now);
+            (self.1.state(), wait.min(self.1.time_left(now).unwrap_or(wait)))
+        }
+    }
 
     struct Fixture {
         cache: CacheEntry,
@@ -54,11 +83,8 @@ mod cache_entry {
             let answer = answer
                 .map(|(text, ttl)| complete_answer(text, Duration::from_secs(ttl)))
                 .map_err(|message| LookupError::Failed(message.to_owned()));
-            let (state, wait) = self.cache.update(answer, self.now, &query());
-            assert_eq!(
-                state,
-                NameState { resolution, addresses: resolved_addresses(addresses).into(), zones: None }
-            );
+            let (found, wait) = self.cache.update(answer, self.now, &query());
+            assert_eq!(found, state(resolution, addresses));
             assert_eq!(wait, Duration::from_millis(wait_ms));
             self.now += wait;
         }
@@ -147,11 +173,11 @@ mod cache_entry {
         let answer = complete_answer("1.1.1.1", 10 * SECOND);
         let (_, wait) = cache.update(Ok(answer), now, &question);
         let (state, rest) = cache.update(Err(LookupError::NxDomain), now + wait, &question);
-        assert_eq!((state.addresses.len(), rest), (1, SECOND), "9 s + 1 s backoff");
+        assert_eq!((state.answer.addresses.len(), rest), (1, SECOND), "9 s + 1 s backoff");
         let (state, rest) = cache.update(Err(LookupError::NxDomain), now + wait + rest, &question);
-        assert_eq!((state.addresses.len(), rest), (1, SECOND / 2), "cut short from 2 s");
+        assert_eq!((state.answer.addresses.len(), rest), (1, SECOND / 2), "cut short from 2 s");
         let (state, _) = cache.update(Err(LookupError::NxDomain), now + wait + SECOND + rest, &question);
-        assert_eq!(state.addresses.len(), 0);
+        assert_eq!(state.answer.addresses.len(), 0);
     }
 }
 
@@ -218,7 +244,7 @@ async fn wait_for_state(
         Ok(()) => Resolution::Resolved,
         Err(reason) => Resolution::Failed(reason.to_owned()),
     };
-    let expected = NameState { resolution, addresses: resolved_addresses(addresses).into(), zones: None };
+    let expected = state(resolution, addresses);
     let settled = tokio::time::timeout(10 * SECOND, name.wait_for(|state| *state == expected)).await;
     assert!(settled.is_ok(), "timed out waiting for {expected:?}");
 }
@@ -260,8 +286,8 @@ async fn addresses_are_served_stale_while_the_server_fails_and_then_recover() {
     wait_for_state(&mut name, Ok(()), "10.0.0.1").await;
     server.fail("web.test");
     let failed = |state: &NameState| matches!(state.resolution, Resolution::Failed(_));
-    assert_eq!(&*name.wait_for(failed).await.unwrap().addresses, resolved_addresses("10.0.0.1"));
-    name.wait_for(|state| state.addresses.is_empty()).await.unwrap();
+    assert_eq!(name.wait_for(failed).await.unwrap().answer.addresses[0].ip, ips("10.0.0.1")[0]);
+    name.wait_for(|state| state.answer.addresses.is_empty()).await.unwrap();
     server.set("web.test", "10.0.0.2");
     wait_for_state(&mut name, Ok(()), "10.0.0.2").await;
 }
@@ -290,19 +316,25 @@ async fn an_srv_name_resolves_to_the_addresses_and_ports_of_its_hosts() {
             let SrvData { priority, weight, port } = found.service.unwrap();
             format!("{priority} {weight} {} of {}", SocketAddr::new(found.ip, port), found.host)
         };
-        state.addresses.iter().map(text).collect()
+        state.answer.addresses.iter().map(text).collect()
     };
     // A host that does not exist must not affect the others.
     let expected = ["10 5 10.0.0.1:81 of 1", "10 5 [fd00::1]:81 of 1", "20 0 10.0.0.2:82 of 2"];
     let wait = name.wait_for(|now| state(now) == expected && now.resolution == Resolution::Resolved);
     assert!(tokio::time::timeout(10 * SECOND, wait).await.is_ok(), "{:?}", resolver.watch(service).borrow());
+    // A host whose lookup fails keeps its addresses and its priority.
+    server.fail("one.test");
+    let failed = |now: &NameState| matches!(now.resolution, Resolution::Failed(_));
+    let now = tokio::time::timeout(10 * SECOND, name.wait_for(failed)).await.unwrap().unwrap().clone();
+    assert_eq!(state(&now), expected);
+    assert_eq!(Vec::from_iter(now.answer.addresses.iter().map(|one| one.is_stale)), [true, true, false]);
     server.set_service("_http._tcp.test", &["0 0 84 two.test"]);
     let wait = name.wait_for(|now| state(now) == ["0 0 10.0.0.2:84 of 0"]);
     assert!(tokio::time::timeout(10 * SECOND, wait).await.is_ok());
     // The last good answer stays while there is no new one.
     server.fail("_http._tcp.test");
     let failed =
-        |now: &NameState| matches!(now.resolution, Resolution::Failed(_)) && now.addresses.len() == 1;
+        |now: &NameState| matches!(now.resolution, Resolution::Failed(_)) && now.answer.addresses.len() == 1;
     let wait = name.wait_for(failed);
     assert!(tokio::time::timeout(10 * SECOND, wait).await.is_ok());
     // The service is decidedly not available (RFC 2782).
@@ -348,4 +380,29 @@ async fn subscribers_share_one_lookup_and_an_unused_name_is_removed() {
     tokio::time::timeout(10 * SECOND, removed).await.expect("the refresh task exits");
     wait_for_state(&mut resolver.watch(query()), Ok(()), "10.0.0.1").await;
     assert_eq!(server.questions(), 4, "a new subscriber triggers a new lookup");
+}
+
+#[tokio::test]
+async fn a_resolver_that_starts_during_an_outage_uses_the_stored_answers() {
+    let (server, directory) = (NameServer::start().await, tempfile::tempdir().unwrap());
+    let start = || {
+        let mut sources = Sources::default();
+        sources.store_in(directory.path());
+        Resolver::with_config(Some(server.address), sources)
+    };
+    server.set("web.test", "10.0.0.1 fd00::1");
+    let resolver = start();
+    let name = resolver.watch(query());
+    let is_stored = |file: std::fs::DirEntry| file.path().extension().is_some_and(|end| end == "json");
+    let stored = async {
+        while !std::fs::read_dir(directory.path()).unwrap().flatten().any(is_stored) {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(10 * SECOND, stored).await.expect("the answer is stored");
+    drop((name, resolver));
+    server.silence("web.test");
+    let resolver = start();
+    wait_for_state(&mut resolver.watch(query()), Err("the source has not responded yet"), "10.0.0.1 fd00::1")
+        .await;
 }

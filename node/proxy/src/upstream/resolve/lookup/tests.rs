@@ -29,7 +29,7 @@ fn system_config(servers: &[&NameServer], options: &str) -> SystemConfig {
 /// the error message.
 async fn lookup_text(system: &SystemConfig, query: &Query, family_cache: &mut FamilyCache) -> String {
     match look_up(system, &Semaphore::new(8), query, family_cache).await {
-        Ok(DnsAnswer { addresses, ttl: _, is_partial }) => {
+        Ok(DnsAnswer { addresses, is_partial, .. }) => {
             let ips: Vec<String> = addresses.iter().map(|found| found.ip.to_string()).collect();
             ips.join(" ") + if is_partial { " +" } else { "" }
         }

@@ -1,0 +1,168 @@
+//! Health checks between the regular ones, for two cases in which the interval is too long: clients are refused because
+//! no endpoint is healthy, or a discovery source has just gone away, and its servers may be about to change addresses.
+
+use std::{collections::HashSet, net::SocketAddr, sync::Mutex, time::Duration};
+
+use futures_util::FutureExt as _;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
+
+use super::{CHECKS_PER_UPSTREAM_MAX, EndpointState, PoolTask};
+use crate::{
+    limit::lock,
+    metrics,
+    net::address::Address,
+    upstream::{health, life_cycle::Report},
+};
+
+/// Minimum time between two rounds of extra checks, and between two looks at the failures of clients.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the rounds go on after a client was refused.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// Tells a pool's task that requests or sessions have found no server.
+#[derive(Default)]
+pub(in crate::upstream) struct ClientFailures {
+    refusing: Mutex<Vec<SocketAddr>>,
+    notify: Notify,
+}
+
+impl ClientFailures {
+    /// `refused_by` is `None` if there was no endpoint to try.
+    #[cold]
+    pub(in crate::upstream) fn record(&self, refused_by: Option<SocketAddr>) {
+        if let Some(endpoint) = refused_by {
+            let mut refusing = lock(&self.refusing);
+            if refusing.len() < CHECKS_PER_UPSTREAM_MAX && !refusing.contains(&endpoint) {
+                refusing.push(endpoint);
+            }
+        }
+        self.notify.notify_one();
+    }
+
+    /// Waits for a failure, and returns the endpoints that have refused connections. Cancel-safe.
+    pub(super) async fn next(&self, not_before: Option<Instant>) -> Vec<SocketAddr> {
+        if let Some(at) = not_before {
+            sleep_until(at).await;
+        }
+        self.notify.notified().await;
+        std::mem::take(&mut lock(&self.refusing))
+    }
+}
+
+/// Decides when the next round of extra checks is due.
+#[derive(Default)]
+pub(super) struct Rounds {
+    pub(super) failures_due_at: Option<Instant>,
+    refused_at: Option<Instant>,
+    stale_since: Option<Instant>,
+    last_at: Option<Instant>,
+    /// The last endpoint of the previous round, after which the next one of a large pool goes on.
+    cursor: Option<Address>,
+    running: HashSet<Address>,
+}
+
+impl Rounds {
+    pub(super) fn set_stale(&mut self, is_stale: bool, now: Instant) {
+        self.stale_since = is_stale.then(|| self.stale_since.unwrap_or(now));
+    }
+
+    /// `interval` is that of the regular checks, to which the rounds for stale endpoints slow down.
+    pub(super) fn next_at(&self, interval: Duration) -> Option<Instant> {
+        let Some(last_at) = self.last_at else { return self.refused_at.or(self.stale_since) };
+        let refused = self.refused_at.filter(|at| last_at < *at + REFUSAL_PERIOD).map(|_| ROUND_INTERVAL);
+        let stale = self.stale_since.map(|since| ((last_at - since) / 16).max(ROUND_INTERVAL));
+        Some(last_at + refused.or(stale).filter(|delay| *delay < interval)?)
+    }
+}
+
+impl PoolTask {
+    pub(super) fn record_client_failures(&mut self, refusing: &[SocketAddr]) {
+        let now = Instant::now();
+        self.rounds.failures_due_at = Some(now + ROUND_INTERVAL);
+        self.withdraw(|endpoint, _| refusing.contains(&endpoint));
+        if self.lacks_healthy_endpoint() {
+            self.rounds.refused_at = self.has_health_checks().then_some(now);
+            let sources = self.targets.iter().filter_map(|target| target.source.as_ref());
+            sources.for_each(|(publisher, _)| publisher.wanted.notify_one());
+        }
+    }
+
+    /// Returns the checks of a round, if one is due.
+    pub(super) fn start_round(&mut self) -> Vec<impl Future<Output = (Address, Result<(), String>)> + use<>> {
+        let mut round = Vec::new();
+        if self.rounds.next_at(self.check.interval).is_some_and(|at| at <= Instant::now()) {
+            self.rounds.last_at = Some(Instant::now());
+            self.rounds.refused_at = self.rounds.refused_at.filter(|_| self.lacks_healthy_endpoint());
+            let Rounds { refused_at, cursor, running, .. } = &self.rounds;
+            let in_doubt = self.targets.iter().flat_map(|target| &target.addresses).filter(|one| {
+                let state = &self.endpoints[&one.address];
+                let is_wanted =
+                    if state.is_down() { refused_at.is_some() } else { one.is_stale && state.is_usable() };
+                is_wanted && !running.contains(&one.address)
+            });
+            round.extend(in_doubt.map(|one| one.address.clone()));
+            round.sort_by(|one, other| {
+                (Some(one) <= cursor.as_ref(), one).cmp(&(Some(other) <= cursor.as_ref(), other))
+            });
+            round.dedup();
+            round.truncate(CHECKS_PER_UPSTREAM_MAX - running.len());
+            self.rounds.cursor = round.last().cloned().or(self.rounds.cursor.take());
+            self.rounds.running.extend(round.iter().cloned());
+        }
+        round.into_iter().map(|address| self.recheck(&address).map(|result| (address, result))).collect()
+    }
+
+    /// A result counts towards `rise`, but not towards `fall`, which would then tolerate much shorter hiccups.
+    pub(super) fn record_extra_check(&mut self, address: &Address, result: Result<(), String>) -> bool {
+        self.rounds.running.remove(address);
+        metrics::target_checks(&self.app, result.is_ok()).increment(1);
+        if result.as_ref().is_err_and(|error| health::is_refusal(error)) {
+            self.withdraw(|endpoint, _| address.inet() == Some(endpoint));
+        }
+        self.endpoints.get(address).is_some_and(EndpointState::is_down)
+            && self.record_health(address, result, self.check.rise)
+    }
+
+    /// Reports the stale endpoints that are vacant to their life cycle, which takes them from all pools.
+    pub(super) fn withdraw(&self, is_vacant: impl Fn(SocketAddr, &EndpointState) -> bool) {
+        for target in self.targets.iter().filter(|target| target.is_stale) {
+            let Some((publisher, _)) = &target.source else { continue };
+            for one in target.addresses.iter().filter(|one| one.is_stale) {
+                let vacant = one.address.inet().filter(|at| is_vacant(*at, &self.endpoints[&one.address]));
+                vacant.into_iter().for_each(|endpoint| publisher.report(Report::Vacant(endpoint)));
+            }
+        }
+    }
+
+    fn lacks_healthy_endpoint(&self) -> bool {
+        self.published.as_ref().is_some_and(|selection| selection.chosen.is_empty() || selection.is_panic)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the times of all rounds, in milliseconds.
+    fn times(mut rounds: Rounds, start: Instant, interval: Duration) -> Vec<u128> {
+        let next = || {
+            rounds.last_at = Some(rounds.next_at(interval)?);
+            Some((rounds.last_at? - start).as_millis())
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn rounds_are_bounded_in_rate_and_in_time() {
+        let (now, interval) = (Instant::now(), Duration::from_secs(5));
+        assert_eq!(times(Rounds::default(), now, interval), []);
+        let refused = || Rounds { refused_at: Some(now), ..Rounds::default() };
+        assert_eq!(times(refused(), now, interval), Vec::from_iter((0..=10_000).step_by(200)));
+        assert_eq!(times(refused(), now, ROUND_INTERVAL), [0]);
+        let stale = times(Rounds { stale_since: Some(now), ..Rounds::default() }, now, interval);
+        assert_eq!((&stale[..3], stale.len()), (&[0, 200, 400][..], 71));
+    }
+}

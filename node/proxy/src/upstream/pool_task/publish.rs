@@ -1,0 +1,212 @@
+//! Derives what the workers pick from, and the status of the targets, from the state of a pool's endpoints.
+
+use std::{collections::HashSet, sync::Arc};
+
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::{
+    EndpointState, PoolTask,
+    target::{FamilyPreference, Target, TargetAddress},
+};
+use crate::{
+    metrics,
+    net::address::Address,
+    upstream::{
+        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, TargetStatus, Upstream,
+        select::{self, Candidate, Selection},
+    },
+};
+
+impl PoolTask {
+    /// Publishes the pool's current endpoint set and target status. Returns whether either has changed.
+    pub(super) fn publish(&mut self) -> bool {
+        let (endpoints, selection) = self.select_endpoints();
+        let Upstream { set: old_set, status: old_status, .. } = &*self.upstream;
+        let old = old_set.load();
+        // An equal set is not published again, because workers keep their state by the identity of the set.
+        let is_same_set = old.endpoints == endpoints && self.published.as_ref() == Some(&selection);
+        if !is_same_set {
+            if selection.is_panic && !self.published.as_ref().is_some_and(|before| before.is_panic) {
+                let (app, pool) = (&self.app, &self.pool);
+                warn!(%app, pool, "too few healthy endpoints: entering panic mode and using all endpoints");
+            }
+            let mut set = EndpointSet::from_selection(endpoints, selection.clone());
+            if let Some(layout) = &self.layout {
+                let is_same_layout = old.endpoints == set.endpoints && old.available == set.available;
+                set = if is_same_layout { set.with_layout_of(&old) } else { set.with_layout(layout) };
+            }
+            self.upstream.publish(set);
+            self.published = Some(selection);
+        }
+        let status = self.status();
+        let is_same_status = **old_status.load() == status;
+        if !is_same_status {
+            for TargetStatus { target, endpoints, .. } in status.iter().filter(|_| self.has_health_checks()) {
+                let is_healthy = endpoints.iter().any(|endpoint| endpoint.available == Some(true));
+                metrics::target_healthy(&self.app, target, is_healthy);
+            }
+            old_status.store(Arc::new(status));
+        }
+        !(is_same_set && is_same_status)
+    }
+
+    /// Returns all of the pool's endpoints without duplicates, and the subset that the load balancer may currently
+    /// pick.
+    fn select_endpoints(&self) -> (Vec<Endpoint>, Selection) {
+        let now = Instant::now();
+        let mut seen = HashSet::new();
+        let mut endpoints = Vec::with_capacity(self.endpoints.len());
+        let mut candidates = Vec::with_capacity(self.endpoints.len());
+        let has_ready_primary = self.has_ready_endpoint(|target| !target.is_backup);
+        let has_ready_backup = self.has_ready_endpoint(|target| target.is_backup);
+        for target in &self.targets {
+            let lowest = self.lowest_priority(target);
+            let on_preferred_family = self.hosts_on_preferred_family(target);
+            for target_address in &target.addresses {
+                let &TargetAddress { ref address, host, priority, family, .. } = target_address;
+                let weight = self.weight(target_address);
+                let endpoint_state = &self.endpoints[address];
+                // Retries and the panic mode use endpoints that are down, so a denied one is not listed at all.
+                if endpoint_state.is_denied || !seen.insert(address) {
+                    continue;
+                }
+                let is_fallback = family == FamilyPreference::Fallback && on_preferred_family.contains(&host);
+                // A terminating endpoint ranks below the ready ones of all targets, including the backups.
+                let is_terminating = target.is_terminating(target_address);
+                let is_outranked = priority > lowest || is_terminating && has_ready_primary;
+                candidates.push(Candidate {
+                    weight: if is_terminating && !has_ready_primary && has_ready_backup { 0 } else { weight },
+                    is_backup: target.is_backup || is_outranked || is_fallback,
+                    is_local_zone: self.is_local_zone(target, address),
+                    is_passing: endpoint_state.health.available(),
+                    is_ejected: endpoint_state.ejection.is_ejected(),
+                    is_circuit_open: endpoint_state.circuit.state.is_open(),
+                    slow_start_tenths: self.slow_start_tenths(endpoint_state, now),
+                });
+                endpoints.push(Endpoint {
+                    stats: endpoint_state.stats.clone(),
+                    down_token: endpoint_state.session_token.clone(),
+                    is_removed: endpoint_state.is_removed.clone(),
+                    is_half_open: endpoint_state.circuit.state.is_half_open(),
+                    keeps_sessions: self.config.sticky_cookie.is_some()
+                        && endpoint_state.is_usable()
+                        && !endpoint_state.circuit.state.is_open()
+                        && !endpoint_state.circuit.state.is_half_open(),
+                    dual_stack: (family != FamilyPreference::SingleStack).then_some(host),
+                    ..Endpoint::new(address.clone(), target.label.clone(), weight)
+                });
+            }
+        }
+        (endpoints, select::select(&candidates, self.config.balance.panic_threshold))
+    }
+
+    /// Whether any target for which `is_selected` returns true has an endpoint that gets traffic and is not shutting
+    /// down.
+    fn has_ready_endpoint(&self, is_selected: impl Fn(&Target) -> bool) -> bool {
+        self.targets.iter().filter(|target| is_selected(target)).any(|target| {
+            let mut ready = target.addresses.iter().filter(|address| !target.is_terminating(address));
+            ready.any(|address| self.is_available(address) && self.weight(address) > 0)
+        })
+    }
+
+    /// Whether an endpoint is in the zone of the proxy; always true if load balancing is not zone-aware.
+    fn is_local_zone(&self, target: &Target, address: &Address) -> bool {
+        let by_source = || Some(self.zone.as_ref()? == target.zones.get(&address.inet()?)?);
+        by_source().unwrap_or(target.is_local_zone)
+    }
+
+    /// Returns the lowest SRV priority that has an available endpoint. Endpoints with higher priority values are backups.
+    fn lowest_priority(&self, target: &Target) -> u32 {
+        let lowest_available = target
+            .addresses
+            .iter()
+            .filter(|target_address| self.is_available(target_address))
+            .map(|target_address| target_address.priority)
+            .min();
+        lowest_available
+            .or_else(|| target.addresses.iter().map(|target_address| target_address.priority).min())
+            .unwrap_or(0)
+    }
+
+    /// For an upstream target, returns the hosts that have both IPv4 and IPv6 addresses and for which the preferred
+    /// address family should be used. The other family is used only if it has an available endpoint and the preferred
+    /// one has none.
+    fn hosts_on_preferred_family(&self, target: &Target) -> HashSet<u16> {
+        if target.addresses.iter().all(|target_address| target_address.family != FamilyPreference::Fallback) {
+            return HashSet::new();
+        }
+        let available_in = |family: FamilyPreference| -> HashSet<u16> {
+            let addresses = target.addresses.iter().filter(|target_address| {
+                target_address.family == family && self.is_available(target_address)
+            });
+            addresses.map(|target_address| target_address.host).collect()
+        };
+        let (preferred, fallback) =
+            (available_in(FamilyPreference::Preferred), available_in(FamilyPreference::Fallback));
+        let all = target.addresses.iter().map(|target_address| target_address.host);
+        all.filter(|host| preferred.contains(host) || !fallback.contains(host)).collect()
+    }
+
+    fn is_available(&self, target_address: &TargetAddress) -> bool {
+        let endpoint_state = &self.endpoints[&target_address.address];
+        // An endpoint that an operator has drained must not keep lower-ranked endpoints from being used.
+        let is_drained = !self.weights.is_empty() && self.weight(target_address) == 0;
+        !is_drained
+            && endpoint_state.health.available() == Some(true)
+            && !endpoint_state.ejection.is_ejected()
+            && !endpoint_state.circuit.state.is_open()
+    }
+
+    /// Returns how many tenths of its weight an endpoint gets during slow start.
+    fn slow_start_tenths(&self, endpoint_state: &EndpointState, now: Instant) -> u32 {
+        let slow_start = self.config.balance.slow_start;
+        match endpoint_state.slow_start_since {
+            Some(since) if now < since + slow_start => {
+                let tenths = (now - since).as_millis() * u128::from(select::FULL_WEIGHT_TENTHS)
+                    / slow_start.as_millis();
+                u32::try_from(tenths)
+                    .unwrap_or(select::FULL_WEIGHT_TENTHS)
+                    .clamp(1, select::FULL_WEIGHT_TENTHS)
+            }
+            Some(_) | None => select::FULL_WEIGHT_TENTHS,
+        }
+    }
+
+    fn status(&self) -> Vec<TargetStatus> {
+        let endpoint = |target: &Target, target_address: &TargetAddress, is_target_usable: bool| {
+            let (address, is_terminating) = (&target_address.address, target.is_terminating(target_address));
+            let state @ EndpointState { health, ejection, circuit, .. } = &self.endpoints[address];
+            if is_target_usable && state.is_starting() {
+                return EndpointStatus {
+                    address: address.clone(),
+                    available: None,
+                    last_error: None,
+                    ejected: false,
+                    is_terminating,
+                };
+            }
+            let is_circuit_open = state.is_usable() && circuit.state.is_open();
+            EndpointStatus {
+                address: address.clone(),
+                available: health.available(),
+                last_error: is_circuit_open
+                    .then_some(CIRCUIT_OPEN)
+                    .or(health.last_error())
+                    .map(str::to_owned),
+                ejected: ejection.is_ejected(),
+                is_terminating,
+            }
+        };
+        let targets = self.targets.iter().map(|target| {
+            let is_usable = target.addresses.iter().any(|one| self.endpoints[&one.address].is_usable());
+            TargetStatus {
+                pool: self.pool.clone(),
+                target: target.label.clone(),
+                resolution: target.resolution.clone(),
+                endpoints: target.addresses.iter().map(|one| endpoint(target, one, is_usable)).collect(),
+            }
+        });
+        targets.collect()
+    }
+}

@@ -1,0 +1,254 @@
+//! The addresses of one target of a pool: those that its source lists, and for a moment those that they replace.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use tokio::sync::watch;
+
+use super::EndpointState;
+use crate::{
+    config::{ResolveMode, TargetConfig},
+    net::address::{self, Address},
+    upstream::{
+        Resolution, discovery,
+        life_cycle::{NameState, Publisher, Zones},
+        resolve::{self, QueryKind, ResolvedAddress, SrvData},
+    },
+};
+
+/// The priority of an endpoint that its source no longer lists, which is below that of any SRV record.
+const REPLACED_PRIORITY: u32 = u32::MAX;
+
+/// A configured upstream target, with the addresses that it currently resolves to.
+pub(super) struct Target {
+    pub(super) label: Arc<str>,
+    pub(super) host: Arc<str>,
+    pub(super) port: u16,
+    pub(super) weight: u32,
+    pub(super) is_backup: bool,
+    pub(super) is_local_zone: bool,
+    /// `None` if the target is a literal address.
+    pub(super) source: Option<(Arc<Publisher>, watch::Receiver<NameState>)>,
+    pub(super) resolution: Resolution,
+    pub(super) addresses: Vec<TargetAddress>,
+    /// The zones of discovered endpoints, which override the zone of the target.
+    pub(super) zones: Arc<Zones>,
+    /// Whether any address is stale.
+    pub(super) is_stale: bool,
+    /// Whether the addresses come from a service discovery source other than DNS.
+    pub(super) is_discovered: bool,
+}
+
+/// One address of a target, with its SRV priority, family preference and weight.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TargetAddress {
+    pub(super) address: Address,
+    /// Index of the host that this address belongs to, when an upstream target resolves to several hosts (one per DNS
+    /// SRV record).
+    pub(super) host: u16,
+    /// Priority of the address's SRV record. Only the lowest priority value that has an available endpoint gets
+    /// traffic.
+    pub(super) priority: u32,
+    pub(super) family: FamilyPreference,
+    pub(super) weight: u32,
+    pub(super) is_stale: bool,
+}
+
+/// Whether an endpoint's IP address family (IPv4 or IPv6) is preferred, equal or only a fallback among the addresses
+/// that its host resolves to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FamilyPreference {
+    /// The upstream host has addresses of only one family, IPv4 or IPv6.
+    SingleStack,
+    /// The upstream host has both IPv4 and IPv6 addresses, and its traffic is balanced across both IP families.
+    Equal,
+    /// The host has both IPv4 and IPv6 addresses, and this address is of the preferred family.
+    Preferred,
+    /// The upstream host has both IPv4 and IPv6 addresses, and this address is used only if no endpoint of the other IP
+    /// family is available.
+    Fallback,
+}
+
+impl Target {
+    pub(super) fn new(
+        config: &TargetConfig,
+        zone: Option<&str>,
+        watch: &mut impl FnMut(&str, QueryKind) -> (Arc<Publisher>, watch::Receiver<NameState>),
+    ) -> Self {
+        let mut target = Self {
+            label: config.address.as_str().into(),
+            host: "".into(),
+            port: 0,
+            weight: config.weight,
+            is_backup: config.backup,
+            is_local_zone: zone.is_none_or(|zone| config.zone.as_deref() == Some(zone)),
+            source: None,
+            resolution: Resolution::Failed(
+                "invalid target: expected `host:port`, `unix:/path` or `srv:_service._proto.name`".to_owned(),
+            ),
+            addresses: Vec::new(),
+            zones: Arc::default(),
+            is_stale: false,
+            is_discovered: discovery::parse_target(&config.address).is_some(),
+        };
+        if target.is_discovered {
+            // Discovered endpoints have no host name, so health checks use `localhost` unless they configure a host.
+            target.host = "localhost".into();
+            target.source = Some(watch(&config.address, QueryKind::Source));
+            return target;
+        }
+        if let Some(service) = config.address.strip_prefix("srv:") {
+            // Health checks use the domain after the service and protocol labels as their host.
+            let mut labels = service.splitn(3, '.');
+            if let (Some(_), Some(_), Some(domain)) = (labels.next(), labels.next(), labels.next()) {
+                target.host = domain.into();
+                target.source = Some(watch(service, QueryKind::Srv));
+            }
+            return target;
+        }
+        if address::is_unix_socket(&config.address) {
+            // Health checks of a Unix socket use the host `localhost` unless they configure another one.
+            target.host = "localhost".into();
+            if let Some(address) = Address::parse_unix(&config.address) {
+                target.resolution = Resolution::Resolved;
+                target.addresses = vec![TargetAddress::single(address, config.weight)];
+            }
+            return target;
+        }
+        let host_and_port = config.address.rsplit_once(':').and_then(|(h, p)| Some((h, p.parse().ok()?)));
+        let Some((host, port)) = host_and_port else { return target };
+        (target.host, target.port) = (host.into(), port);
+        if let Ok(address) = config.address.parse::<SocketAddr>() {
+            target.resolution = Resolution::Resolved;
+            target.addresses = vec![TargetAddress::single(address.into(), config.weight)];
+        } else if !host.is_empty() && !host.contains([':', '[', ']']) {
+            target.source = Some(watch(host, QueryKind::Host));
+        }
+        target
+    }
+
+    /// Whether the source lists the endpoint as shutting down, or has already replaced it.
+    pub(super) fn is_terminating(&self, address: &TargetAddress) -> bool {
+        address.is_replaced() || self.is_discovered && address.priority > 0
+    }
+
+    /// Takes the latest addresses of the source. A new endpoint gets no traffic before its first check, so the usable
+    /// ones that it replaces stay until [`Target::remove_replaced`].
+    pub(super) fn update(&mut self, mode: ResolveMode, endpoints: &BTreeMap<Address, EndpointState>) {
+        let Some((_, name)) = &mut self.source else { return };
+        let NameState { resolution, answer, withdrawn } = name.borrow_and_update().clone();
+        let is_withdrawn = |address: SocketAddr| withdrawn.contains(&address);
+        let endpoint =
+            |one: &ResolvedAddress| (one.ip, one.service.map_or(self.port, |service| service.port)).into();
+        let listed: Vec<_> =
+            answer.addresses.iter().copied().filter(|one| !is_withdrawn(endpoint(one))).collect();
+        let current: Vec<IpAddr> =
+            self.addresses.iter().filter_map(|one| Some(one.address.inet()?.ip())).collect();
+        let chosen = resolve::select_addresses(mode, &listed, &current);
+        let before =
+            std::mem::replace(&mut self.addresses, target_addresses(&chosen, self.port, self.weight));
+        let listed: HashSet<Address> = self.addresses.iter().map(|one| one.address.clone()).collect();
+        let replaced = before.into_iter().filter(|old| {
+            let state = &endpoints[&old.address];
+            let is_alive = state.is_usable()
+                && !state.health.is_vacant()
+                && !old.address.inet().is_some_and(is_withdrawn);
+            is_alive && !listed.contains(&old.address)
+        });
+        let demote =
+            |old| TargetAddress { priority: REPLACED_PRIORITY, family: FamilyPreference::SingleStack, ..old };
+        self.addresses.extend(replaced.map(demote));
+        (self.resolution, self.zones, self.is_stale) =
+            (resolution, answer.zones, chosen.iter().any(|one| one.is_stale));
+    }
+
+    /// Removes the replaced endpoints once a listed one is usable or all have been checked, and returns whether it has.
+    pub(super) fn remove_replaced(&mut self, endpoints: &BTreeMap<Address, EndpointState>) -> bool {
+        // Replaced endpoints are at the end of the list.
+        if !self.addresses.last().is_some_and(TargetAddress::is_replaced) {
+            return false;
+        }
+        let mut listed =
+            self.addresses.iter().filter(|one| !one.is_replaced()).map(|one| &endpoints[&one.address]);
+        let is_settled = listed.clone().any(EndpointState::is_usable)
+            || listed.all(|one| one.health.available().is_some());
+        if is_settled {
+            self.addresses.retain(|one| !one.is_replaced());
+        }
+        is_settled
+    }
+}
+
+impl TargetAddress {
+    /// Creates the address entry for an upstream target that is a single literal address and needs no DNS lookup.
+    fn single(address: Address, weight: u32) -> TargetAddress {
+        TargetAddress {
+            address,
+            host: 0,
+            priority: 0,
+            family: FamilyPreference::SingleStack,
+            weight,
+            is_stale: false,
+        }
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.priority == REPLACED_PRIORITY
+    }
+}
+
+/// Returns the addresses of a target with their priority, family preference and weight, ordered by address.
+///
+/// A host with both IPv4 and IPv6 addresses is treated as one dual-stack host: IPv6 is preferred, as in RFC 6724 §2.1,
+/// and IPv4 is a backup. But if there are fewer IPv6 than IPv4 addresses, some of the machines are probably IPv4-only,
+/// so all addresses share the traffic. Without that exception, the first AAAA record added to a host would receive all
+/// traffic. [`crate::upstream::connect()`] describes how connecting falls back from one family to the other.
+///
+/// For SRV records, the record with the highest weight in each priority gets the weight of the target, and the others
+/// are scaled in proportion. A record of weight 0 gets minimal traffic, as RFC 2782 specifies, unless all records have
+/// weight 0.
+fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec<TargetAddress> {
+    let mut max_weights: HashMap<u16, u16> = HashMap::new();
+    for service in resolved.iter().filter_map(|resolved| resolved.service) {
+        let max_weight = max_weights.entry(service.priority).or_default();
+        *max_weight = service.weight.max(*max_weight);
+    }
+    let share = |service: SrvData| match max_weights[&service.priority] {
+        0 => weight,
+        max_weight => {
+            let share = u64::from(weight) * u64::from(service.weight) / u64::from(max_weight);
+            u32::try_from(share).unwrap_or(weight).max(weight.min(1))
+        }
+    };
+    let mut families: HashMap<u16, [usize; 2]> = HashMap::new();
+    for resolved in resolved {
+        families.entry(resolved.host).or_default()[usize::from(resolved.ip.is_ipv6())] += 1;
+    }
+    let family = |resolved: &ResolvedAddress| match families[&resolved.host] {
+        [0, _] | [_, 0] => FamilyPreference::SingleStack,
+        [v4, v6] if v6 < v4 => FamilyPreference::Equal,
+        [..] if resolved.ip.is_ipv6() => FamilyPreference::Preferred,
+        [..] => FamilyPreference::Fallback,
+    };
+    let target_address = |resolved: &ResolvedAddress| {
+        let (port, priority, weight) = match resolved.service {
+            None => (port, 0, weight),
+            Some(service) => (service.port, service.priority.into(), share(service)),
+        };
+        let address = SocketAddr::new(resolved.ip, port).into();
+        TargetAddress {
+            address,
+            host: resolved.host,
+            priority,
+            family: family(resolved),
+            weight,
+            is_stale: resolved.is_stale,
+        }
+    };
+    let mut addresses: Vec<TargetAddress> = resolved.iter().map(target_address).collect();
+    addresses.sort_unstable();
+    addresses
+}
