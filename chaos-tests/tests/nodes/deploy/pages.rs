@@ -145,6 +145,47 @@ fn every_spec_and_setting_in_the_docs_is_valid() {
     }
 }
 
+/// Returns a spec with one field from the directive tables of the migration guide, in the `place` that its row names.
+fn spec_with_field(place: &str, field: &str) -> String {
+    let mut listen = r#"listen = [{ port = 80, protocol = "http", redirect_https = true }, "https:443"]"#;
+    let listener = format!("listen = [{{ port = 80, protocol = \"http\", {field} }}]");
+    let (mut targets, mut route, mut rest) = ("targets = [\"10.0.0.1:1\"]", "", "");
+    match place {
+        "listener" => listen = listener.as_str(),
+        "route" => (route, rest) = ("[[app.route]]", field),
+        "TCP app" => (listen, rest) = ("listen = [5432]", field),
+        "app" if field.starts_with("listen ") => listen = field,
+        "app" if field.starts_with("targets ") => targets = field,
+        "app" => rest = field,
+        other => panic!("`{field}` has the unknown place `{other}`"),
+    }
+    let pool = "[app.pool.api]\ntargets = [\"10.0.0.2:1\"]";
+    format!("[[app]]\nname = \"part\"\n{listen}\n{targets}\n{route}\n{rest}\n{pool}\n")
+}
+
+/// Validates each `field = value` in the last column of the directive tables.
+#[test]
+fn every_field_in_the_directive_tables_is_valid() {
+    let page = fs::read_to_string(root().join("docs/migrate.md")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("field.toml");
+    let mut fields = 0;
+    for line in page.lines() {
+        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
+        let ["", _nginx, _haproxy, place, flotilla, ""] = cells[..] else { continue };
+        for field in flotilla.split('`').skip(1).step_by(2).filter(|code| code.contains(" = ")) {
+            if place == "node" {
+                parse_node_config(field).unwrap();
+            } else {
+                fs::write(&file, spec_with_field(place, field)).unwrap();
+                assert_succeeds(Command::new(PROGRAM).args(["app", "validate", "-f"]).arg(&file));
+            }
+            fields += 1;
+        }
+    }
+    assert!(fields >= 60, "only {fields} fields were found");
+}
+
 #[test]
 fn the_json_schema_accepts_the_specs_in_the_docs_and_rejects_invalid_ones() {
     let Some(python) = peers::python_with("jsonschema, tomllib") else { return };
