@@ -1,4 +1,5 @@
-//! Installs, upgrades and runs the Debian package and the container image that `deploy/package` builds.
+//! Installs, upgrades and runs the packages and the container image that `deploy/package` builds, also with the role
+//! in `deploy/ansible`.
 
 use std::{
     fs,
@@ -27,7 +28,8 @@ fn build_package(kind: &str, into: &Path, version: &str) {
         Command::new(deploy_path("package"))
             .args([kind, PROGRAM])
             .env("PACKAGES", into)
-            .env("DEB_VERSION", version)
+            .env("PACKAGE_VERSION", version)
+            .env("COMPRESSION_LEVEL", "1")
             .stdin(Stdio::null()),
     );
 }
@@ -68,6 +70,35 @@ fn the_debian_package_installs_starts_upgrades_with_its_ports_open_and_purges() 
     let errors = String::from_utf8_lossy(&booted.stderr);
     let is_done = booted.status.success() && script_output.trim_end().ends_with("everything was tried");
     assert!(is_done, "{}\n{errors}\n{script_output}", booted.status);
+}
+
+/// Runs a script in `testdata/packages`, which boots its own machines, unless one of `programs` is missing.
+fn run_on_machines(script: &str, programs: &[&str]) {
+    let mut programs = ["systemd-nspawn", "unshare", "nsenter", "ip", "pgrep"].iter().chain(programs);
+    if !programs.all(|name| peers::program(name).is_some()) || !peers::is_root() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/packages").join(script);
+    assert_succeeds(Command::new("bash").arg(script).arg(PROGRAM).arg(dir.path()).stdin(Stdio::null()));
+}
+
+#[test]
+#[ignore = "long scenario"]
+fn the_rpm_requires_its_glibc_installs_upgrades_with_its_ports_open_and_is_removed() {
+    run_on_machines("rpm.sh", &["rpm", "rpmbuild"]);
+}
+
+#[test]
+#[ignore = "long scenario"]
+fn the_tarball_matches_its_checksums_and_its_instructions_install_and_upgrade_a_node() {
+    run_on_machines("tarball.sh", &["tar"]);
+}
+
+#[test]
+#[ignore = "long scenario"]
+fn the_ansible_role_forms_a_fleet_is_idempotent_and_upgrades_one_node_at_a_time() {
+    run_on_machines("ansible.sh", &["ansible-playbook", "dpkg-deb", "rpm", "rpmbuild", "jq"]);
 }
 
 /// A guard that removes the test's Podman container when the test ends, whether it passes or fails.

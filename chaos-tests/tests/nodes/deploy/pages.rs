@@ -34,7 +34,7 @@ fn root() -> &'static Path {
 
 fn pages() -> Vec<DocPage> {
     let mut paths = vec![root().join("README.md")];
-    for folder in ["docs", "deploy/load-balancer", "deploy/observe", "deploy/production"] {
+    for folder in ["docs", "deploy/ansible", "deploy/load-balancer", "deploy/observe", "deploy/production"] {
         let files = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().path());
         paths.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     }

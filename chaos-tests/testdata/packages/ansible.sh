@@ -1,0 +1,74 @@
+# Runs the example playbook and inventory against three machines: n1 and n2 with the deb, n3 with the rpm.
+# FLOTILLA_RELEASED is the binary for the first package; by default, both packages have the same one.
+. "$(dirname "$0")/machines.sh"
+
+for kind in deb rpm; do
+  program=${FLOTILLA_RELEASED:-$program} package $kind 1
+  package $kind 2
+done
+for n in 1 2 3; do boot $n; done
+provide_glibc 3 99
+
+# Stands in for ssh, whose last two arguments are the address and the command.
+cat >"$dir/ssh" <<'END'
+#!/bin/bash
+address=${*: -2:1}
+exec "${0%/*}/on" "${address: -1}" sh -c "${*: -1}"
+END
+chmod +x "$dir/ssh"
+cat >"$dir/packages.yaml" <<END
+flotilla:
+  vars:
+    ansible_user: root
+    ansible_python_interpreter: /usr/bin/python3
+    flotilla_package: $dir/flotilla_{{ release }}_$(dpkg --print-architecture).deb
+  hosts:
+    n3:
+      flotilla_package: $dir/flotilla-{{ release }}-1.$(rpm --eval '%{_arch}').rpm
+END
+
+# play RELEASE [ARGUMENTS]
+play() {
+  LC_ALL=C.UTF-8 ANSIBLE_HOME=$dir/ansible ANSIBLE_NOCOLOR=1 ANSIBLE_PIPELINING=1 ANSIBLE_SSH_EXECUTABLE=$dir/ssh \
+    ANSIBLE_SSH_ARGS='' ANSIBLE_SSH_TRANSFER_METHOD=piped ANSIBLE_TIMEOUT=120 ANSIBLE_INTERNAL_POLL_INTERVAL=0.05 \
+    ANSIBLE_MODULE_COMPRESSION=ZIP_STORED \
+    ansible-playbook -i "$repository/deploy/ansible/inventory.yaml" -i "$dir/packages.yaml" \
+    "$repository/deploy/ansible/playbook.yaml" -e "release=$1" "${@:2}" </dev/null 2>&1 | tee "$dir/play.log"
+}
+
+each() { for n in 1 2 3; do "$1" $n; done; }
+has_three_voters() { on 3 flotilla --addr 10.0.0.13 cluster status -o json | jq --exit-status '.votersLive == 3'; }
+
+echo "== The first run forms the cluster."
+play 1
+await has_three_voters
+apply_app 2 10.0.0.12
+mains=$(each main_pid)
+nodes=$(each node_pid)
+
+echo "== The second run changes nothing."
+play 1
+[ "$(grep --count ' changed=0 ' "$dir/play.log")" = 3 ]
+[ "$(each node_pid)" = "$nodes" ]
+
+echo "== A rejected node.toml is restored, and the play stops at the first node."
+each start_client
+refute play 1 -e flotilla_extra_config=invalid
+grep 'Failed to apply' "$dir/play.log"
+refute grep '\[n[23]\]' "$dir/play.log"
+refute on 1 grep invalid /etc/flotilla/node.toml
+
+echo "== A newer package upgrades each node, and waits for it before the next."
+play 2
+steps=$(awk '/^TASK/ { step = /Install the package/ ? "install" : /Wait until/ ? "wait" : "" }
+  step && /^(ok|changed):/ { printf "%s %s%s, ", step, $1, $2 }' "$dir/play.log")
+[ "$steps" = "$(for n in 1 2 3; do printf 'install changed:[n%s], wait ok:[n%s], ' $n $n; done)" ]
+each runs_installed_binary
+
+echo "== The older package takes a node back."
+play 1 --limit n2
+[ "$(on 2 dpkg-query --show --showformat '${Version}' flotilla)" = 1 ]
+runs_installed_binary 2
+
+stop_clients
+[ "$(each main_pid)" = "$mains" ]

@@ -1,0 +1,61 @@
+- name: Apply the package and node.toml
+  block:
+    # The package hot-restarts a running node. dpkg and rpm need no Python bindings, and install older versions too.
+    - name: Install the package
+      ansible.builtin.shell: |
+        set -e
+        package={{ flotilla_package_copy | quote }}
+        {% if flotilla_format == 'deb' %}
+        wanted="installed $(dpkg-deb --field "$package" Version)"
+        [ "$(dpkg-query --show --showformat '${db:Status-Status} ${Version}' flotilla)" != "$wanted" ] || exit 0
+        dpkg --force-confold --install "$package"
+        {% else %}
+        wanted=$(rpm --query --package "$package")
+        [ "$(rpm --query flotilla)" != "$wanted" ] || exit 0
+        rpm --upgrade --oldpackage "$package"
+        {% endif %}
+        echo package changed
+      register: flotilla_install
+      changed_when: "'package changed' in flotilla_install.stdout_lines"
+
+    - name: Start the service
+      ansible.builtin.systemd:
+        name: flotilla
+        enabled: true
+        state: started
+
+    # Installing a package succeeds even if its hot restart fails, in this run or an earlier one.
+    - name: Check that the service runs the installed binary
+      ansible.builtin.shell: |
+        /usr/bin/flotilla --version || exit
+        for process in /proc/[0-9]*; do
+          if [ "$process/exe" -ef /usr/bin/flotilla ] && grep -qs /flotilla.service "$process/cgroup"; then
+            echo running
+          fi
+        done
+      register: flotilla_binary
+      changed_when: false
+
+    # Unlike `systemctl reload`, the command prints why it failed.
+    - name: Hot-restart the node
+      ansible.builtin.command: /usr/bin/flotilla node upgrade -f /etc/flotilla/node.toml
+      changed_when: true
+      when: >-
+        'running' not in flotilla_binary.stdout_lines
+        or (flotilla_config is changed and flotilla_install is not changed)
+
+  rescue:
+    # Otherwise the next start would read a rejected file, and the next run would consider it applied.
+    - name: Restore the previous node.toml
+      ansible.builtin.copy:
+        src: "{{ flotilla_config.backup_file }}"
+        dest: /etc/flotilla/node.toml
+        remote_src: true
+        mode: "0644"
+      when: flotilla_config.backup_file is defined
+
+    - name: Stop the play
+      ansible.builtin.fail:
+        msg: >-
+          Failed to apply the package or node.toml; see the error above. A node that was running still serves.
+          If it rejected the package, run the play with the previous one before the node restarts.

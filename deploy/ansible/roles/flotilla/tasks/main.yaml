@@ -1,0 +1,58 @@
+- name: Check the variables
+  ansible.builtin.assert:
+    that: flotilla_format in ['deb', 'rpm']
+    fail_msg: Set flotilla_package to the path of a .deb or .rpm.
+    quiet: true
+
+- name: Copy the package
+  ansible.builtin.copy:
+    src: "{{ flotilla_package }}"
+    dest: "{{ flotilla_package_copy }}"
+    mode: "0644"
+
+- name: Create /etc/flotilla
+  ansible.builtin.file:
+    path: /etc/flotilla
+    state: directory
+    mode: "0755"
+
+# The file comes first, because the package starts the node.
+- name: Write node.toml
+  ansible.builtin.template:
+    src: node.toml.j2
+    dest: /etc/flotilla/node.toml
+    mode: "0644"
+    backup: true
+  register: flotilla_config
+
+- name: Run the node
+  when: not ansible_check_mode
+  block:
+    - name: Install or upgrade
+      ansible.builtin.import_tasks: install.yaml
+
+    - name: Read the node's membership
+      ansible.builtin.command: "{{ flotilla_status_command }}"
+      register: flotilla_membership
+      changed_when: false
+      failed_when: false
+
+    # E0502: the node belongs to no cluster.
+    - name: Create or join the cluster
+      ansible.builtin.include_tasks: join.yaml
+      when: "'E0502' in flotilla_membership.stderr"
+
+    - name: Wait until the cluster is healthy, and the node reports the installed version
+      ansible.builtin.command: "{{ flotilla_status_command }}"
+      register: flotilla_status
+      changed_when: false
+      retries: "{{ flotilla_health_retries }}"
+      delay: 1
+      until:
+        - flotilla_status.rc == 0
+        - (flotilla_status.stdout | from_json).health == 'healthy'
+        - >-
+          (flotilla_status.stdout | from_json).nodes
+          | selectattr('name', 'eq', inventory_hostname)
+          | selectattr('version', 'eq', flotilla_binary.stdout_lines[0].split()[1])
+          | selectattr('health.state', 'in', ['healthy', 'cordoned', 'draining', 'drained']) | list | length == 1
