@@ -124,7 +124,8 @@ fn report_empty_file(output: &Output) -> Result<Exit, Failure> {
 }
 
 fn print_change(output: &Output, changed: &BansChanged, text: String) -> Result<Exit, Failure> {
-    output.emit(
+    output.emit_change(
+        changed.count > 0,
         "BansChanged",
         || json!({ "count": changed.count, "unconfirmed": changed.unconfirmed }),
         |_| text,

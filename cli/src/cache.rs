@@ -60,7 +60,8 @@ pub(crate) async fn run(
         Ok(reply) => reply,
         Err(failure) => return Err(with_suggestion(&client, &app, failure).await),
     };
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "CachePurged",
         || json!({ "app": app, "nodes": reply.nodes, "unreachable": reply.unreachable }),
         |style| {

@@ -124,7 +124,8 @@ pub(crate) async fn run(command: CertCommand, globals: &GlobalArgs) -> Result<Ex
             let request = RenewCertificateRequest { request: Some(client.request_id()), name: name.clone() };
             let call = async |channel| certificates(channel).renew_certificate(request.clone()).await;
             client.write(globals.request_timeout(), call).await?;
-            globals.output.emit(
+            globals.output.emit_change(
+                client.has_changed(),
                 "CertificateOrdered",
                 || json!({ "name": name }),
                 |_| format!("ordered a certificate for {name}; `flotilla cert list` shows the progress"),
@@ -136,7 +137,8 @@ pub(crate) async fn run(command: CertCommand, globals: &GlobalArgs) -> Result<Ex
                 RemoveCertificateRequest { request: Some(client.request_id()), name: name.clone(), force };
             let call = async |channel| certificates(channel).remove_certificate(request.clone()).await;
             client.write(globals.request_timeout(), call).await?;
-            globals.output.emit(
+            globals.output.emit_change(
+                client.has_changed(),
                 "CertificateRemoved",
                 || json!({ "name": name }),
                 |style| format!("{} certificate {name} was removed", style.green("✓")),
@@ -159,7 +161,8 @@ async fn import(args: ImportArgs, globals: &GlobalArgs) -> Result<(), Failure> {
         .iter()
         .for_each(|warning| globals.output.eprint(&format!("warning: {}", printable(warning))));
     let certificate = reply.certificate.unwrap_or_default();
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "Certificate",
         || certificate_json(&certificate),
         |style| {

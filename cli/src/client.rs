@@ -6,12 +6,12 @@
 use std::{
     cell::Cell,
     pin::Pin,
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     time::Duration,
 };
 
 use flotilla_api::{
-    Token,
+    CHANGED_KEY, Token,
     v1::{
         ClusterStatusReply, ClusterStatusRequest, ListNodesRequest, RequestId,
         certificates_client::CertificatesClient, cluster_client::ClusterClient, fleet_client::FleetClient,
@@ -26,6 +26,7 @@ use tokio::{
 };
 use tonic::{
     Code, Response, Status,
+    metadata::MetadataMap,
     transport::{Channel, Endpoint},
 };
 use tracing::debug;
@@ -88,6 +89,7 @@ pub(crate) struct Client {
     /// Random id of this CLI client, which is part of the ids that the cluster uses to deduplicate its requests.
     client_id: String,
     sequence: AtomicU64,
+    has_changed: AtomicBool,
     /// How long a read-only API request waits for a slow TLS handshake with a node.
     timeout: Duration,
 }
@@ -156,6 +158,7 @@ impl Client {
             preferred: AtomicUsize::new(0),
             client_id: format!("{:016x}", rand::random::<u64>()),
             sequence: AtomicU64::new(0),
+            has_changed: AtomicBool::new(false),
             timeout: ATTEMPT_TIMEOUT,
         }
     }
@@ -223,7 +226,20 @@ impl Client {
         limit: Duration,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
+        let call =
+            async |channel| call(channel).await.inspect(|response| self.record_change(response.metadata()));
         with_erased_call(&call, async |call| self.write_erased(limit, call).await).await
+    }
+
+    /// A write counts as a change unless the node says otherwise, which older ones do not.
+    fn record_change(&self, response: &MetadataMap) {
+        self.has_changed
+            .fetch_or(response.get(CHANGED_KEY).is_none_or(|value| value != "false"), Ordering::Relaxed);
+    }
+
+    /// Whether any write of this client has changed something.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.has_changed.load(Ordering::Relaxed)
     }
 
     async fn write_erased(&self, limit: Duration, call: &ErasedCall<'_>) -> Result<(), Failure> {

@@ -155,7 +155,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "E0312",
         "this is the last available target",
         "All other targets of the pool are drained, have weight 0, or are down, so clients would get errors. Restore \
-         another target first (`flotilla target undrain APP ADDR`), or repeat the command with --yes to proceed \
+         another target first (`flotilla target undrain APP ADDR`), or repeat a drain with --yes to proceed \
          anyway.",
     ),
     explanation(

@@ -14,6 +14,7 @@ use crate::{
     },
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    output::with_changed,
     table,
 };
 
@@ -72,7 +73,9 @@ pub(crate) fn run(command: ContextCommand, globals: &GlobalArgs) -> Result<Exit,
             if let Some(name) = &name {
                 find(name)?;
             }
+            let is_changed = !store::is_default_chosen() && name.is_none() || store::current() != name;
             store::set_current(name.as_deref())?;
+            globals.output.json("ContextChosen", || with_changed(json!({ "name": name }), is_changed))?;
         }
         ContextCommand::Export { name } => print!("{}", to_toml(&find(&name)?)),
         ContextCommand::Add { name, token_file, file } => {
@@ -141,6 +144,7 @@ fn add(name: &str, file: &str, globals: &GlobalArgs) -> Result<(), Failure> {
 
 async fn enrol(name: String, token: Token, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let (addresses, timeout) = (globals.addresses(), globals.request_timeout());
+    let before = find(&name).ok().map(|context| to_toml(&context));
     let (saved_name, user, cluster_name) = match enrol::redeem_token(&token, Some(&name), addresses, timeout)
         .await
     {
@@ -154,7 +158,9 @@ async fn enrol(name: String, token: Token, globals: &GlobalArgs) -> Result<Exit,
             (saved_name, context.user, cluster_name)
         }
     };
-    globals.output.emit(
+    let is_new = before != find(&name).ok().map(|context| to_toml(&context));
+    globals.output.emit_change(
+        is_new,
         "ContextAdded",
         || json!({ "name": saved_name, "user": user }),
         |style| {

@@ -36,6 +36,7 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum SourceProxy {
+    /// The JSON file of fproxy, a small TCP proxy
     Fproxy,
 }
 

@@ -75,7 +75,8 @@ pub(crate) async fn follow(
 ) -> Result<WatchResult, Failure> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     client.discover_nodes().await;
-    let screen = ProgressDisplay::new(&globals.output);
+    let detail = if globals.verbose > 0 { render::Detail::Full } else { render::Detail::Brief };
+    let screen = ProgressDisplay::new(&globals.output, detail);
     let names: Vec<String> = rollout_refs.iter().map(|rollout_ref| rollout_ref.app.clone()).collect();
     let started = Instant::now();
     let deadline = started + globals.rollout_timeout();

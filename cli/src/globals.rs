@@ -168,6 +168,13 @@ impl GlobalArgs {
         Self { token_context: Some(context), ..self }
     }
 
+    /// Asks for every step of a rollout, as `-v` does, but without debug logs.
+    pub(crate) fn with_all_progress(&self) -> Self {
+        let mut globals = self.clone();
+        globals.verbose = globals.verbose.max(1);
+        globals
+    }
+
     pub(crate) fn with_context(self, name: String) -> Self {
         Self { context: Some(name), ..self }
     }

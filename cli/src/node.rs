@@ -201,10 +201,11 @@ fn check_reachable(member: &str) -> Check {
     });
     match connected {
         Ok(_) => Check::pass(format!("{member} is reachable")),
-        Err(error) => Check::problem(
+        // The other nodes of a new cluster may not have been started yet.
+        Err(error) => Check::warning(
             "W0731",
             format!("{member} is unreachable: {error}"),
-            "open port 7400 between nodes",
+            "if a node is running there, open port 7400 between nodes",
         ),
     }
 }

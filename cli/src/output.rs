@@ -140,6 +140,24 @@ impl Output {
         }
     }
 
+    /// Prints the result of a command that sets something, like [`Self::emit`], and whether it has changed anything.
+    pub(crate) fn emit_change(
+        &self,
+        is_changed: bool,
+        kind: &str,
+        json: impl FnOnce() -> Value,
+        text: impl FnOnce(Style) -> String,
+    ) -> Result<(), Failure> {
+        let text = |style| match text(style) {
+            text if is_changed || text.is_empty() || text.starts_with("= ") => text,
+            text => match text.split_once('\n') {
+                Some((first, rest)) => format!("{first} (unchanged)\n{rest}"),
+                None => format!("{text} (unchanged)"),
+            },
+        };
+        self.emit(kind, || with_changed(json(), is_changed), text)
+    }
+
     /// Prints a JSON document with `-o json`, and nothing otherwise. For results whose text has already been printed.
     pub(crate) fn json(&self, kind: &str, json: impl FnOnce() -> Value) -> Result<(), Failure> {
         self.emit(kind, json, |_| String::new())
@@ -218,6 +236,11 @@ pub(crate) fn document(kind: &str, body: Value) -> String {
 /// Returns the same JSON document as [`document`], but on one line, for streams of documents.
 pub(crate) fn json_line(kind: &str, body: Value) -> String {
     sanitize::json(&envelope(kind, body).to_string())
+}
+
+pub(crate) fn with_changed(mut document: Value, is_changed: bool) -> Value {
+    document["changed"] = is_changed.into();
+    document
 }
 
 fn envelope(kind: &str, body: Value) -> Value {

@@ -51,7 +51,8 @@ pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<
             if !team.is_empty() {
                 globals.output.note(format!("secret {name} belongs to team {team}, whose apps can use it"));
             }
-            globals.output.emit(
+            globals.output.emit_change(
+                client.has_changed(),
                 "SecretPut",
                 || json!({ "name": name }),
                 |style| format!("{} secret stored; refer to it in specs as secret:{name}", style.green("✓")),
@@ -66,7 +67,8 @@ pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<
             let request = RemoveSecretRequest { request: Some(client.request_id()), name: name.clone() };
             let call = async |channel| cluster(channel).remove_secret(request.clone()).await;
             client.write(globals.request_timeout(), call).await?;
-            globals.output.emit(
+            globals.output.emit_change(
+                client.has_changed(),
                 "SecretRemoved",
                 || json!({ "name": name }),
                 |style| format!("{} removed secret {name}", style.green("✓")),

@@ -88,7 +88,7 @@ impl From<UpdateArgs> for UpdateTeamRequest {
 }
 
 pub(crate) async fn run(command: TeamCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let client = globals.client();
+    let (client, is_read) = (globals.client(), matches!(command, TeamCommand::Describe { .. }));
     let team = match command {
         TeamCommand::Add(args) => {
             update(globals, &client, UpdateTeamRequest { create: true, ..args.into() }).await?
@@ -111,7 +111,11 @@ pub(crate) async fn run(command: TeamCommand, globals: &GlobalArgs) -> Result<Ex
         TeamCommand::Remove { name } => return remove(globals, &client, name).await,
     };
     team.warnings.iter().for_each(|warning| globals.output.eprint(&format!("warning: {warning}")));
-    globals.output.emit("Team", || render::json(&team), |_| render::describe(&team))?;
+    let (json, text) = (|| render::json(&team), |_| render::describe(&team));
+    match is_read {
+        true => globals.output.emit("Team", json, text)?,
+        false => globals.output.emit_change(client.has_changed(), "Team", json, text)?,
+    }
     Ok(Exit::Done)
 }
 
@@ -167,7 +171,8 @@ async fn remove(globals: &GlobalArgs, client: &Client, name: String) -> Result<E
             TeamsClient::new(channel).remove_team(request.clone()).await
         })
         .await?;
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "TeamRemoved",
         || json!({ "name": name }),
         |style| format!("{} removed team {name}", style.green("✓")),

@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/flotilla/v1/limits.proto",
         "proto/flotilla/v1/logs.proto",
         "proto/flotilla/v1/oidc.proto",
+        "proto/flotilla/v1/operations.proto",
         "proto/flotilla/v1/peer.proto",
         "proto/flotilla/v1/restriction.proto",
         "proto/flotilla/v1/survey.proto",

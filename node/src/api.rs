@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod auth;
+mod changed;
 pub(crate) mod context;
 pub(crate) mod convert;
 pub(crate) mod diagnostics;

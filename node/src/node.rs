@@ -517,8 +517,11 @@ impl Node {
     ) -> anyhow::Result<()> {
         let Components { config, proxy, credentials, stopping, membership, .. } =
             Components::clone(&self.shared);
+        // The file has served its purpose once the cluster exists, and damage to it must not stop the node.
+        let is_founded = self.shared.fleet().is_some_and(|fleet| fleet.trust.is_some());
         let bootstrap_trust = match replica.store_error {
-            None => security::read_bootstrap_trust(&config)?,
+            None => security::read_bootstrap_trust(&config)
+                .or_else(|err| if is_founded { Ok(None) } else { Err(err) })?,
             Some(_) => None,
         };
         credentials.track_fleet(replica.me(), &replica.fleet, &config);

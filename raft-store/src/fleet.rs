@@ -71,7 +71,9 @@ pub use security::{
     Blob, ClusterCa, INVITATIONS_MAX, Invitation, Invitee, KeyDigest, NewDataKey, NodeKey, Predecessor, Role,
     SECRETS_MAX, Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User, host_of,
 };
-pub use target::{TARGETS_SET_MAX, TargetOverride, TargetSetting, pools_emptied, targets_of};
+pub use target::{
+    TARGETS_SET_MAX, TargetOverride, TargetSetting, pools_emptied, same_port_targets, targets_of,
+};
 pub use team::{Object, Owner, Quota, Team, TeamChange, Teams};
 
 /// Maximum number of versions kept per app for `history` and `rollback --to`.
@@ -234,6 +236,18 @@ impl Fleet {
             self.cache_result(index, request, &result);
         }
         result
+    }
+
+    /// Whether `command` changes more than the records of the log itself. A retry of a request that has been applied
+    /// counts as a change, because its first attempt may have been one.
+    pub fn is_changed_by(&self, command: &Command) -> bool {
+        if command.request.as_ref().is_some_and(|request| self.cached_result(request).is_some()) {
+            return true;
+        }
+        let mut after = self.clone();
+        let is_applied = after.apply(self.index + 1, command).is_ok();
+        let Self { index, time, audit, events, requests, .. } = self.clone();
+        is_applied && Self { index, time, audit, events, requests, ..after } != *self
     }
 
     /// Converts a time on the cluster's monotonic clock to wall-clock time.

@@ -8,8 +8,8 @@
 //! 1. Mark it with the schema version of the next release: a spec field with a line in [`FIELDS`]; a command, a
 //!    transition, or a new field or value of one in `required_by_change` or `required_by_transition`. Requests that use
 //!    it are then rejected until all members support it.
-//! 2. If the fleet uses it automatically, check [`Fleet::supported_schema_version`] first, and keep the old behaviour
-//!    until all members support it.
+//! 2. If the fleet uses it automatically, keep the old behaviour until `Cluster::schema_version` has reached it. The
+//!    version rises when a user first needs it, not when the last node is upgraded, which keeps a downgrade possible.
 //! 3. Leave a new protobuf field unset (0, empty, `None`) if it carries no new information.
 //! 4. Never change the effect of an existing command on a fleet: a different effect needs a new command or a new field.
 
@@ -36,6 +36,9 @@ pub enum SchemaVersion {
 impl SchemaVersion {
     /// The newest schema version of the Raft log and cluster state that this binary supports.
     pub const NEWEST: Self = Self::V0_3;
+
+    /// The release before this one, to which a fleet can return until it uses a newer schema version than that has.
+    pub const PREVIOUS_RELEASE: &str = "0.3";
 
     /// Returns the Raft log schema version that the Flotilla release `version` supports. Returns [`Self::NEWEST`] for a
     /// release newer than this binary.
@@ -169,11 +172,16 @@ impl Fleet {
             .unwrap_or(SchemaVersion::V0_1)
     }
 
+    /// Whether the Flotilla release `version` can load this state and the log that led to it.
+    pub fn is_readable_by(&self, version: &str) -> bool {
+        self.cluster.schema_version <= u32::from(SchemaVersion::of(version))
+    }
+
     /// Checks, before a change is proposed to the Raft log, that the software version of every cluster member supports
     /// all features that the change uses. Members that are down are included.
     pub fn check_supported(&self, change: &Change) -> Result<(), TooNew> {
         if let Some(member) = change.joining_member()
-            && u32::from(SchemaVersion::of(&member.binary_version)) < self.cluster.schema_version
+            && !self.is_readable_by(&member.binary_version)
         {
             let (name, version) = (member.name.clone(), member.binary_version.clone());
             return Err(TooNew::ForNewcomer { name, version });

@@ -61,6 +61,7 @@ mod released;
 mod restrictions;
 mod rollouts;
 mod scale;
+mod scripting;
 mod security;
 mod shutdown;
 mod sick_nodes;

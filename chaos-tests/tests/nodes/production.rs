@@ -5,7 +5,7 @@
 //! | `STEPS=kill,restore` | runs only these steps |
 //! | `MINUTES=30` | the long form, a soak test: steps in random order, on random nodes, each beside another operation |
 //! | `SEED=7` | the random seed of the long form; printed at its start |
-//! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of version 0.2, and is upgraded first |
+//! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of version 0.2 or 0.3, and is upgraded first; to 0.3 it also returns |
 
 mod balancer;
 mod clients;
@@ -51,6 +51,9 @@ async fn the_reference_deployment_survives_the_runbook() {
     report.run(&mut deployment, &steps::DEPLOY, None).await;
     if deployment.site.released.is_some() {
         report.run(&mut deployment, &steps::UPGRADE_FROM_RELEASE, None).await;
+    }
+    if deployment.site.previous.is_some() {
+        report.run(&mut deployment, &steps::DOWNGRADE, None).await;
     }
     let plan: Box<dyn Iterator<Item = &Step>> = match duration.zip(random.clone()) {
         None => Box::new(steps.into_iter()),

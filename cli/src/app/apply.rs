@@ -174,7 +174,7 @@ pub(crate) async fn send(
         .await
 }
 
-async fn wait(
+pub(crate) async fn wait(
     globals: &GlobalArgs,
     client: &mut Client,
     apps: &[AppChanged],
@@ -245,12 +245,13 @@ async fn rollout_state(client: &Client, app: &AppChanged) -> Option<String> {
     Some(rollout.state)
 }
 
-fn applied_json(apps: &[AppChanged], rollouts: &[Rollout]) -> Value {
+pub(crate) fn applied_json(apps: &[AppChanged], rollouts: &[Rollout]) -> Value {
     let app_json = |app: &AppChanged| {
         let mut object = json::changed(app);
         let rollout = rollouts.iter().find(|rollout| rollout.app == app.app);
         object["rollout"] = rollout.map(json::rollout).unwrap_or_default();
         object
     };
-    json!({ "apps": json::list(apps, app_json) })
+    let is_changed = apps.iter().any(|app| app.outcome() != Outcome::Unchanged);
+    json!({ "apps": json::list(apps, app_json), "changed": is_changed })
 }

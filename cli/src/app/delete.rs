@@ -87,7 +87,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         };
         remaining.summary(&args.app, &clock_time(started.elapsed()))
     };
-    globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
+    globals.output.emit_change(client.has_changed(), "AppChanged", || json::changed(&changed), |_| text)?;
     Ok(Exit::Done)
 }
 
@@ -199,7 +199,14 @@ struct RemainingNodes {
 
 impl RemainingNodes {
     fn new(generations: &[NodeGeneration], nodes: &[Node]) -> Self {
-        let is_down = |name: &str| nodes.iter().any(|node| node.name == name && node.state == "unreachable");
+        let gets_no_changes = |node: &Node| {
+            matches!(node.state.as_str(), "unreachable" | "disk fails")
+                || node
+                    .health
+                    .as_ref()
+                    .is_some_and(|health| health.reason == flotilla_api::health::UNREACHABLE_REASON)
+        };
+        let is_down = |name: &str| nodes.iter().any(|node| node.name == name && gets_no_changes(node));
         let mut remaining = Self::default();
         for generation in generations {
             let node = generation.node.clone();

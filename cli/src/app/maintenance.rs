@@ -65,6 +65,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         Err(failure) => return Err(with_suggestion(&client, &app, failure).await),
     };
     let text = match (state, changed.was_active) {
+        (State::On, true) if !client.has_changed() => format!("✓ {app} is in maintenance"),
         (State::On, true) => {
             let allowed = suspension::allowed_clients(&request.allow);
             format!("✓ replaced the maintenance settings of {app}, which now serves {allowed}")
@@ -78,5 +79,5 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         (State::Off, true) => format!("✓ {app} is no longer in maintenance"),
         (State::Off, false) => format!("✓ {app} was not in maintenance"),
     };
-    suspension::print_change(&globals.output, &changed, text)
+    suspension::print_change(&globals.output, &client, &changed, text)
 }

@@ -131,7 +131,7 @@ pub(crate) async fn pause(args: PauseArgs, globals: &GlobalArgs) -> Result<Exit,
         value["nodes"] = json::list(&activity.nodes, node_json);
         value
     };
-    output.emit("AppSuspension", to_json, |_| {
+    output.emit_change(client.has_changed(), "AppSuspension", to_json, |_| {
         format!("✓ {app} is paused, and {open}. Continue with: {} app resume {app}", globals.invocation())
     })?;
     let down = activity.nodes.iter().filter(|node| node.down).map(|node| node.node.clone());
@@ -149,7 +149,7 @@ pub(crate) async fn resume(args: ResumeArgs, globals: &GlobalArgs) -> Result<Exi
     };
     let state =
         if changed.was_active { "has resumed" } else { "was not paused, or had already resumed after --max" };
-    suspension::print_change(&globals.output, &changed, format!("✓ {} {state}", request.app))
+    suspension::print_change(&globals.output, &client, &changed, format!("✓ {} {state}", request.app))
 }
 
 /// Waits until every upstream pool of a paused app has an available target on every node where the app is paused. A

@@ -10,7 +10,9 @@ use crate::{
     exit::{Exit, Failure},
     follow::{RolloutRef, WaitUntil, follow},
     globals::GlobalArgs,
-    json, regions,
+    json,
+    output::with_changed,
+    regions,
 };
 
 /// Roll an app back to an earlier version
@@ -102,7 +104,12 @@ async fn roll_back(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     };
     if args.no_wait {
         let text = format!("✓ {}: version {} is rolling out", changed.app, changed.version);
-        globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
+        globals.output.emit_change(
+            client.has_changed(),
+            "AppChanged",
+            || json::changed(&changed),
+            |_| text,
+        )?;
         return Ok(Exit::Done);
     }
     let followed = RolloutRef { app: changed.app.clone(), generation: changed.generation };
@@ -110,7 +117,7 @@ async fn roll_back(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     globals.output.json("AppChanged", || {
         let mut object = json::changed(&changed);
         object["rollout"] = watched.rollouts.first().map(json::rollout).unwrap_or_else(|| json!(null));
-        object
+        with_changed(object, client.has_changed())
     })?;
     Ok(watched.exit)
 }

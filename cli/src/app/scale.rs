@@ -58,7 +58,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         document["nodesFit"] = json!(app.as_ref().map(|app| app.nodes_fit));
         document
     };
-    globals.output.emit("AppChanged", document, |_| text)?;
+    globals.output.emit_change(client.has_changed(), "AppChanged", document, |_| text)?;
     Ok(Exit::Done)
 }
 

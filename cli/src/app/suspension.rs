@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::{
     ban::warn_of_unconfirmed,
+    client::Client,
     exit::{Exit, Failure},
     health,
     humanize::{age, printable},
@@ -58,10 +59,11 @@ pub(super) fn changed_json(changed: &SuspensionChanged) -> Value {
 
 pub(super) fn print_change(
     output: &Output,
+    client: &Client,
     changed: &SuspensionChanged,
     text: String,
 ) -> Result<Exit, Failure> {
-    output.emit("AppSuspension", || changed_json(changed), |_| text)?;
+    output.emit_change(client.has_changed(), "AppSuspension", || changed_json(changed), |_| text)?;
     warn_of_unconfirmed(output, &changed.unconfirmed);
     Ok(Exit::Done)
 }

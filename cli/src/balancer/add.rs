@@ -184,7 +184,8 @@ pub(crate) async fn run(command: AddCommand, globals: &GlobalArgs) -> Result<Exi
         .await?;
     let status = wait_for_first_sync(&client, &balancer.name).await;
     let reason = status.filter(|status| status.state == "failing").map(|status| status.problems.join("; "));
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "BalancerAdded",
         || json::balancer(&balancer),
         |style| match &reason {

@@ -31,7 +31,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             fleet(channel).remove_balancer(request.clone()).await
         })
         .await?;
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "BalancerRemoved",
         || json!({ "name": args.name }),
         |style| {

@@ -82,7 +82,7 @@ async fn clear(
         client.write(globals.request_timeout(), call).await?;
     }
     let text = |style: Style| format!("{} {} cleared", style.green("✓"), plural(ids.len(), "alarm"));
-    globals.output.emit("AlarmsCleared", || json!({ "ids": ids }), text)?;
+    globals.output.emit_change(client.has_changed(), "AlarmsCleared", || json!({ "ids": ids }), text)?;
     if !active.is_empty() {
         globals.output.note(format!(
             "These remain until their cause is resolved:\n{}",

@@ -42,7 +42,13 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     if let Err(failure @ Failure { exit: Exit::Unreachable, .. }) = client.cluster_status().await {
         return Err(failure);
     }
-    let mut parts = client.read(async |channel| cluster(channel).backup(BackupRequest {}).await).await?;
+    let fetch = async |channel| {
+        // Older nodes always send a stale backup, so the file is checked below.
+        let mut request = tonic::Request::new(BackupRequest {});
+        request.metadata_mut().insert(flotilla_api::ALLOW_STALE_KEY, 1.into());
+        cluster(channel).backup(request).await
+    };
+    let mut parts = client.read(fetch).await?;
     let interrupted = |reason: &str| {
         let message = format!("the backup failed, and nothing was written: {reason}");
         Failure::new(Exit::Unreachable, message).help("try again, on this node or any other")

@@ -37,7 +37,8 @@ pub(crate) async fn run(command: CaCommand, globals: &GlobalArgs) -> Result<Exit
     let request = RotateRequest { finish, request: Some(client.request_id()) };
     let call = async |channel| cluster(channel).rotate(request.clone()).await;
     let reply = client.write(globals.request_timeout(), call).await?;
-    globals.output.emit(
+    globals.output.emit_change(
+        !reply.unchanged,
         "AuthorityRotated",
         || json!({ "finished": finish }),
         |style| {

@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use flotilla_api::v1::{InitReply, InitRequest};
+use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, InitReply, InitRequest};
 use serde_json::json;
 
 use crate::{
     client::{
-        Client, cluster,
+        Client, cluster, fleet,
         key::{IssuedCredentials, UserKey},
     },
     exit::{Exit, Failure},
     globals::GlobalArgs,
     humanize,
 };
+
+const ALREADY_MEMBER: &str = "E0501";
 
 /// Create a cluster, with the node at --addr as its first member
 ///
@@ -22,7 +24,7 @@ use crate::{
 /// invitation.
 ///
 /// The command may run concurrently on several nodes that list each other in `[join]`: one of them creates the cluster,
-/// and the others join it.
+/// and the others join it. On a member of a cluster with this name, it changes nothing.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster init --name fra
@@ -53,17 +55,23 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         join_window_ms: Some(u64::try_from(args.join_window.as_millis()).unwrap_or(u64::MAX)),
     };
     let client = Client::for_joining_node(globals.addresses());
-    let reply = client
-        .call_first_node(globals.request_timeout(), async |channel| {
-            cluster(channel).init(request.clone()).await
-        })
-        .await?;
+    let init = async |channel| cluster(channel).init(request.clone()).await;
+    let reply = match client.call_first_node(globals.request_timeout(), init).await {
+        Err(failure) if failure.code.as_deref() == Some(ALREADY_MEMBER) => {
+            let trust = if is_insecure { "open" } else { "closed" };
+            let existing = own_cluster(&client, globals).await;
+            let existing = existing.filter(|status| status.name == args.name && status.trust == trust);
+            return report_existing(&existing.ok_or(failure)?, globals);
+        }
+        result => result?,
+    };
     if reply.joined {
         return report_joined(&reply, globals);
     }
     let is_secured = !reply.authority.is_empty();
     let saved = is_secured.then(|| save_context(&args.name, &key, &reply, client.first_address()));
-    globals.output.emit(
+    globals.output.emit_change(
+        true,
         "ClusterMade",
         || {
             json!({
@@ -107,11 +115,26 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
+/// Returns the status of the cluster to which the first node of `client` belongs, if any.
+pub(super) async fn own_cluster(client: &Client, globals: &GlobalArgs) -> Option<ClusterStatusReply> {
+    let ask = async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await;
+    client.call_first_node(globals.request_timeout(), ask).await.ok()
+}
+
+fn report_existing(status: &ClusterStatusReply, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    globals.output.emit_change(
+        false,
+        "ClusterMade",
+        || json!({ "clusterId": status.id, "name": status.name, "trust": status.trust }),
+        |style| format!("{} this node belongs to cluster {}", style.green("✓"), status.name),
+    )?;
+    Ok(Exit::Done)
+}
+
 /// Reports that the node joined another node's cluster, because `cluster init` ran on several nodes at once.
 fn report_joined(reply: &InitReply, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let InitReply { cluster_id, cluster_name, node, .. } = reply;
-    globals.output.emit(
-        "ClusterJoined",
+    globals.output.emit_change(true, "ClusterJoined",
         || json!({ "clusterId": cluster_id, "name": cluster_name, "node": node }),
         |style| {
             let done = style.green("✓");

@@ -30,13 +30,18 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let request =
         JoinRequest { addresses: args.members.iter().map(|member| normalize_address(member)).collect() };
-    invite(globals, &request.addresses).await;
-    let reply = Client::for_joining_node(globals.addresses())
+    let client = Client::for_joining_node(globals.addresses());
+    let was_member = super::init::own_cluster(&client, globals).await.is_some();
+    if !was_member {
+        invite(globals, &request.addresses).await;
+    }
+    let reply = client
         .call_first_node(globals.request_timeout(), async |channel| {
             cluster(channel).join(request.clone()).await
         })
         .await?;
-    globals.output.emit(
+    globals.output.emit_change(
+        !was_member,
         "ClusterJoined",
         || json!({ "clusterId": reply.cluster_id, "name": reply.cluster_name, "node": reply.node }),
         |style| format!("{} joined cluster {} as node {}", style.green("✓"), reply.cluster_name, reply.node),

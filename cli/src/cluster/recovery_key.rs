@@ -130,8 +130,10 @@ async fn set(recipient: &Recipient, globals: &GlobalArgs, client: &Client) -> Re
 
 fn report(recipient: &Recipient, previous: Option<String>, globals: &GlobalArgs) -> Result<(), Failure> {
     let recipient = recipient.to_string();
-    let previous = previous.filter(|previous| *previous != recipient);
-    globals.output.emit(
+    let is_changed = previous.as_ref() != Some(&recipient);
+    let previous = previous.filter(|_| is_changed);
+    globals.output.emit_change(
+        is_changed,
         "RecoveryKey",
         || json!({ "recipient": recipient, "previous": previous }),
         |style| {

@@ -39,10 +39,14 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
+    match (client.cluster_status().await?.trust.as_str(), args.undo) {
+        (trust @ "open", true) | (trust @ "closed", false) => return report(globals, trust, false),
+        (_, _) => {}
+    }
     if args.undo {
         let reply = send_step(&client, globals, Step::Reopen, Vec::new()).await?;
         Contexts::load().remove_cluster(&reply.cluster_id)?;
-        return report(globals, "open");
+        return report(globals, "open", true);
     }
     let key = UserKey::generate()?;
     let begin_reply = send_step(&client, globals, Step::Begin, key.public_key_der()).await?;
@@ -63,7 +67,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let context_name = save_context(true)?;
     globals.output.note(format!("Your certificate is saved as context {context_name}"));
     if args.prepare {
-        return report(globals, "securing");
+        return report(globals, "securing", true);
     }
     // A new client picks up the certificate, which is needed because the cluster requires mTLS after the last step.
     let client = globals.client();
@@ -73,7 +77,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         let waiting = send_step(&client, globals, Step::Close, Vec::new()).await?.waiting;
         if waiting.is_empty() {
             save_context(false)?;
-            return report(globals, "closed");
+            return report(globals, "closed", true);
         }
         if Instant::now() > deadline {
             return Err(Failure::new(
@@ -104,8 +108,9 @@ async fn send_step(
         .await
 }
 
-fn report(globals: &GlobalArgs, trust: &str) -> Result<Exit, Failure> {
-    globals.output.emit(
+fn report(globals: &GlobalArgs, trust: &str, is_changed: bool) -> Result<Exit, Failure> {
+    globals.output.emit_change(
+        is_changed,
         "ClusterSecured",
         || json!({ "trust": trust }),
         |style| {

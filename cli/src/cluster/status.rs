@@ -1,6 +1,8 @@
 //! `flotilla cluster status`: shows the leader, the replication lag and the remaining failure tolerance.
 
-use flotilla_api::v1::{ClusterStatusReply, HealthReply, Node};
+use flotilla_api::v1::{
+    self, ClusterStatusReply, GetFormatRequest, HealthReply, Node, upgrades_client::UpgradesClient,
+};
 
 use crate::{
     client::Client,
@@ -43,24 +45,25 @@ const SECURING_WARNING: &str = "this cluster is still insecure: run `flotilla cl
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if globals.has_regions() {
         return regions::show(globals, "ClusterStatus", args.watch, async |region| {
-            let (reply, health) = fetch(&region.globals, &region.globals.client()).await?;
+            let (reply, health, format) = fetch(&region.globals, &region.globals.client()).await?;
             let exit = exit_of(&reply);
             Ok(RegionOutput {
                 header: format!("{}\n", render_summary(&reply, health.as_ref(), globals.output.stdout)),
                 columns: COLUMNS.to_vec(),
                 rows: reply.nodes.iter().map(|node| row(node, reply.commit)).collect(),
-                footer: render_warnings(&reply, health.as_ref(), &globals.output),
-                json: document(&reply, health.as_ref()),
+                footer: render_warnings(&reply, health.as_ref(), &globals.output)
+                    + &render_format(format.as_ref()),
+                json: document(&reply, health.as_ref(), format.as_ref()),
                 exit,
             })
         })
         .await;
     }
     let client = globals.client();
-    let to_output = |(reply, health): &(ClusterStatusReply, Option<HealthReply>)| CommandOutput {
+    let to_output = |(reply, health, format): &Fetched| CommandOutput {
         kind: "ClusterStatus",
-        json: document(reply, health.as_ref()),
-        text: render(reply, health.as_ref(), &globals.output),
+        json: document(reply, health.as_ref(), format.as_ref()),
+        text: render(reply, health.as_ref(), &globals.output) + &render_format(format.as_ref()),
     };
     if args.watch {
         return watch(&globals.output, async || Ok(to_output(&fetch(globals, &client).await?))).await;
@@ -70,24 +73,42 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     Ok(exit_of(&fetched.0))
 }
 
-/// Returns the status of the cluster, with its nodes sorted by name, and the health of the fleet if a leader provides it.
-async fn fetch(
-    globals: &GlobalArgs,
-    client: &Client,
-) -> Result<(ClusterStatusReply, Option<HealthReply>), Failure> {
+/// The status of the cluster with its nodes sorted by name, the health of the fleet if a leader provides it, and the
+/// format of its data unless the node is older than 0.4.
+type Fetched = (ClusterStatusReply, Option<HealthReply>, Option<v1::Format>);
+
+async fn fetch(globals: &GlobalArgs, client: &Client) -> Result<Fetched, Failure> {
     let mut reply = client.cluster_status().await?;
     reply.nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let mut health = if is_from_leader(&reply) { health::fetch(client).await.ok() } else { None };
     if let Some(health) = &mut health {
         health::add_context_to_hints(&mut health.problems, globals);
     }
-    Ok((reply, health))
+    let format =
+        client.read(async |channel| UpgradesClient::new(channel).get_format(GetFormatRequest {}).await).await;
+    Ok((reply, health, format.ok()))
 }
 
-fn document(reply: &ClusterStatusReply, health: Option<&HealthReply>) -> serde_json::Value {
+fn document(
+    reply: &ClusterStatusReply,
+    health: Option<&HealthReply>,
+    format: Option<&v1::Format>,
+) -> serde_json::Value {
     let mut document = json::cluster(reply);
     document["fleetHealth"] = health.map(health::fleet_json).into();
+    let format = format.map(|v1::Format { level, previous_release, downgrade_possible }| {
+        serde_json::json!({ "level": level, "previousRelease": previous_release, "downgradePossible": downgrade_possible })
+    });
+    document["format"] = format.into();
     document
+}
+
+fn render_format(format: Option<&v1::Format>) -> String {
+    let Some(v1::Format { level, previous_release, downgrade_possible }) = format else {
+        return String::new();
+    };
+    let state = if *downgrade_possible { "possible" } else { "no longer possible" };
+    format!("format level {level}: a downgrade to {previous_release} is {state}\n")
 }
 
 fn exit_of(reply: &ClusterStatusReply) -> Exit {

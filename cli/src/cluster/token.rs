@@ -89,7 +89,7 @@ pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> Strin
 pub(super) fn print(globals: &GlobalArgs, token: &str, usage_hint: &str) -> Result<Exit, Failure> {
     globals.output.note(usage_hint);
     if !token.is_empty() {
-        globals.output.emit("Token", || json!({ "token": token }), |_| token.to_owned())?;
+        globals.output.emit_change(true, "Token", || json!({ "token": token }), |_| token.to_owned())?;
     }
     Ok(Exit::Done)
 }
@@ -125,7 +125,8 @@ async fn revoke(id: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let request = RevokeTokenRequest { request: Some(client.request_id()), id: id.clone() };
     let call = async |channel| cluster(channel).revoke_token(request.clone()).await;
     client.write(globals.request_timeout(), call).await?;
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "TokenRevoked",
         || json!({ "id": id }),
         |style| format!("{} revoked {id}", style.green("✓")),

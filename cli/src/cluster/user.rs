@@ -158,7 +158,8 @@ async fn remove(name: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let request = RemoveUserRequest { request: Some(client.request_id()), name: name.clone() };
     let call = async |channel| cluster(channel).remove_user(request.clone()).await;
     client.write(globals.request_timeout(), call).await?;
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "UserRemoved",
         || json!({ "name": name }),
         |style| format!("{} {name} no longer has access", style.green("✓")),

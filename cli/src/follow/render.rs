@@ -162,9 +162,28 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str
     lines.join("\n")
 }
 
+/// Which changes of a rollout are logged without a terminal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// The state of the rollout, canary steps, and whatever is wrong on a node.
+    Brief,
+    Full,
+}
+
+/// Whether a node's step is more than routine.
+fn is_notable(step: &RolloutStep) -> bool {
+    let is_held_up = step.step == "preparing" && step.readiness != "ready" && !step.detail.is_empty();
+    step.step == "failed" || !step.live || is_held_up || !matches!(step.percent, 0 | 100)
+}
+
 /// Returns one logfmt line (`key=value` pairs) for each change in a rollout's progress since the earlier snapshot
 /// `before`.
-pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time: &str) -> Vec<String> {
+pub(crate) fn change_log_lines(
+    before: Option<&Rollout>,
+    current: &Rollout,
+    time: &str,
+    detail: Detail,
+) -> Vec<String> {
     let (before, current) = (before.map(for_display), &for_display(current));
     let before = before.as_ref();
     let line =
@@ -184,7 +203,7 @@ pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time
                 without_digits(&previous.detail),
             ) == (&step.step, step.percent, readiness(step), step.live, without_digits(&step.detail))
         });
-        if !same {
+        if !same && (detail == Detail::Full || is_notable(step)) {
             let mut rest =
                 format!("node={} phase={} readiness={}", step.node, step.step, logfmt_value(&step.readiness));
             if step.percent != 0 && step.percent != 100 {
@@ -206,8 +225,9 @@ pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time
     let previous_waiting: Vec<String> = before
         .map(|before| before.waiting.iter().map(|reason| without_digits(reason)).collect())
         .unwrap_or_default();
-    for reason in current.waiting.iter().filter(|reason| !previous_waiting.contains(&without_digits(reason)))
-    {
+    let waiting =
+        current.waiting.iter().filter(|reason| detail == Detail::Full || reason.contains("to be promoted"));
+    for reason in waiting.filter(|reason| !previous_waiting.contains(&without_digits(reason))) {
         lines.push(line(format!("waiting={}", logfmt_value(reason))));
     }
     if before.is_none_or(|before| before.state != current.state) {
@@ -479,7 +499,7 @@ mod tests {
             ..rollout("progressing", vec![step("n1", "monitoring", "serving", "for 3 s")])
         };
         assert_eq!(
-            change_log_lines(None, &before, "T"),
+            change_log_lines(None, &before, "T", Detail::Full),
             [
                 "time=T app=web version=13 node=n1 phase=monitoring readiness=serving detail=\"for 3 s\"",
                 "time=T app=web version=13 waiting=\"n1: 3 s of 10 s\"",
@@ -487,15 +507,22 @@ mod tests {
             ]
         );
 
+        let brief = |before, current| change_log_lines(before, current, "T", Detail::Brief);
+        assert_eq!(brief(None, &before), ["time=T app=web version=13 phase=progressing"]);
+
         let mut countdown = before.clone();
         countdown.waiting = vec!["n1: 4 s of 10 s".to_owned()];
         countdown.steps[0].detail = "for 4 s".to_owned();
-        assert!(change_log_lines(Some(&before), &countdown, "T").is_empty(), "a countdown is not a change");
+        assert!(
+            change_log_lines(Some(&before), &countdown, "T", Detail::Full).is_empty(),
+            "a countdown is not a change"
+        );
 
         let mut failed = rollout("rolling back", vec![step("n1", "failed", "rejected", "said \"no\"")]);
         failed.reason = "n1 rejected it".to_owned();
+        assert_eq!(brief(Some(&before), &failed).len(), 2);
         assert_eq!(
-            change_log_lines(Some(&before), &failed, "T"),
+            change_log_lines(Some(&before), &failed, "T", Detail::Full),
             [
                 r#"time=T app=web version=13 node=n1 phase=failed readiness=rejected detail="said \"no\"""#,
                 r#"time=T app=web version=13 phase="rolling back" reason="n1 rejected it""#,

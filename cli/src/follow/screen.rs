@@ -6,7 +6,7 @@ use flotilla_api::v1::Rollout;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use jiff::Timestamp;
 
-use super::render::{change_log_lines, render_progress, render_summary};
+use super::render::{Detail, change_log_lines, render_progress, render_summary};
 use crate::{
     exit::Failure,
     humanize::clock_time,
@@ -19,6 +19,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// Shows the progress of several rollouts at the same time.
 pub(super) struct ProgressDisplay {
     output: Output,
+    detail: Detail,
     entries: RefCell<BTreeMap<String, DisplayEntry>>,
     /// The progress bars on a terminal; `None` if stderr cannot be animated, or with `--quiet`.
     live: Option<MultiProgress>,
@@ -30,10 +31,10 @@ struct DisplayEntry {
 }
 
 impl ProgressDisplay {
-    pub(super) fn new(output: &Output) -> Self {
+    pub(super) fn new(output: &Output, detail: Detail) -> Self {
         let live = (output.stderr.animate && !output.quiet)
             .then(|| MultiProgress::with_draw_target(ProgressDrawTarget::stderr()));
-        Self { output: *output, entries: RefCell::default(), live }
+        Self { output: *output, detail, entries: RefCell::default(), live }
     }
 
     pub(super) fn update(&self, rollout: &Rollout) {
@@ -42,7 +43,9 @@ impl ProgressDisplay {
         let bar = match (&self.live, before) {
             (None, _) => {
                 let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-                for line in change_log_lines(before.map(|before| &before.rollout), rollout, &time) {
+                for line in
+                    change_log_lines(before.map(|before| &before.rollout), rollout, &time, self.detail)
+                {
                     self.output.note(line);
                 }
                 None

@@ -32,7 +32,12 @@ pub(crate) async fn run(
     let client = globals.client();
     let request = SetNodeRequest { node, action: action.into(), ..SetNodeRequest::default() };
     let node = send(&client, globals, request).await?;
-    globals.output.emit("Node", || json::node(&node), |_| format!("✓ {} {message}", node.name))?;
+    globals.output.emit_change(
+        client.has_changed(),
+        "Node",
+        || json::node(&node),
+        |_| format!("✓ {} {message}", node.name),
+    )?;
     Ok(Exit::Done)
 }
 

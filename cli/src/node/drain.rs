@@ -75,7 +75,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     warn_if_last_node(globals, &node);
     if args.no_wait && !args.wait {
         let text = format!("✓ {} is draining; check progress with: flotilla node list", node.name);
-        globals.output.emit("Node", || json::node(&node), |_| text)?;
+        globals.output.emit_change(client.has_changed(), "Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
     let mut node = match follow(&client, globals, node).await? {
@@ -104,7 +104,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             globals.invocation(),
             node.name
         );
-        globals.output.emit("Node", || json::node(&node), |_| text)?;
+        globals.output.emit_change(client.has_changed(), "Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
     globals.output.json("Node", || json::node(&node))?;

@@ -59,7 +59,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     warn_if_last_node(globals, &node);
     if args.no_wait {
         let text = format!("✓ {name} is being removed; check progress with: flotilla node list");
-        globals.output.emit("Node", || json::node(&node), |_| text)?;
+        globals.output.emit_change(client.has_changed(), "Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
     match follow(&client, globals, node.clone()).await? {
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         DrainOutcome::Detached => return Ok(Exit::Interrupted),
     }
     let text = format!("✓ {name} has left the cluster ({})", clock_time(started.elapsed()));
-    globals.output.emit("Node", || json::node(&node), |_| text)?;
+    globals.output.emit_change(client.has_changed(), "Node", || json::node(&node), |_| text)?;
     Ok(Exit::Done)
 }
 

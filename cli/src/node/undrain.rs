@@ -31,6 +31,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let node = change_state::send(&client, globals, request).await?;
     let was_active = before.nodes.iter().any(|before| before.id == node.id && before.drain.is_none());
     let message = if was_active { "is not draining; nothing changed" } else { "receives traffic again" };
-    globals.output.emit("Node", || json::node(&node), |_| format!("✓ {} {message}", node.name))?;
+    globals.output.emit_change(
+        client.has_changed(),
+        "Node",
+        || json::node(&node),
+        |_| format!("✓ {} {message}", node.name),
+    )?;
     Ok(Exit::Done)
 }

@@ -79,7 +79,8 @@ pub(super) async fn run(
         Ok(rollout) => rollout,
         Err(failure) => return Err(with_suggestion(&client, &selector.app, failure).await),
     };
-    globals.output.emit(
+    globals.output.emit_change(
+        client.has_changed(),
         "Rollout",
         || json::rollout(&rollout),
         |style| format!("{}\n{}", render_summary(&rollout, style), render_progress(&rollout, style)),

@@ -41,7 +41,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             .into_iter()
             .map(|rollout| RolloutRef { app: rollout.app, generation: rollout.to })
             .collect();
-        let result = follow(globals, &mut client, rollout_refs, WaitUntil::Finished).await?;
+        let result =
+            follow(&globals.with_all_progress(), &mut client, rollout_refs, WaitUntil::Finished).await?;
         globals
             .output
             .json("RolloutList", || json!({ "items": json::list(&result.rollouts, json::rollout) }))?;

@@ -2,15 +2,17 @@
 
 use std::io::{self, BufRead as _, IsTerminal as _};
 
-use flotilla_api::v1::{SetTargetRequest, app_changed::Outcome, set_target_request::Action};
+use flotilla_api::v1::{AppChanged, SetTargetRequest, app_changed::Outcome, set_target_request::Action};
 
+use super::wait::{Goal, Wait};
 use crate::{
     app::with_suggestion,
-    client::fleet,
+    client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
     humanize::printable,
     json,
+    output::with_changed,
 };
 
 /// Error code for a change that would take the last target of a pool out of service.
@@ -22,13 +24,16 @@ const LAST_TARGET: &str = "E0312";
 /// the app. The drain lasts until `target undrain`, also across restarts and applies.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  flotilla target drain web 10.0.0.11:3000
-  flotilla target undrain web 10.0.0.11:3000")]
+  flotilla target drain web 10.0.0.11:3000 --wait
+  flotilla target undrain web 10.0.0.11:3000 --wait")]
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     which: TargetSelector,
     #[command(flatten)]
     even: ConfirmArgs,
+    /// Return only when no node sends to it any more, and its last request and session have ended
+    #[arg(long)]
+    wait: bool,
 }
 
 /// Put a drained target back into service
@@ -38,6 +43,9 @@ pub(crate) struct DrainArgs {
 pub(crate) struct UndrainArgs {
     #[command(flatten)]
     which: TargetSelector,
+    /// First wait until it passes a new health check on every node, and return only when it is in use
+    #[arg(long)]
+    wait: bool,
 }
 
 /// Override the load balancing weight of a target
@@ -88,17 +96,37 @@ fn parse_weight(input: &str) -> Result<Weight, String> {
 }
 
 pub(super) async fn drain(args: DrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let DrainArgs { which: TargetSelector { app, target }, even: confirmation } = args;
+    let (client, TargetSelector { app, target }) = (globals.client(), args.which);
     let undo_hint = format!("Undo with: {} target undrain {app} {target}", globals.invocation());
-    let message = format!("receives no new traffic from {app}; requests in progress may finish. {undo_hint}");
-    set(globals, SetTargetRequest { app, target, ..base_request(Action::Drain, confirmation.yes) }, &message)
-        .await
+    let wait = if args.wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
+    let request = SetTargetRequest { app, target, ..base_request(Action::Drain, args.even.yes) };
+    let changed = set(&client, globals, &request).await?;
+    let mut open = "requests in progress may finish";
+    if let Some(wait) = wait {
+        wait.until(&client, Goal::Idle, "it stays drained").await?;
+        open = "all its requests have ended";
+    }
+    report(
+        globals,
+        &request,
+        &changed,
+        &format!("receives no new traffic from {}; {open}. {undo_hint}", request.app),
+    )
 }
 
 pub(super) async fn undrain(args: UndrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let TargetSelector { app, target } = args.which;
+    let (client, TargetSelector { app, target }) = (globals.client(), args.which);
     let message = format!("receives traffic from {app} again; see: flotilla target list {app}");
-    set(globals, SetTargetRequest { app, target, ..base_request(Action::Undrain, false) }, &message).await
+    let wait = if args.wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
+    if let Some(wait) = &wait {
+        wait.until(&client, Goal::Healthy, "nothing was changed").await?;
+    }
+    let request = SetTargetRequest { app, target, ..base_request(Action::Undrain, false) };
+    let changed = set(&client, globals, &request).await?;
+    if let Some(wait) = wait {
+        wait.until(&client, Goal::InUse, "it is no longer drained").await?;
+    }
+    report(globals, &request, &changed, &message)
 }
 
 pub(super) async fn weight(args: WeightArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
@@ -113,20 +141,19 @@ pub(super) async fn weight(args: WeightArgs, globals: &GlobalArgs) -> Result<Exi
         ),
         Weight::FromSpec => (None, format!("has the weight from the spec of {app}")),
     };
-    set(
-        globals,
-        SetTargetRequest { app, target, weight, ..base_request(Action::Weigh, confirmation.yes) },
-        &message,
-    )
-    .await
+    let request = SetTargetRequest { app, target, weight, ..base_request(Action::Weigh, confirmation.yes) };
+    report(globals, &request, &set(&globals.client(), globals, &request).await?, &message)
 }
 
 fn base_request(action: Action, even_the_last: bool) -> SetTargetRequest {
     SetTargetRequest { action: action.into(), even_the_last, ..SetTargetRequest::default() }
 }
 
-async fn set(globals: &GlobalArgs, request: SetTargetRequest, message: &str) -> Result<Exit, Failure> {
-    let client = globals.client();
+async fn set(
+    client: &Client,
+    globals: &GlobalArgs,
+    request: &SetTargetRequest,
+) -> Result<AppChanged, Failure> {
     let send = async |request: SetTargetRequest| {
         let request = SetTargetRequest { request: Some(client.request_id()), ..request };
         let call = async |channel| fleet(channel).set_target(request.clone()).await;
@@ -139,13 +166,22 @@ async fn set(globals: &GlobalArgs, request: SetTargetRequest, message: &str) -> 
         }
         result => result,
     };
-    let changed = match result {
-        Ok(changed) => changed,
-        Err(failure) => return Err(with_suggestion(&client, &request.app, failure).await),
-    };
-    let already = if changed.outcome() == Outcome::Unchanged { "(unchanged) " } else { "" };
-    let text = format!("✓ {} {already}{message}", printable(&request.target));
-    globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
+    match result {
+        Ok(changed) => Ok(changed),
+        Err(failure) => Err(with_suggestion(client, &request.app, failure).await),
+    }
+}
+
+fn report(
+    globals: &GlobalArgs,
+    request: &SetTargetRequest,
+    changed: &AppChanged,
+    message: &str,
+) -> Result<Exit, Failure> {
+    let is_changed = changed.outcome() != Outcome::Unchanged;
+    let text =
+        format!("✓ {} {}{message}", printable(&request.target), if is_changed { "" } else { "(unchanged) " });
+    globals.output.emit("AppChanged", || with_changed(json::changed(changed), is_changed), |_| text)?;
     Ok(Exit::Done)
 }
 

@@ -161,16 +161,7 @@ async fn a_successful_rollout_prints_each_phase_and_the_result() {
     assert_eq!(output.stdout, "✓ web is at version 13 on 1 node (0:00). Undo: flotilla app rollback web\n");
     let phases: Vec<&str> =
         output.stderr.lines().filter_map(|line| Some(line.split_once(" phase=")?.1)).collect();
-    assert_eq!(
-        phases,
-        [
-            "preparing readiness=\"\"",
-            "progressing",
-            "shifting readiness=\"\"",
-            "done readiness=\"\"",
-            "completed"
-        ]
-    );
+    assert_eq!(phases, ["progressing", "completed"]);
 }
 
 #[tokio::test]
@@ -258,7 +249,7 @@ async fn ctrl_c_detaches_and_prints_how_to_reattach() {
     let mut child = flotilla(&[&fleet], &["app", "apply", "-f", &file]).spawn().unwrap();
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
     let line = lines.next_line().await.unwrap().unwrap();
-    assert!(line.contains("phase=preparing"), "{line}");
+    assert!(line.contains("phase=progressing"), "{line}");
     kill(Pid::from_raw(child.id().unwrap().try_into().unwrap()), Signal::SIGINT).unwrap();
     assert_eq!(child.wait().await.unwrap().code(), Some(130));
     let mut last_line = String::new();

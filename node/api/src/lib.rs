@@ -56,6 +56,13 @@ pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> Str
     text
 }
 
+/// The response metadata key in which a write says whether it has changed anything: `true` or `false`. Nodes before
+/// version 0.4 do not set it.
+pub const CHANGED_KEY: &str = "flotilla-changed";
+
+/// The request metadata key with which a caller of `Backup` accepts the state of a node that has no leader.
+pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
+
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";
 

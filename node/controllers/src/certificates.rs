@@ -44,7 +44,8 @@ pub type RoutesTo = Arc<dyn Fn(&str, &AppName, u16) -> bool + Send + Sync>;
 /// A validated certificate import, ready to be proposed to Raft.
 pub struct Import {
     pub name: String,
-    pub change: Change,
+    /// `None` if the fleet has this certificate already.
+    pub change: Option<Change>,
     pub warnings: Vec<String>,
 }
 
@@ -90,10 +91,14 @@ pub fn import<T>(
     warnings.extend(
         owner.map(|team| format!("certificate {name} belongs to team {team}, whose members can replace it")),
     );
+    let stored = fleet.certificates.get(&name);
+    if stored.is_some_and(|stored| stored.origin == Origin::Imported && stored.chain == checked.chain) {
+        return Ok((Import { name, change: None, warnings }, authorized));
+    }
     let key = credentials.seal(fleet, checked.key.as_bytes(), "certificates")?;
     let certificate =
         Certificate { chain: checked.chain, key, origin: Origin::Imported, since: Timestamp::default() };
-    let change = Change::Certificate(fleet.put_certificate(name.clone(), certificate));
+    let change = Some(Change::Certificate(fleet.put_certificate(name.clone(), certificate)));
     Ok((Import { name, change, warnings }, authorized))
 }
 

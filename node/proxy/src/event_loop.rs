@@ -4,6 +4,7 @@
 //! the same thread, with a new runtime and new state.
 
 use std::{
+    collections::BTreeSet,
     collections::VecDeque,
     io, mem,
     ops::ControlFlow,
@@ -66,7 +67,7 @@ pub(crate) enum WorkerCommand {
     /// Command for a worker thread to reply with the ids of the listeners on which it accepts connections.
     ListListeners { reply: oneshot::Sender<Vec<u64>> },
     /// Command for a worker thread to reply with the number of an app's HTTP requests that it has in flight.
-    CountRequests { app: Box<str>, reply: oneshot::Sender<u64> },
+    CountRequests { app: Box<str>, targets: Option<BTreeSet<String>>, reply: oneshot::Sender<u64> },
     /// Blocks the worker thread for the given time, to test the watchdog.
     #[cfg(feature = "test-hooks")]
     Stall { time: Duration },
@@ -229,8 +230,11 @@ async fn run(worker: &Rc<HttpWorker>, listeners: &mut Listeners, inbox: &mut Inb
                 }
                 // The receiver is gone if the caller has timed out.
                 Some(WorkerCommand::ListListeners { reply }) => drop(reply.send(listeners.listener_ids())),
-                Some(WorkerCommand::CountRequests { app, reply }) => {
-                    let _timed_out = reply.send(worker.apps.requests_in_flight(&app));
+                Some(WorkerCommand::CountRequests { app, targets, reply }) => {
+                    let _timed_out = reply.send(match targets {
+                        Some(targets) => worker.apps.in_flight_at(&app, &targets),
+                        None => worker.apps.requests_in_flight(&app),
+                    });
                 }
                 #[cfg(feature = "test-hooks")]
                 Some(WorkerCommand::Stall { time }) => stall(time),

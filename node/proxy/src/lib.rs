@@ -87,7 +87,7 @@ pub use generation::{
 pub use hot_restart::InheritedPort;
 #[doc(hidden)]
 pub use net::socket::mark::Mark;
-pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy};
+pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
 pub use rules::validate::validate;
 pub use suspension::{Activity, Maintenance, Pause, Suspension};
 pub use tls::{

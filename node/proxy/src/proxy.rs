@@ -52,6 +52,9 @@ use crate::{
 };
 
 mod restrictions;
+mod targets;
+
+pub use targets::TargetUsage;
 #[cfg(feature = "test-hooks")]
 mod test_hooks;
 

@@ -6,7 +6,7 @@
 
 use std::{
     any::Any,
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::{
         Arc, Mutex, Weak,
@@ -294,6 +294,11 @@ pub struct PoolContext<'a> {
 /// endpoints; 0 = no new sessions and requests.
 pub type Weights = BTreeMap<String, u32>;
 
+/// Whether `names` has an endpoint's target or its address, like the keys of [`Weights`].
+pub(crate) fn is_named(names: &BTreeSet<String>, target: &str, address: &Address) -> bool {
+    names.contains(target) || names.contains(&address.to_string())
+}
+
 /// Callback for changes to the endpoints of an upstream pool. It receives human-readable messages that describe them.
 pub(crate) type OnChange = dyn Fn(&[String]) + Send + Sync;
 
@@ -313,6 +318,7 @@ pub struct Upstream {
     /// upstream pool was requested.
     recheck_passed_at: Mutex<Option<Instant>>,
     failures: pool_task::ClientFailures,
+    check_requests: pool_task::CheckRequests,
     /// Whether the pool's endpoints can never change, in which case it needs no background task for DNS lookups and
     /// health checks.
     is_static: AtomicBool,
@@ -389,6 +395,7 @@ impl Upstream {
             recheck_requested: Notify::new(),
             recheck_passed_at: Mutex::default(),
             failures: pool_task::ClientFailures::default(),
+            check_requests: pool_task::CheckRequests::default(),
             is_static: AtomicBool::new(false),
             wait_queue: Mutex::default(),
             exclusions,
@@ -412,6 +419,14 @@ impl Upstream {
             self.recheck_requested.notify_one();
         }
         has_passed
+    }
+
+    /// Checks an endpoint now, and succeeds if it passes and may be used.
+    pub(crate) async fn check_now(&self, address: Address) -> Result<(), String> {
+        match self.is_static.load(Relaxed) {
+            true => Ok(()),
+            false => self.check_requests.send(address).await,
+        }
     }
 
     /// Overrides target weights while the pool runs. Sessions and requests in progress are not affected.

@@ -8,7 +8,8 @@ use flotilla_api::v1::{
     peer_cache_server::PeerCacheServer, peer_limits_server::PeerLimitsServer,
     peer_oidc_server::PeerOidcServer, peer_server::PeerServer,
     restrictions_peer_server::RestrictionsPeerServer, restrictions_server::RestrictionsServer,
-    teams_server::TeamsServer, ticket_keys_server::TicketKeysServer,
+    targets_server::TargetsServer, teams_server::TeamsServer, ticket_keys_server::TicketKeysServer,
+    upgrades_server::UpgradesServer,
 };
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -49,6 +50,7 @@ mod targets;
 mod teams;
 mod ticket_keys;
 mod traffic;
+mod upgrades;
 mod watches;
 
 const STREAMS_MAX: u32 = 64;
@@ -81,6 +83,8 @@ pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
         .add_service(teams)
         .add_service(CacheServer::new(cache::Service { shared: shared.clone() }))
         .add_service(restrictions)
+        .add_service(TargetsServer::new(targets::Service { shared: shared.clone() }))
+        .add_service(UpgradesServer::new(upgrades::Service { shared: shared.clone() }))
 }
 
 /// Configures gRPC server reflection for the public services.
@@ -96,6 +100,8 @@ fn reflection() -> Reflection<'static> {
         .with_service_name("flotilla.v1.Limits")
         .with_service_name("flotilla.v1.Cache")
         .with_service_name("flotilla.v1.Restrictions")
+        .with_service_name("flotilla.v1.Targets")
+        .with_service_name("flotilla.v1.Upgrades")
         .with_service_name("grpc.health.v1.Health")
 }
 

@@ -68,7 +68,11 @@ fn seal_checked(
         };
         status(tonic::Code::InvalidArgument, &reason, "E0612", help)
     })?;
-    Ok(Change::Trust(TrustChange::PutSecret { name, sealed: key.seal(&content) }))
+    // Sealing is random, so only the stored bytes leave an equal secret unchanged.
+    let stored = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(&name));
+    let equal = stored.filter(|sealed| key.open(sealed).is_ok_and(|stored| stored == content));
+    let sealed = equal.map_or_else(|| key.seal(&content), Clone::clone);
+    Ok(Change::Trust(TrustChange::PutSecret { name, sealed }))
 }
 
 /// Checks that `content`, the new value of the secret `name`, is valid wherever that secret is used: in apps and in the

@@ -109,7 +109,7 @@ pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
 
 /// Expands the pattern `HOST:*` to a set of an app's upstream targets. A target matches if it is on `HOST` and has the
 /// same port number as the listener that forwards to it. Returns an empty set if `pattern` has any other form.
-fn same_port_targets<'a>(spec: &'a AppSpec, pattern: &str) -> BTreeSet<&'a str> {
+pub fn same_port_targets<'a>(spec: &'a AppSpec, pattern: &str) -> BTreeSet<&'a str> {
     let Some(host) = pattern.strip_suffix(":*") else { return BTreeSet::new() };
     same_port_hosts(spec).filter(|(other, _)| *other == host).map(|(_, target)| target).collect()
 }

@@ -87,7 +87,11 @@ impl Deployment {
         pki::write_api_key();
         pki::write_client_secrets();
         let (targets, balancers) = tokio::join!(Targets::start(&site, &pki), Balancers::start(&site));
-        let release = if site.released.is_some() { "0.2" } else { "a" };
+        let release = match (&site.released, &site.previous) {
+            (Some(_), _) => "0.2",
+            (None, Some(_)) => "0.3",
+            (None, None) => "a",
+        };
         let mut nodes = Vec::new();
         for number in 1..=3 {
             let mut node = Machine::create(&site, number, release).await;

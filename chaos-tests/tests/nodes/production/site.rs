@@ -64,6 +64,8 @@ const NETWORK: &str = "
 pub(super) struct Site {
     /// The path of the Flotilla 0.2 binary that the test fleet runs before it is upgraded.
     pub(super) released: Option<PathBuf>,
+    /// The same for Flotilla 0.3, to which the fleet can also return.
+    pub(super) previous: Option<PathBuf>,
     /// The directory with `initdb` and `postgres`.
     pub(super) postgres: PathBuf,
     logs: TempDir,
@@ -90,14 +92,15 @@ impl Site {
         }
         let logs = tempfile::Builder::new().prefix("flotilla-production-").tempdir().unwrap();
         eprintln!("logs are in {}", logs.path().display());
-        let site = Self { released: released(), postgres, logs };
+        let site = Self { released: released("0.2"), previous: released("0.3"), postgres, logs };
 
         sh(&format!("cp -r {:?} {WORK}; cp {filter:?} {WORK}/apps; mkdir -p {WORK}/secrets", shipped()))
             .await;
         // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];
-        for (release, program) in current.into_iter().chain(site.released.as_deref().map(|old| ("0.2", old)))
-        {
+        let old = [("0.2", &site.released), ("0.3", &site.previous)];
+        let old = old.into_iter().filter_map(|(release, program)| Some((release, program.as_deref()?)));
+        for (release, program) in current.into_iter().chain(old) {
             let path = binary(release);
             sh(&format!("install -D /dev/null {path}; mount --bind {program:?} {path}")).await;
         }
@@ -158,14 +161,11 @@ pub(super) fn has_0_3_settings() -> bool {
     fs::read_to_string(Path::new(WORK).join("apps/api.toml")).unwrap().contains(NEEDS_0_3)
 }
 
-fn released() -> Option<PathBuf> {
+/// Returns `FLOTILLA_RELEASED` if it is of this release. Version 0.1 has no `node upgrade`, and is not used here.
+fn released(release: &str) -> Option<PathBuf> {
     let program = PathBuf::from(env::var_os("FLOTILLA_RELEASED")?);
     let version = Command::new(&program).arg("--version").output().unwrap().stdout;
-    if String::from_utf8_lossy(&version).contains(" 0.1.") {
-        eprintln!("not upgrading from FLOTILLA_RELEASED: version 0.1 has no `node upgrade`");
-        return None;
-    }
-    Some(program)
+    String::from_utf8_lossy(&version).contains(&format!(" {release}.")).then_some(program)
 }
 
 /// Finds the directory with PostgreSQL's server programs, which Debian keeps out of `PATH`.

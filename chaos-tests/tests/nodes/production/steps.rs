@@ -33,15 +33,19 @@ pub(super) static UPGRADE_FROM_RELEASE: Step = Step {
     expected_errors: &[],
 };
 
+pub(super) static DOWNGRADE: Step =
+    Step { name: "0.3-0.4-0.3-0.4", run: |d| Box::pin(restarts::there_and_back(d)), expected_errors: &[] };
+
 const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed"];
 const STORE_DAMAGED: &[&str] = &["the store is damaged"];
 
 #[rustfmt::skip]
-pub(super) static RUNBOOK: [Step; 25] = [
+pub(super) static RUNBOOK: [Step; 26] = [
     Step { name: "apply",              run: |d| Box::pin(rollouts::apply(d)),              expected_errors: &[] },
     Step { name: "canary",             run: |d| Box::pin(rollouts::canary(d)),             expected_errors: &[] },
     Step { name: "automatic-rollback", run: |d| Box::pin(rollouts::automatic_rollback(d)), expected_errors: &[] },
     Step { name: "manual-rollback",    run: |d| Box::pin(rollouts::manual_rollback(d)),    expected_errors: &[] },
+    Step { name: "backends",           run: |d| Box::pin(rollouts::replace_backends(d)),   expected_errors: &[] },
     Step { name: "join-and-drain",     run: |d| Box::pin(rollouts::join_and_drain(d)),     expected_errors: &[] },
     Step { name: "restrictions",       run: |d| Box::pin(restrictions::ban_pause_and_maintenance(d)), expected_errors: &[] },
     Step { name: "stop",               run: |d| Box::pin(restarts::stop(d)),               expected_errors: &[] },

@@ -263,11 +263,11 @@ pub fn report(
     }
 }
 
-/// Whether a generation can forward a request, or has no targets and so needs none. An endpoint gets traffic until its
-/// first health check has failed.
+/// Whether a generation can forward a request, or has no targets and so needs none. An endpoint gets no traffic before
+/// its first health check has passed.
 fn has_usable_endpoint(status: &GenerationStatus) -> bool {
     let mut endpoints = status.targets.iter().flat_map(|target| &target.endpoints);
-    status.targets.is_empty() || endpoints.any(|endpoint| endpoint.available != Some(false))
+    status.targets.is_empty() || endpoints.any(|endpoint| endpoint.available == Some(true))
 }
 
 /// Returns a port of the generation that does not accept connections yet, because it is one of `deferred`.

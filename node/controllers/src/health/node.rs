@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_api::health::UNREACHABLE_REASON;
 use flotilla_api::{
     health::{ProblemKind, Severity, list_names},
     v1::{self, HealthProblem},
@@ -13,7 +14,6 @@ use crate::cluster::observed::{ObservedNode, ObservedState};
 
 const DOWN_REASON: &str = "it does not report to the leader";
 const STOPPED_REASON: &str = "it was shut down without a drain";
-const UNREACHABLE_REASON: &str = "it does not respond to the leader, and so gets no changes; check its disk, and that its cluster port is open";
 const OVERLOADED_REASON: &str = "it is low on memory and rejects new connections";
 
 /// Whether a node is up, judged by the status reports that it sends to the leader.

@@ -5,7 +5,7 @@
 //! sockets. A query and its reply are one JSON value each. The processes may be of different versions, so unknown
 //! fields are ignored.
 
-use std::{convert::Infallible, io, path::Path, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, io, path::Path, time::Duration};
 
 use flotilla_proxy::{Activity, Proxy};
 use futures_util::future::join_all;
@@ -37,6 +37,9 @@ pub struct Query {
     /// Whether the old process of a binary upgrade should abort the app's in-flight requests and sessions before it
     /// reports how many remain.
     pub abort: bool,
+    /// Counts only what is open at these targets; empty = at all. A process of version 0.3 always counts all.
+    #[serde(default)]
+    pub targets: BTreeSet<String>,
 }
 
 /// The counts of an app's in-flight requests, open sessions and held requests ([`Activity`]), as reported by an old
@@ -86,11 +89,16 @@ async fn query_one(data_dir: &Path, slot: usize, query: &Query) -> io::Result<Re
 
 async fn respond(mut stream: UnixStream, proxy: &Proxy) -> io::Result<()> {
     check_peer_uid(&stream, geteuid().as_raw())?;
-    let Query { app, abort } = receive(&mut stream).await?;
+    let Query { app, abort, targets } = receive(&mut stream).await?;
     if abort {
         proxy.abort_in_flight(&app);
     }
-    let Activity { requests, sessions, held } = proxy.activity(&app).await;
+    let Activity { requests, sessions, held } = match targets.is_empty() {
+        true => proxy.activity(&app).await,
+        false => {
+            Activity { requests: proxy.target_usage(&app, &targets).await.in_flight, sessions: 0, held: 0 }
+        }
+    };
     stream.write_all(&serde_json::to_vec(&Reply { requests, sessions, held })?).await
 }
 

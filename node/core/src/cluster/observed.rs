@@ -322,16 +322,13 @@ impl ObservedState {
         fleet.members.keys().copied().filter(|node| self.is_lost(*node)).collect()
     }
 
-    /// Time since the leader last received a status report from the node, or since the leader was elected if it has
-    /// received none.
-    pub fn silent_for(&self, node: NodeId) -> Duration {
-        self.reports.get(&node).map_or(self.leader_for, |report| report.age)
+    /// How long a node has not reported, or has been unable to apply the log.
+    pub fn down_for(&self, node: NodeId) -> Duration {
+        self.reports.get(&node).map_or(self.leader_for, |report| report.age.max(report.stuck_for))
     }
 
     pub fn is_lost(&self, node: NodeId) -> bool {
-        let stuck_for = self.recent_report(node).map_or(Duration::ZERO, |report| report.stuck_for);
-        self.grace_period_elapsed()
-            && self.lost_after.is_some_and(|after| self.silent_for(node).max(stuck_for) >= after)
+        self.grace_period_elapsed() && self.lost_after.is_some_and(|after| self.down_for(node) >= after)
     }
 
     /// Whether nodes that send no status reports to the leader count as down. False shortly after an election, when

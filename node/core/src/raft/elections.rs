@@ -413,7 +413,9 @@ pub fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     let fleet = replica.fleet();
     let may_lead = |node: &NodeId| {
         *node != replica.me()
-            && fleet.members.get(node).is_some_and(|member| supports_transfer(member))
+            && fleet.members.get(node).is_some_and(|member| {
+                supports_transfer(member) && !member.drain.is_some_and(|drain| drain.leaves)
+            })
             && replica
                 .liveness
                 .current(*node)
@@ -422,15 +424,18 @@ pub fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     voters.filter(may_lead).max_by_key(|node| (matched(node), std::cmp::Reverse(*node)))
 }
 
-/// Transfers leadership to a healthy voter, if there is one, whenever this leader is no longer a voter or is low on
-/// disk space.
+/// Transfers leadership to a healthy voter, if there is one, whenever this leader is no longer a voter, is being
+/// removed, or is low on disk space.
 pub async fn transfer_when_ineligible(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(replica.heartbeat);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
+        // Once it has left, the others no longer accept its request to take over.
+        let me = replica.fleet().members.get(&replica.me()).cloned();
+        let is_leaving = me.is_some_and(|me| me.drain.is_some_and(|drain| drain.leaves));
         if replica.leader_term().is_none()
-            || (replica.store.has_free_space() && is_voter(&replica, replica.me()))
+            || (replica.store.has_free_space() && is_voter(&replica, replica.me()) && !is_leaving)
         {
             continue;
         }

@@ -112,5 +112,8 @@ pub fn bootstrap_cluster(
 /// for a cluster without mTLS.
 pub fn read_bootstrap_trust(config: &Config) -> anyhow::Result<Option<Trust>> {
     let text = identity::read(&config.data_dir, BOOTSTRAP_FILE)?;
-    text.map(|text| serde_json::from_slice(&text).context("failed to parse the bootstrap state")).transpose()
+    let context = || {
+        format!("trust/{BOOTSTRAP_FILE} is damaged: empty the data directory, and run `cluster init` again")
+    };
+    text.map(|text| serde_json::from_slice(&text).with_context(context)).transpose()
 }

@@ -59,6 +59,8 @@ pub fn permission_for(method: Method) -> Permission {
         | Method::FleetListNodes
         | Method::CertificatesListCertificates
         | Method::FleetListTargets
+        | Method::TargetsGetTargetActivity
+        | Method::UpgradesGetFormat
         | Method::FleetHealthGetHealth
         | Method::LimitsListLimits
         | Method::CertificatesShowRoot
@@ -75,6 +77,8 @@ pub fn permission_for(method: Method) -> Permission {
         | Method::FleetScaleApp
         | Method::FleetTellEvent
         | Method::CachePurgeCache
+        | Method::TargetsAddTarget
+        | Method::TargetsRemoveTarget
         | Method::FleetSetTarget => Permission::Role(Role::Deployer),
         Method::FleetPutBalancer
         | Method::FleetRemoveBalancer
@@ -157,6 +161,8 @@ const TEAM_METHODS: [(Role, &[Method]); 2] = [
             Method::FleetWatchTraffic,
             Method::FleetGetTrafficHistory,
             Method::FleetListTargets,
+            Method::TargetsGetTargetActivity,
+            Method::UpgradesGetFormat,
             Method::FleetHealthGetHealth,
             Method::LimitsListLimits,
             Method::FleetListNodes,
@@ -181,6 +187,8 @@ const TEAM_METHODS: [(Role, &[Method]); 2] = [
             Method::FleetScaleApp,
             Method::FleetTellEvent,
             Method::FleetSetTarget,
+            Method::TargetsAddTarget,
+            Method::TargetsRemoveTarget,
             Method::CachePurgeCache,
             Method::CertificatesImportCertificate,
             Method::CertificatesRemoveCertificate,

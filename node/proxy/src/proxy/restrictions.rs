@@ -1,6 +1,10 @@
 //! The part of [`Proxy`] that bans clients, pauses apps and puts them into maintenance.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use tokio::{sync::oneshot, time::Instant};
 
@@ -50,21 +54,27 @@ impl Proxy {
     /// the app is paused and the count in flight is zero, no request or session will reach an upstream target until the
     /// app resumes.
     pub async fn activity(&self, app: &str) -> Activity {
-        let mut replies = Vec::new();
-        self.0.command_all(|| {
-            let (reply, receiver) = oneshot::channel();
-            replies.push(receiver);
-            WorkerCommand::CountRequests { app: app.into(), reply }
-        });
-        let mut requests = 0;
-        for reply in replies {
-            // A worker that does not reply has exited, which ended its requests.
-            requests += reply.await.unwrap_or(0);
-        }
+        let requests = self.count_in_flight(app, None).await;
         let all: u64 =
             self.0.state().generations_in_use(app).map(|generation| generation.users.count()).sum();
         let held = self.0.shared.suspensions.held(app) as u64;
         Activity { requests, sessions: all.saturating_sub(requests), held }
+    }
+
+    /// Counts the HTTP requests of an app on all workers, or its requests and sessions at `targets`.
+    pub(super) async fn count_in_flight(&self, app: &str, targets: Option<&BTreeSet<String>>) -> u64 {
+        let mut replies = Vec::new();
+        self.0.command_all(|| {
+            let (reply, receiver) = oneshot::channel();
+            replies.push(receiver);
+            WorkerCommand::CountRequests { app: app.into(), targets: targets.cloned(), reply }
+        });
+        let mut count = 0;
+        for reply in replies {
+            // A worker that does not reply has exited, which ended its requests.
+            count += reply.await.unwrap_or(0);
+        }
+        count
     }
 
     /// Starts health checks in each upstream pool of a config generation in which no available endpoint has passed a

@@ -83,6 +83,11 @@ impl LocalEndpoints {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
+    pub(crate) fn in_flight(&self, is_selected: impl Fn(&DialKey) -> bool) -> u64 {
+        let selected = self.0.values().flatten().filter(|endpoint| is_selected(&endpoint.key));
+        selected.map(|endpoint| u64::from(endpoint.pending.get())).sum()
+    }
 }
 
 /// How long before its idle timeout an unused, pre-opened upstream connection is replaced, in milliseconds. The value

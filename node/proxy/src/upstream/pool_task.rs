@@ -21,7 +21,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-pub(super) use self::extra_checks::ClientFailures;
+pub(super) use self::extra_checks::{CheckRequests, ClientFailures};
 use self::{
     extra_checks::Rounds,
     target::{Target, TargetAddress},
@@ -203,6 +203,7 @@ impl PoolTask {
             names.filter_map(|(target, of)| Some(next_name_update(of.source.clone()?.1, target))).collect();
         let mut checks = FuturesUnordered::new();
         let (mut rechecks, mut extra_checks) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut requested_checks = FuturesUnordered::new();
         let outcome_notify = Arc::clone(&self.outcome_notify);
         let upstream = Arc::clone(&self.upstream);
         loop {
@@ -239,6 +240,12 @@ impl PoolTask {
                     has_changed | self.settle_targets()
                 }
                 Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
+                requests = upstream.check_requests.next() => {
+                    let known = requests.into_iter().filter(|request| self.endpoints.contains_key(&request.address));
+                    requested_checks.extend(known.map(|request| self.recheck(&request.address).map(|result| (request, result))));
+                    false
+                }
+                Some((request, result)) = requested_checks.next() => self.answer(request, result),
                 refusing = upstream.failures.next(self.rounds.failures_due_at) => {
                     self.record_client_failures(&refusing);
                     false

@@ -3,7 +3,7 @@
 
 use std::{
     cell::RefCell,
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     rc::{Rc, Weak},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -22,6 +22,7 @@ use crate::{
     upstream::{
         Endpoint,
         conn_pool::{DialKey, EndpointSettings, LocalEndpoint, LocalEndpoints},
+        is_named,
     },
     worker_services::Services,
 };
@@ -115,6 +116,12 @@ impl LocalApps {
             .get(app)
             .and_then(|app| app.metrics.upgrade())
             .map_or(0, |metrics| metrics.in_flight.get())
+    }
+
+    /// Returns the number of requests and sessions that this worker has open at some targets of an app.
+    pub(crate) fn in_flight_at(&self, app: &str, targets: &BTreeSet<String>) -> u64 {
+        let is_selected = |key: &DialKey| is_named(targets, &key.target, &key.address);
+        self.apps.borrow().get(app).map_or(0, |app| app.endpoints.in_flight(is_selected))
     }
 
     fn app<'a>(&self, apps: &'a mut HashMap<Arc<str>, LocalApp>, app: &Arc<str>) -> &'a mut LocalApp {

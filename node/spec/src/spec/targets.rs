@@ -200,7 +200,8 @@ impl Target {
         Self { address: address.into(), weight, zone: None, backup: false }
     }
 
-    pub(crate) fn default_weight() -> u32 {
+    /// The weight of a target that does not state one.
+    pub fn default_weight() -> u32 {
         100
     }
 }

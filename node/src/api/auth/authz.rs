@@ -24,7 +24,7 @@ use super::{
     http::AuthenticatedCaller,
 };
 use crate::{
-    api::context::NodeContext,
+    api::{changed::Changed, context::NodeContext},
     error::{ApiError, status},
     host::clock,
     security::{
@@ -86,7 +86,10 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
         let method = Method::from_path(request.uri().path()).filter(|method| roles::is_user_facing(*method));
         match self.authz.check(&mut request) {
             Ok(access) => {
-                let hook = response_hook(method.map(|method| (method, self.authz.clone(), access)));
+                let hook = response_hook(method.map(|method| {
+                    let changed = request.extensions_mut().get_or_insert_default::<Changed>().clone();
+                    (method, self.authz.clone(), access, changed)
+                }));
                 Either::Left(self.inner.call(request).map(hook))
             }
             Err(status) => {
@@ -99,10 +102,11 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
 
 /// Returns a hook that records a user's gRPC call in the metrics when the response headers are ready, and terminates
 /// the response stream once the user is no longer authorized.
-fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<E> {
+fn response_hook<E>(call: Option<(Method, AuthzLayer, Access, Changed)>) -> ResponseHook<E> {
     Box::new(move |response| {
-        let Some((method, authz, access)) = call else { return response };
-        let response = response?;
+        let Some((method, authz, access, changed)) = call else { return response };
+        let mut response = response?;
+        changed.write_to(response.headers_mut());
         // Only an immediate error has its status in the headers; otherwise the status is in the trailers.
         metrics::record_admin_request(
             method,

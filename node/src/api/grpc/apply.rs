@@ -4,26 +4,61 @@
 use std::collections::BTreeSet;
 
 use flotilla_api::v1;
-use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, NodeId, Rejection, Reply, SchemaVersion};
+use flotilla_raft_store::{
+    ApplyApp, Change, Command, Fleet, NodeId, Outcome, Rejection, Reply, SchemaVersion,
+};
 use flotilla_spec::{AppName, AppSpec};
 use tonic::Status;
 
-use super::{caller_context::CallerContext, modules};
+use super::{caller_context::CallerContext, cluster::request_id, modules, spawn_blocking};
 use crate::{
     agent::extensions,
-    api::{context::ControlPlane, convert, secrets},
+    api::{
+        context::{ControlPlane, NodeContext},
+        convert, secrets,
+    },
     balancer::names,
     certificates,
     cluster::reports::Reports,
-    coordinator::placement::{self, LivenessSets, PortLoads},
+    coordinator::{
+        pace,
+        placement::{self, LivenessSets, PortLoads},
+    },
     error::{ApiError, rejected},
     raft::replica::Replica,
     security::teams::Scope,
 };
 
+/// Applies app specs for the caller, and returns once the change is committed.
+pub(super) async fn commit(
+    shared: &NodeContext,
+    caller: &CallerContext,
+    request: v1::ApplyAppsRequest,
+) -> Result<Vec<v1::AppChanged>, Status> {
+    let applier = caller.clone();
+    let change = spawn_blocking(move || admit(&applier, request.apps)).await?;
+    let reply = caller.propose(request_id(request.request), change).await?;
+    let Reply::Apps { apps } = reply.map_err(|rejection| rejected(&rejection))? else {
+        return Err(Status::internal("unexpected state machine reply when applying apps"));
+    };
+    let created = apps.iter().filter(|app| app.outcome == Outcome::Created);
+    let created = created.map(|app| (app.app.to_string(), app.generation.0)).collect();
+    if shared.restrictions.clear_predecessors(created).await {
+        shared.restrictions.confirm(caller.replica()).await;
+    }
+    for changed in &apps {
+        let is_paused = shared.restrictions.is_paused(changed.app.as_str());
+        if is_paused && let Some(promotion) = pace::expedite_paused(&caller.fleet(), changed) {
+            // A rejection means that the rollout has ended in the meantime.
+            drop(caller.propose(None, promotion).await?);
+        }
+    }
+    Ok(apps.iter().map(convert::app_changed_to_pb).collect())
+}
+
 /// Builds the Raft command that applies the given app specs. Fails unless the API caller is authorized to apply all of
 /// them.
-pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
+fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
     let changes = parse_changes(apps)?;
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();
     let action =

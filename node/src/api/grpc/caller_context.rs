@@ -3,12 +3,12 @@
 
 use std::{ops::Deref, sync::Arc};
 
-use flotilla_raft_store::{ApplyResult, Change, Fleet, RequestId};
+use flotilla_raft_store::{ApplyResult, Change, Command, Fleet, Outcome, Reply, RequestId};
 use flotilla_spec::AppName;
 use tonic::{Request, Status};
 
 use crate::{
-    api::{auth, context::ControlPlane},
+    api::{auth, changed::Changed, context::ControlPlane},
     error::ApiError,
     raft::replica::Replica,
     security::{
@@ -21,6 +21,7 @@ use crate::{
 pub(super) struct CallerContext {
     pub(super) control: Arc<ControlPlane>,
     pub(super) principal: Option<Principal>,
+    pub(super) changed: Changed,
 }
 
 /// Proof that an API caller is authorized to modify the cluster. Holds the cluster state against which the caller's
@@ -40,7 +41,12 @@ impl Deref for CallerContext {
 
 impl CallerContext {
     pub(super) fn new<T>(control: Arc<ControlPlane>, request: &Request<T>) -> Self {
-        Self { control, principal: request.extensions().get::<Principal>().cloned() }
+        let extensions = request.extensions();
+        Self {
+            control,
+            principal: extensions.get().cloned(),
+            changed: extensions.get().cloned().unwrap_or_default(),
+        }
     }
 
     /// Returns this node's Raft replica. Commands that are proposed directly through it are not attributed to the API
@@ -69,7 +75,18 @@ impl CallerContext {
             }
             Some(_) | None => change,
         };
-        self.control.replica.propose(request, change).await
+        let command = Command { request, time: self.now(), change };
+        // An apply reports its own outcomes, and may be too large for a dry run.
+        let is_apply =
+            matches!(command.change.inner(), Change::ApplyApps { .. } | Change::RestoreApps { .. });
+        let is_changed = is_apply || self.fleet().is_changed_by(&command);
+        let result = self.control.replica.propose(command.request, command.change).await?;
+        self.changed.record(match &result {
+            Ok(Reply::Apps { apps }) => apps.iter().any(|app| app.outcome != Outcome::Unchanged),
+            Ok(Reply::Done | Reply::Member { .. }) => is_changed,
+            Err(_) => false,
+        });
+        Ok(result)
     }
 
     pub(super) fn visibility(&self) -> Visibility {

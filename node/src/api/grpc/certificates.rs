@@ -34,10 +34,15 @@ impl Certificates for Service {
             };
             let (certificates::Import { name, change, warnings }, authorized) =
                 certificates::import(&importer.credentials, fleet, request, authorize)?;
-            Ok((name, authorized.bind(change), warnings))
+            Ok((name, change.map(|change| authorized.bind(change)), warnings))
         });
         let (name, change, warnings) = import.await?;
-        caller.propose(id, change).await?.map_err(|rejection| rejected(&rejection))?;
+        match change {
+            Some(change) => {
+                drop(caller.propose(id, change).await?.map_err(|rejection| rejected(&rejection))?)
+            }
+            None => caller.changed.record(false),
+        }
         let request = v1::ListCertificatesRequest { name, ..Default::default() };
         let visibility = caller.visibility();
         let mut listed =

@@ -172,6 +172,7 @@ impl Cluster for Service {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request);
         let is_leader = matches!(leader, Ok(Leader::Me));
+        let allows_stale = request.metadata().contains_key(flotilla_api::ALLOW_STALE_KEY);
         if let Ok(Leader::Other(channel)) = leader {
             let response = forward::until_leader_changes(
                 &replica,
@@ -181,6 +182,9 @@ impl Cluster for Service {
             if let Ok(file) = response {
                 return Ok(Response::new(Box::pin(file.into_inner())));
             }
+        }
+        if !is_leader && !allows_stale {
+            return Err(ApiError::NoLeader.into());
         }
         let file = restore::backup(replica, is_leader).await?;
         let parts = (0..file.len()).step_by(backup::PART_BYTES).map(move |begin| {

@@ -88,31 +88,8 @@ impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
         apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
         let (caller, request) = on_leader!(self, request, client, apply_apps);
-        let (caller, change) =
-            spawn_blocking(move || apply::admit(&caller, request.apps).map(|change| (caller, change)))
-                .await?;
-        match caller.propose(request_id(request.request), change).await? {
-            Ok(Reply::Apps { apps }) => {
-                let created = apps.iter().filter(|app| app.outcome == flotilla_raft_store::Outcome::Created);
-                let created = created.map(|app| (app.app.to_string(), app.generation.0)).collect();
-                if self.shared.restrictions.clear_predecessors(created).await {
-                    self.shared.restrictions.confirm(caller.replica()).await;
-                }
-                for changed in &apps {
-                    let is_paused = self.shared.restrictions.is_paused(changed.app.as_str());
-                    if is_paused && let Some(promotion) = pace::expedite_paused(&caller.fleet(), changed) {
-                        // A rejection means that the rollout has ended in the meantime.
-                        drop(caller.propose(None, promotion).await?);
-                    }
-                }
-                let apps = apps.iter().map(convert::app_changed_to_pb).collect();
-                Ok(Response::new(v1::ApplyAppsReply { apps }))
-            }
-            Ok(Reply::Done | Reply::Member { .. }) => {
-                Err(Status::internal("unexpected state machine reply when applying apps"))
-            }
-            Err(rejection) => Err(rejected(&rejection)),
-        }
+        let apps = apply::commit(&self.shared, &caller, request).await?;
+        Ok(Response::new(v1::ApplyAppsReply { apps }))
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
@@ -510,7 +487,7 @@ impl fleet_server::Fleet for Service {
         caller.check_app(&app)?;
         let fleet = caller.fleet();
         let current = find_app(&fleet, &app)?;
-        let change = targets::prepare_change(
+        let change = targets::overrides::prepare_change(
             &fleet,
             &current,
             &request,
@@ -570,6 +547,7 @@ impl fleet_server::Fleet for Service {
             |node: NodeId| convert::nodes_to_pb(&caller.control).into_iter().find(|one| one.id == node.0);
         if request.action() == v1::set_node_request::Action::Lead {
             let leader = nodes::transfer_leadership(&caller, &request.node).await?;
+            caller.changed.record(leader != caller.me());
             return Ok(Response::new(describe(leader).unwrap_or_default()));
         }
         let (node, change) = nodes::change(&caller.fleet(), &request)?;

@@ -83,8 +83,10 @@ impl Upload {
 /// Encodes this node's applied cluster state as a backup file. `is_leader` indicates that this node is the leader, in
 /// which case the state includes every write that the cluster has acknowledged.
 pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec<u8>, Status> {
-    // Without its store a node has only the part of the state that it serves.
-    if let Some(reason) = &replica.store_error {
+    // Without its store a node has only the part of the state that it serves, which is all that a single node has left.
+    if let Some(reason) =
+        replica.store_error.as_ref().filter(|_| replica.fleet().current_members().count() > 1)
+    {
         let message = format!("this node has no complete state to back up ({reason}); use another node");
         return Err(Status::failed_precondition(message));
     }

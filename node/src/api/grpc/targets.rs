@@ -1,64 +1,128 @@
-//! Handles requests that drain, undrain or reweight a single target of an app.
+//! The `Targets` gRPC service, with which deploy scripts add, remove and observe single targets.
 
-use flotilla_api::v1::{SetTargetRequest, set_target_request::Action};
-use flotilla_raft_store::{App, Change, Fleet, TargetOverride, pools_emptied};
-use tonic::Status;
+use std::{sync::Arc, time::Duration};
 
-use crate::{api::convert, cluster::observed::ObservedState, error::ApiError};
+use flotilla_api::v1::{self, app_changed::Outcome, targets_client::TargetsClient, targets_server::Targets};
+use flotilla_raft_store::{App, Change, Fleet, TargetOverride, targets_of};
+use flotilla_spec::{AppName, AppSpec};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Request, Response, Status};
 
-/// Builds the cluster state change for a request to drain an upstream target or override its weight. The target may be
-/// in the app's latest spec or in the spec that currently serves traffic. The serving spec is used to check that the
-/// pool keeps a usable target. Performs no I/O.
-pub(super) fn prepare_change(
-    fleet: &Fleet,
-    stored: &App,
-    request: &SetTargetRequest,
-    observed: Option<&ObservedState>,
-) -> Result<Change, Status> {
-    let (app, target) = (stored.spec.name.clone(), request.target.clone());
-    let serving = fleet.with_serving_spec(stored).filter(|serving| serving.may_set_target(&target));
-    let target_override = validate_override(serving.as_ref().unwrap_or(stored), request, observed)?;
-    if !stored.may_set_target(&target) {
-        return Ok(Change::SetServingTarget { app, target, order: target_override });
-    }
-    // A version that is still rolling out must keep a target, too.
-    if serving.is_some() && !fleet.has_failed_apply(stored) {
-        validate_override(stored, request, observed)?;
-    }
-    Ok(Change::SetTarget { app, target, order: target_override })
+use super::{
+    apply,
+    caller_context::CallerContext,
+    fleet::{app_name, find_app},
+    forward::on_leader,
+};
+use crate::{
+    api::context::NodeContext,
+    error::{rejected, status},
+};
+
+mod activity;
+mod edit;
+pub(super) mod overrides;
+
+/// How long an edit waits for another rollout of its app, unless the request says otherwise.
+const WAIT_DEFAULT: Duration = Duration::from_secs(600);
+const CONFLICT: &str = "E0302";
+
+pub(super) struct Service {
+    pub(super) shared: NodeContext,
 }
 
-/// Converts an API request to drain, undrain or reweight an upstream target into an override of that target. Fails if
-/// the app has no such target, or if a pool would be left without a usable target. Performs no I/O.
-fn validate_override(
-    app: &App,
-    request: &SetTargetRequest,
-    observed: Option<&ObservedState>,
-) -> Result<TargetOverride, Status> {
-    let SetTargetRequest { target, weight, even_the_last, .. } = request;
-    let target_override = match request.action() {
-        Action::Drain => TargetOverride::Drain,
-        Action::Undrain => TargetOverride::Undrain,
-        Action::Weigh => TargetOverride::Weigh(*weight),
-        Action::Unspecified => {
-            return Err(ApiError::from(crate::error::MalformedMessage("no action".to_owned())).into());
+#[tonic::async_trait]
+impl Targets for Service {
+    async fn add_target(
+        &self,
+        request: Request<v1::AddTargetRequest>,
+    ) -> Result<Response<v1::AppChanged>, Status> {
+        let (caller, request) = on_leader!(self, request, TargetsClient::new, add_target);
+        let app = app_name(&request.app)?;
+        caller.check_app(&app)?;
+        let edit = |app: &App| edit::add(&app.spec, &request);
+        let (before, changed) = self.apply(&caller, &app, request.wait_ms, edit).await?;
+        // A drain outlasts the removal of its target, and is not meant for a new server at the same address.
+        let is_new = targets_of(&before.spec).all(|(_, target)| target.address != request.target);
+        if is_new && before.is_drained(&request.target) {
+            let undrain = Change::SetTarget { app, target: request.target, order: TargetOverride::Undrain };
+            caller.propose(None, undrain).await?.map_err(|rejection| rejected(&rejection))?;
         }
-    };
-    let name = &app.spec.name;
-    if !app.may_set_target(target) {
-        return Err(ApiError::NoSuchTarget { app: name.clone(), target: target.clone() }.into());
+        Ok(Response::new(changed))
     }
-    let disables_target = matches!(target_override, TargetOverride::Drain | TargetOverride::Weigh(Some(0)));
-    if disables_target && !even_the_last {
-        let emptied = pools_emptied(app, target, |other| !convert::is_down(observed, name, other));
-        if !emptied.is_empty() {
-            let names = emptied.iter().map(|pool| match *pool {
-                "" => "`targets`".to_owned(),
-                pool => format!("pool `{pool}`"),
-            });
-            let pools = names.collect::<Vec<_>>().join(" and ");
-            return Err(ApiError::LastTarget { app: name.clone(), target: target.clone(), pools }.into());
+
+    async fn remove_target(
+        &self,
+        request: Request<v1::RemoveTargetRequest>,
+    ) -> Result<Response<v1::AppChanged>, Status> {
+        let (caller, request) = on_leader!(self, request, TargetsClient::new, remove_target);
+        let app = app_name(&request.app)?;
+        caller.check_app(&app)?;
+        let edit = |app: &App| edit::remove(app, &request);
+        let (_, changed) = self.apply(&caller, &app, request.wait_ms, edit).await?;
+        Ok(Response::new(changed))
+    }
+
+    async fn get_target_activity(
+        &self,
+        request: Request<v1::GetTargetActivityRequest>,
+    ) -> Result<Response<v1::TargetActivity>, Status> {
+        activity::get(&self.shared, request).await.map(Response::new)
+    }
+}
+
+impl Service {
+    /// Applies an edit of the spec that is in effect, and also returns the app as it was. Edits take turns: one that
+    /// replaced an unfinished rollout would share its failure, or be rolled back with it.
+    async fn apply(
+        &self,
+        caller: &CallerContext,
+        name: &AppName,
+        wait_ms: Option<u32>,
+        edit: impl Fn(&App) -> Result<AppSpec, Status>,
+    ) -> Result<(App, v1::AppChanged), Status> {
+        let deadline = Instant::now() + wait_ms.map_or(WAIT_DEFAULT, |ms| Duration::from_millis(ms.into()));
+        let mut updates = caller.replica().fleet.clone();
+        loop {
+            let fleet = caller.fleet();
+            let stored = find_app(&fleet, name)?;
+            if stored.deleted {
+                return Err(rejected(&flotilla_raft_store::Rejection::NoSuchApp { app: name.clone() }));
+            }
+            let app = App { spec: Arc::clone(fleet.current_spec(&stored)), ..App::clone(&stored) };
+            let spec = edit(&app)?;
+            if spec == *app.spec {
+                return Ok((app, unchanged(&fleet, &stored)));
+            }
+            if is_rolling_out(&fleet, name) {
+                let is_over = updates.wait_for(|fleet| !is_rolling_out(fleet, name));
+                if !timeout_at(deadline, is_over).await.is_ok_and(|fleet| fleet.is_ok()) {
+                    let message = format!("version {} of {name} is still rolling out", app.version);
+                    let help = "nothing was changed; try again when `flotilla rollout status` shows that it has ended";
+                    return Err(status(Code::Aborted, &message, CONFLICT, help));
+                }
+                continue;
+            }
+            let apps = vec![v1::AppChange { spec: spec.to_json(), if_version: Some(app.version) }];
+            match apply::commit(&self.shared, caller, v1::ApplyAppsRequest { request: None, apps }).await {
+                Err(error) if error.metadata().get("flotilla-code").is_some_and(|code| code == CONFLICT) => {}
+                result => return Ok((app, result?.pop().unwrap_or_default())),
+            }
         }
     }
-    Ok(target_override)
+}
+
+fn is_rolling_out(fleet: &Fleet, app: &AppName) -> bool {
+    fleet.newest_rollout(app).is_some_and(|(_, rollout)| !rollout.state.is_finished())
+}
+
+fn unchanged(fleet: &Fleet, app: &App) -> v1::AppChanged {
+    let generation = fleet.current_generation(app);
+    let entry = app.history.iter().find(|entry| entry.generation == generation);
+    v1::AppChanged {
+        app: app.spec.name.to_string(),
+        outcome: Outcome::Unchanged.into(),
+        version: entry.map_or(app.version, |entry| entry.version),
+        generation: generation.0,
+    }
 }

@@ -62,6 +62,25 @@ pub(super) async fn upgrade(deployment: &mut Deployment) {
     wait_for_old_processes(&deployment.nodes[..3]).await;
 }
 
+/// Moves a fleet of version 0.3 to this version, back, and forward again, with a rollout in each version.
+pub(super) async fn there_and_back(deployment: &mut Deployment) {
+    for release in ["a", "0.3", "a"] {
+        let first = deployment.choose(Role::Follower).await;
+        for index in (0..3).map(|offset| (first + offset) % 3) {
+            let node = &mut deployment.nodes[index];
+            node.install(release).await;
+            sh(&node.command("node upgrade -f /etc/flotilla/node.toml")).await;
+        }
+        wait_for_old_processes(&deployment.nodes[..3]).await;
+        super::rollouts::apply(deployment).await;
+        if release == "a" {
+            oracle::check(deployment).await;
+            super::rollouts::replace_backends(deployment).await;
+            flotilla("cluster status").await.assert_contains("a downgrade to 0.3 is possible");
+        }
+    }
+}
+
 /// Two ways to configure the certificate of the test app `chat`: as a cluster secret, as in the example deployment, and
 /// as a file on each node.
 const CHAT_CERTIFICATE: [&str; 2] =

@@ -158,3 +158,19 @@ pub(super) async fn renew_deployer_token() {
             .stdout;
     std::fs::write(format!("{WORK}/ci.token"), token).unwrap();
 }
+
+/// Does what a deploy script does to the backends of two apps.
+pub(super) async fn replace_backends(_: &mut Deployment) {
+    let targets = async |app: &str| -> Vec<String> {
+        let listed = flotilla(&format!("target list {app} -o json")).await.json();
+        let address = |item: &serde_json::Value| item["target"].as_str().unwrap().to_owned();
+        listed["items"].as_array().unwrap().iter().map(address).collect()
+    };
+    for target in targets("shop").await {
+        flotilla(&format!("target drain shop {target} --wait")).await;
+        flotilla(&format!("target undrain shop {target} --wait")).await;
+    }
+    let spare = &targets("api").await[0].replace(".31:", ".32:");
+    flotilla(&format!("target add api {spare} --wait")).await;
+    flotilla(&format!("target remove api {spare} --pool default")).await;
+}

@@ -560,13 +560,17 @@ impl ActiveRollout<'_> {
     /// to the app's new config generation, or while the result is being monitored.
     ///
     /// A node that goes down at that stage keeps counting until it is back and has reported its status, because the new
-    /// generation may have crashed it. There are two exceptions: an app's first rollout, in which all nodes switch
-    /// together, and a rollout that skips its canary checks.
+    /// generation may have crashed it. The exceptions are an app's first rollout, in which all nodes switch together,
+    /// a rollout that skips its canary checks, and a node that is running but cannot hear the leader.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {
                 NodeLiveness::Live(_) | NodeLiveness::Unknown => true,
-                NodeLiveness::Down => self.rollout.from.is_some() && !self.is_expedited,
+                NodeLiveness::Down => {
+                    let is_deaf =
+                        self.view.observed.recent_report(node).is_some_and(|report| report.is_unreachable);
+                    self.rollout.from.is_some() && !self.is_expedited && !is_deaf
+                }
             },
             Step::Preparing { .. } | Step::Ready | Step::Done | Step::Failed { .. } => false,
         }
@@ -576,7 +580,7 @@ impl ActiveRollout<'_> {
     /// wait for the node, and fail the rollout if it stays down longer than the spec's `healthy_deadline` timeout.
     fn down_during_shift(&self, node: NodeId) -> NodeAction {
         let deadline = self.record.spec.rollout.healthy_deadline;
-        let left = deadline.saturating_sub(self.view.observed.silent_for(node));
+        let left = deadline.saturating_sub(self.view.observed.down_for(node));
         if left.is_zero() {
             let deadline = humantime::format_duration(deadline);
             return NodeAction::Fail(format!(

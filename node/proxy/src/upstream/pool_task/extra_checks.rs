@@ -1,12 +1,13 @@
-//! Health checks between the regular ones, for two cases in which the interval is too long: clients are refused because
-//! no endpoint is healthy, or a discovery source has just gone away, and its servers may be about to change addresses.
+//! Health checks between the regular ones, for cases in which the interval is too long: clients are refused because no
+//! endpoint is healthy, a discovery source has just gone away and its servers may be about to change addresses, or a
+//! deploy script waits for a backend.
 
 use std::{collections::HashSet, net::SocketAddr, sync::Mutex, time::Duration};
 
 use futures_util::FutureExt as _;
 use tokio::{
-    sync::Notify,
-    time::{Instant, sleep_until},
+    sync::{Notify, oneshot},
+    time::{Instant, sleep_until, timeout},
 };
 
 use super::{CHECKS_PER_UPSTREAM_MAX, EndpointState, PoolTask};
@@ -21,6 +22,7 @@ use crate::{
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the rounds go on after a client was refused.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Tells a pool's task that requests or sessions have found no server.
 #[derive(Default)]
@@ -49,6 +51,35 @@ impl ClientFailures {
         }
         self.notify.notified().await;
         std::mem::take(&mut lock(&self.refusing))
+    }
+}
+
+/// Asks a pool's task to check single endpoints now.
+#[derive(Default)]
+pub(in crate::upstream) struct CheckRequests {
+    waiting: Mutex<Vec<CheckRequest>>,
+    notify: Notify,
+}
+
+pub(super) struct CheckRequest {
+    pub(super) address: Address,
+    reply: oneshot::Sender<Result<(), String>>,
+}
+
+impl CheckRequests {
+    pub(in crate::upstream) async fn send(&self, address: Address) -> Result<(), String> {
+        let (reply, result) = oneshot::channel();
+        lock(&self.waiting).push(CheckRequest { address, reply });
+        self.notify.notify_one();
+        // The task may have ended with its generation.
+        let result = timeout(REQUEST_TIMEOUT, result).await.ok().and_then(Result::ok);
+        result.unwrap_or_else(|| Err("its health check has no result yet".to_owned()))
+    }
+
+    /// Cancel-safe.
+    pub(super) async fn next(&self) -> Vec<CheckRequest> {
+        self.notify.notified().await;
+        std::mem::take(&mut lock(&self.waiting))
     }
 }
 
@@ -124,6 +155,15 @@ impl PoolTask {
         }
         self.endpoints.get(address).is_some_and(EndpointState::is_down)
             && self.record_health(address, result, self.check.rise)
+    }
+
+    /// Records the result of a requested check, and returns whether the endpoint has changed.
+    pub(super) fn answer(&mut self, request: CheckRequest, result: Result<(), String>) -> bool {
+        let has_changed = self.record_extra_check(&request.address, result.clone());
+        let is_usable = self.endpoints.get(&request.address).is_some_and(EndpointState::is_usable);
+        let recovering = || "it passes its check, but is still down or ejected".to_owned();
+        drop(request.reply.send(result.and_then(|()| is_usable.then_some(()).ok_or_else(recovering))));
+        has_changed
     }
 
     /// Reports the stale endpoints that are vacant to their life cycle, which takes them from all pools.

@@ -1,6 +1,9 @@
 //! Counts the requests and sessions of an app on all nodes, and aborts those of a paused app.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use flotilla_api::v1::{
     Activity, GetActivityRequest, NodeActivity, PeerActivityRequest,
@@ -57,7 +60,7 @@ pub(super) async fn local(shared: &NodeContext, request: &PeerActivityRequest) -
     }
     let flotilla_proxy::Activity { mut requests, mut sessions, mut held } =
         shared.proxy.activity(&request.app).await;
-    let query = draining_activity::Query { app: request.app.clone(), abort };
+    let query = draining_activity::Query { app: request.app.clone(), abort, targets: BTreeSet::new() };
     for draining in draining_activity::query_all(&shared.config.data_dir, &query).await {
         requests += draining.requests;
         sessions += draining.sessions;

@@ -80,11 +80,20 @@ async fn write(
 ) -> SuspensionChanged {
     let app = key.app().map(ToString::to_string).unwrap_or_default();
     let write = move |transaction: &mut Transaction<'_>| {
-        let was_active = transaction.get(&key).is_some();
+        let settings =
+            |of: &RestrictionDetails| (of.allow.clone(), of.message.clone(), of.retry_after_seconds);
+        let before = transaction.get(&key).map(|entry| settings(&entry.details));
+        let is_changed = match duration_ms {
+            0 => before.is_some(),
+            NEVER => before != Some(settings(&details)),
+            // The time of a pause begins again.
+            _ => true,
+        };
         transaction.write(key, duration_ms, &Arc::new(details));
-        was_active
+        (before.is_some(), is_changed)
     };
-    let was_active = call.shared.restrictions.transact(write).await;
+    let (was_active, is_changed) = call.shared.restrictions.transact(write).await;
+    call.caller.changed.record(is_changed);
     let unconfirmed = call.finish(what).await;
     SuspensionChanged { suspension: call.shared.restrictions.suspension(&app), app, was_active, unconfirmed }
 }

@@ -1,0 +1,237 @@
+//! Tests what `docs/scripting.md` promises: commands that can be repeated, and deploy scripts that lose no request.
+
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
+
+use flotilla_chaos_tests::{
+    load::Load,
+    origin::{Echo, Http},
+    peers,
+    process::{Output, TestFleet},
+    spec,
+};
+use futures_util::future::join_all;
+use rcgen::generate_simple_self_signed;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+
+use crate::PROGRAM;
+
+/// A server that takes its time over each request, and fails all of them during its first second.
+const BACKEND: &str = r#"
+import http.server, sys, time
+ready = time.time() + 1
+class Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    def do_GET(self):
+        self.send_response(200 if time.time() > ready else 500)
+        self.send_header("content-length", "2")
+        self.end_headers()
+        time.sleep(0 if self.path == "/healthz" else 0.4)
+        self.wfile.write(b"ok")
+    def log_message(*_): pass
+server = http.server.ThreadingHTTPServer((sys.argv[1], 3000), Handler, False)
+server.request_queue_size = 128
+server.server_bind(), server.server_activate(), server.serve_forever()
+"#;
+
+/// Stands in for `ssh HOST systemctl ACTION web`, and stops a server without any grace.
+const SSH: &str = r#"#!/bin/sh
+if [ -f "$1.pid" ]; then
+    pid=$(cat "$1.pid") && kill -9 "$pid" && rm "$1.pid"
+    while grep -qs '^State:.[^Z]' "/proc/$pid/status"; do sleep 0.02; done
+fi
+[ "$3" = stop ] || { python3 backend.py "$1" >/dev/null 2>&1 & echo $! > "$1.pid"; }
+"#;
+
+struct Backends<'a> {
+    directory: &'a Path,
+    hosts: Vec<String>,
+}
+
+impl Backends<'_> {
+    fn control(&self, host: &str, action: &str) {
+        let mut ssh = Command::new("sh");
+        assert!(
+            ssh.args(["ssh", host, "systemctl", action])
+                .current_dir(self.directory)
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+}
+
+impl Drop for Backends<'_> {
+    fn drop(&mut self) {
+        self.hosts.iter().for_each(|host| self.control(host, "stop"));
+    }
+}
+
+async fn run(fleet: &TestFleet, node: usize, command: &str) -> Output {
+    fleet.cli_at(node, command.split(' ')).await
+}
+
+async fn targets(fleet: &TestFleet) -> Vec<String> {
+    let listed = run(fleet, 0, "target list web -o json").await.assert_exit(0).json();
+    let items = listed["items"].as_array().unwrap().iter();
+    let mut targets: Vec<_> = items.map(|item| item["target"].as_str().unwrap().to_owned()).collect();
+    targets.sort();
+    targets
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn the_recipes_restart_and_replace_all_backends_without_a_failed_request() {
+    let Some(_) = peers::program("python3") else { return };
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    fleet.file("backend.py", BACKEND);
+    fs::set_permissions(fleet.file("ssh", SSH), fs::Permissions::from_mode(0o755)).unwrap();
+    let hosts = (0..4).map(|number| fleet.spare_address(number).to_string()).collect();
+    let backends = Backends { directory: fleet.directory(), hosts };
+    let addresses: Vec<_> = backends.hosts.iter().map(|host| format!("{host}:3000")).collect();
+    backends.hosts[..2].iter().for_each(|host| backends.control(host, "start"));
+    let settings = "check = { path = '/healthz', interval = '1s' }\nbalance = 'round_robin'";
+    fleet.apply(&spec::app("web", r#""http:8080""#, &addresses[..2], settings)).await.assert_exit(0);
+    for address in &addresses[..2] {
+        run(&fleet, 0, &format!("target undrain web {address} --wait")).await.assert_exit(0);
+    }
+
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/scripting.md")).unwrap();
+    let blocks = page.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+    let mut script = blocks.filter(|block| block.contains("ssh ")).collect::<String>();
+    for (written, host) in ["10.0.0.11", "10.0.0.12", "10.0.0.21", "10.0.0.22"].iter().zip(&backends.hosts) {
+        script = script.replace(written, host);
+    }
+    let load = Load::http_keep_alive(fleet.port(8080), "/").clients(12).per_second(24).start();
+    let programs = Path::new(PROGRAM).parent().unwrap().display();
+    let output = tokio::process::Command::new("sh")
+        .args(["-c", &script])
+        .current_dir(fleet.directory())
+        .env("PATH", format!("{}:{programs}:{}", fleet.directory().display(), std::env::var("PATH").unwrap()))
+        .env("HOME", fleet.directory())
+        .env_remove("XDG_CONFIG_HOME")
+        .env("FLOTILLA_ADDR", fleet.node(1).cluster_address().to_string())
+        .output()
+        .await
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    load.stop().await.assert_clean();
+    assert_eq!(targets(&fleet).await, addresses[2..]);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_drain_waits_for_the_last_session_and_an_undrain_for_the_server() {
+    let (mut fleet, old, other) =
+        (TestFleet::start(PROGRAM, 3).await, Echo::start("old"), Echo::start("other"));
+    let address = old.address();
+    fleet.apply(&spec::app("web", "8080", &[address, other.address()], "")).await.assert_exit(0);
+    run(&fleet, 0, &format!("target drain web {} --wait", other.address())).await.assert_exit(0);
+    let mut session = TcpStream::connect(fleet.node(1).port(8080)).await.unwrap();
+    session.write_all(b"hello").await.unwrap();
+    run(&fleet, 0, &format!("target undrain web {} --wait", other.address())).await.assert_exit(0);
+
+    let drain = format!("target drain web {address} --wait");
+    let open = format!("{}: 1 in flight", fleet.node(1).name());
+    run(&fleet, 0, &format!("{drain} --timeout 2s")).await.assert_exit(7).assert_contains(&open);
+    drop(session);
+    fleet.node_mut(2).kill();
+    run(&fleet, 0, &drain).await.assert_exit(0).assert_contains("is down, and was not waited for");
+
+    drop(old);
+    let undrain = format!("target undrain web {address} --wait");
+    run(&fleet, 0, &format!("{undrain} --timeout 2s"))
+        .await
+        .assert_exit(7)
+        .assert_contains("nothing was changed");
+    let _back = Echo::start_at("back", address).unwrap();
+    assert_eq!(run(&fleet, 0, &format!("{undrain} -o json")).await.assert_exit(0).json()["changed"], true);
+    run(&fleet, 0, "target undrain web misspelt:80 --wait").await.assert_exit(6);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn concurrent_edits_of_targets_all_take_effect() {
+    let (fleet, origins) = (TestFleet::start(PROGRAM, 3).await, ["a", "b", "c", "d", "e"].map(Http::start));
+    let addresses = origins.each_ref().map(|origin| origin.address().to_string());
+    let file = fleet.file("web.toml", &spec::app("web", r#""http:8080""#, &addresses[..2], ""));
+    run(&fleet, 0, &format!("app apply -f {file}")).await.assert_exit(0);
+    let edit = async |(index, action): (usize, &str)| {
+        run(&fleet, index % 3, &format!("target {action} web {}", addresses[index])).await.assert_exit(0);
+    };
+    join_all([(0, "remove"), (2, "add"), (3, "add"), (4, "add")].map(edit)).await;
+    let mut expected = addresses[1..].to_vec();
+    expected.sort();
+    assert_eq!(targets(&fleet).await, expected);
+    run(&fleet, 0, &format!("app plan -f {file}"))
+        .await
+        .assert_contains("version 5")
+        .assert_contains("1 app changes");
+
+    join_all([(1, "remove"), (2, "remove"), (3, "remove")].map(edit)).await;
+    run(&fleet, 0, &format!("target remove web {}", addresses[4]))
+        .await
+        .assert_exit(1)
+        .assert_contains("E0312");
+    run(&fleet, 0, "target add web a:80 --pool absent")
+        .await
+        .assert_exit(6)
+        .assert_contains("no pool `absent`");
+    run(&fleet, 0, "target add web no-port").await.assert_exit(2);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_repeated_command_succeeds_and_says_that_it_changed_nothing() {
+    let (fleet, [one, two]) = (TestFleet::start(PROGRAM, 3).await, ["one", "two"].map(Http::start));
+    let (leader, two) = (fleet.leader().await, two.address());
+    let (follower, node) = ((leader + 1) % 3, fleet.node((leader + 2) % 3).name());
+    let web = fleet.file("web.toml", &spec::app("web", r#""http:8080""#, &[one.address()], ""));
+    let issued = generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+    let (cert, key) =
+        (fleet.file("cert", &issued.cert.pem()), fleet.file("key", &issued.signing_key.serialize_pem()));
+    let commands = format!(
+        "app apply -f {web}
+         app scale web 2
+         app maintenance web on
+         app maintenance web on --message soon
+         app maintenance web off
+         target add web {two}
+         target add web {two} --weight 5
+         target weight web {two} 7
+         target drain web {two}
+         target undrain web {two}
+         target remove web {two}
+         secret put token -f {key}
+         secret put token -f {cert}
+         cert import a.test --cert {cert} --key {key}
+         team add shop
+         team grant shop --port 8080
+         team assign shop --app web
+         node cordon {node}
+         node uncordon {node}
+         node drain {node} --quiet-for 1s --deadline 20s
+         node undrain {node}
+         cluster demote {node}
+         cluster promote {node}
+         balancer add agent-check agents --port 7402
+         cluster transfer-leader {node}"
+    );
+    let is_changed = async |command: &str| {
+        run(&fleet, follower, &format!("{} -o json", command.trim())).await.assert_exit(0).json()["changed"]
+            .as_bool()
+    };
+    let mut wrong = Vec::new();
+    for command in commands.lines() {
+        let results = [is_changed(command).await, is_changed(command).await];
+        wrong.extend((results != [Some(true), Some(false)]).then_some((command, results)));
+    }
+    assert_eq!(wrong, []);
+    let join = format!("cluster join {}", fleet.node(leader).cluster_address());
+    for command in
+        ["cluster init --name test", "cluster secure", "cluster ca rotate --finish", "app resume web", &join]
+    {
+        assert_eq!(is_changed(command).await, Some(false), "{command}");
+    }
+    run(&fleet, 0, "cluster init --name test --insecure").await.assert_exit(1).assert_contains("E0501");
+    run(&fleet, 0, "cluster status").await.assert_contains("a downgrade to 0.3 is possible");
+}

@@ -1,0 +1,138 @@
+//! `--wait` of the `flotilla target` commands: polls all nodes until a backend may be stopped, or is back in use.
+
+use std::time::Duration;
+
+use flotilla_api::v1::{GetTargetActivityRequest, TargetActivityOnNode, targets_client::TargetsClient};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    app::with_suggestion,
+    client::Client,
+    exit::{Exit, Failure},
+    globals::GlobalArgs,
+    humanize::printable,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a wait stays silent, and the time between two reports of what it waits for.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// No node sends anything to the target, or has anything open there.
+    Idle,
+    /// The target passes a new health check on every node.
+    Healthy,
+    /// The target is healthy, and every node has it in rotation.
+    InUse,
+}
+
+pub(super) struct Wait<'a> {
+    globals: &'a GlobalArgs,
+    app: String,
+    target: String,
+    deadline: Instant,
+}
+
+impl<'a> Wait<'a> {
+    /// Fails if not all nodes can report on the target, so that the command has changed nothing then.
+    pub(super) async fn prepare(
+        client: &Client,
+        globals: &'a GlobalArgs,
+        app: &str,
+        target: &str,
+    ) -> Result<Self, Failure> {
+        let deadline = Instant::now() + globals.rollout_timeout();
+        let wait = Self { globals, app: app.to_owned(), target: target.to_owned(), deadline };
+        match wait.poll(client, false).await {
+            Ok(_) => Ok(wait),
+            Err(failure) => Err(with_suggestion(client, app, failure).await),
+        }
+    }
+
+    /// `state` tells the user what the command has done if it times out.
+    pub(super) async fn until(&self, client: &Client, goal: Goal, state: &str) -> Result<(), Failure> {
+        let (output, target) = (&self.globals.output, printable(&self.target));
+        let mut report_at = Instant::now() + REPORT_INTERVAL;
+        let nodes = loop {
+            let blockers = match self.poll(client, goal != Goal::Idle).await {
+                Ok(nodes) => match blockers(&nodes, goal) {
+                    blockers if blockers.is_empty() => break nodes,
+                    blockers => printable(&blockers.join("; ")),
+                },
+                // The node may be restarting.
+                Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::NoLeader) => failure.message,
+                Err(failure) => return Err(failure),
+            };
+            if Instant::now() >= self.deadline {
+                let message = format!("timed out waiting for {target}: {blockers}");
+                return Err(Failure::new(Exit::InProgress, message)
+                    .help(format!("{state}; repeat the command to wait again")));
+            }
+            if Instant::now() >= report_at {
+                output.note(format!("waiting for {target}: {blockers}"));
+                report_at = Instant::now() + REPORT_INTERVAL * 6;
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        for node in nodes.iter().filter(|node| node.down && goal != Goal::Healthy) {
+            output.eprint(&format!("! {} is down, and was not waited for", node.node));
+        }
+        if goal == Goal::Idle && nodes.iter().any(|node| node.sticky) {
+            output.eprint(&format!(
+                "! clients with the sticky cookie of {target} reach it for as long as it is healthy"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn poll(&self, client: &Client, check: bool) -> Result<Vec<TargetActivityOnNode>, Failure> {
+        let request = GetTargetActivityRequest { app: self.app.clone(), target: self.target.clone(), check };
+        let call = async |channel| TargetsClient::new(channel).get_target_activity(request.clone()).await;
+        Ok(client.read(call).await?.nodes)
+    }
+}
+
+/// Returns what each node still lacks to reach `goal`.
+fn blockers(nodes: &[TargetActivityOnNode], goal: Goal) -> Vec<String> {
+    let up: Vec<_> = nodes.iter().filter(|node| !node.down).collect();
+    if up.is_empty() && goal != Goal::Idle {
+        return vec!["no node serves the app".to_owned()];
+    }
+    let blocker = |node: &&TargetActivityOnNode| {
+        let reason = match goal {
+            _ if !node.error.is_empty() => node.error.clone(),
+            Goal::Idle if node.in_rotation => "still in rotation".to_owned(),
+            Goal::Idle if node.in_flight > 0 => format!("{} in flight", node.in_flight),
+            Goal::Healthy | Goal::InUse if !node.unhealthy.is_empty() => node.unhealthy.clone(),
+            Goal::InUse if !node.in_rotation => "drained, or with weight 0".to_owned(),
+            Goal::Idle | Goal::Healthy | Goal::InUse => return None,
+        };
+        Some(format!("{}: {reason}", node.node))
+    };
+    up.iter().filter_map(blocker).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_is_known_to_be_down_is_not_waited_for() {
+        let idle = TargetActivityOnNode { node: "n1".to_owned(), ..TargetActivityOnNode::default() };
+        let silent = TargetActivityOnNode { error: "silent".to_owned(), ..idle.clone() };
+        let used = TargetActivityOnNode { in_rotation: true, ..idle.clone() };
+        for (node, reached) in [
+            (idle.clone(), [true, true, false]),
+            (TargetActivityOnNode { in_flight: 1, ..idle }, [false, true, false]),
+            (used.clone(), [false, true, true]),
+            (TargetActivityOnNode { unhealthy: "refused".to_owned(), ..used }, [false, false, false]),
+            (silent.clone(), [false, false, false]),
+            (TargetActivityOnNode { down: true, ..silent }, [true, false, false]),
+        ] {
+            let nodes = [node];
+            let goals = [Goal::Idle, Goal::Healthy, Goal::InUse];
+            assert_eq!(goals.map(|goal| blockers(&nodes, goal).is_empty()), reached, "{nodes:?}");
+        }
+    }
+}

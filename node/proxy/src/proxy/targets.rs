@@ -1,0 +1,81 @@
+//! The part of [`Proxy`] that tells deploy scripts when a backend may be stopped, and when it is back.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures_util::future::select_ok;
+
+use super::Proxy;
+use crate::{
+    Phase,
+    config::CheckKind,
+    upstream::{Endpoint, Upstream, is_named},
+};
+
+/// How a proxy uses some targets of an app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TargetUsage {
+    pub is_app_served: bool,
+    /// Whether any of them gets new requests and sessions whenever it is healthy.
+    pub is_in_rotation: bool,
+    /// Whether clients with a sticky cookie reach any of them, whatever its weight.
+    pub is_sticky: bool,
+    /// Open requests and sessions, in all config generations.
+    pub in_flight: u64,
+}
+
+struct ServedEndpoint {
+    endpoint: Endpoint,
+    /// `None` if the pool has no health checks.
+    checker: Option<Arc<Upstream>>,
+}
+
+impl Proxy {
+    /// Returns the usage of an app's targets, each named as in the config or by the address of an endpoint.
+    pub async fn target_usage(&self, app: &str, targets: &BTreeSet<String>) -> TargetUsage {
+        // This comes first: a request that was sent to a target before it left the rotation is then counted.
+        let served = self.served_endpoints(app, targets);
+        let any = |test: fn(&Endpoint) -> bool| served.iter().flatten().any(|one| test(&one.endpoint));
+        TargetUsage {
+            is_app_served: served.is_some(),
+            is_in_rotation: any(|endpoint| endpoint.weight > 0),
+            is_sticky: any(|endpoint| endpoint.keeps_sessions),
+            in_flight: self.count_in_flight(app, Some(targets)).await,
+        }
+    }
+
+    /// Health-checks the endpoints of an app's targets now, and succeeds if any of them is healthy. The regular checks
+    /// may not have noticed that a backend has been restarted.
+    pub async fn check_targets(&self, app: &str, targets: &BTreeSet<String>) -> Result<(), String> {
+        let check = |ServedEndpoint { endpoint, checker }| {
+            Box::pin(async move {
+                match checker {
+                    Some(upstream) => upstream.check_now(endpoint.address).await,
+                    None => Ok(()),
+                }
+            })
+        };
+        match self.served_endpoints(app, targets).filter(|served| !served.is_empty()) {
+            Some(served) => select_ok(served.into_iter().map(check)).await.map(drop),
+            None => Err("the serving version has no such endpoint".to_owned()),
+        }
+    }
+
+    /// Returns `None` if no generation of the app serves.
+    fn served_endpoints(&self, app: &str, targets: &BTreeSet<String>) -> Option<Vec<ServedEndpoint>> {
+        let serving = self.status_of([app]).into_iter().filter(|status| status.phase == Phase::Serving);
+        let serving: Vec<_> = serving.map(|status| status.generation).collect();
+        let (state, mut served) = (self.0.state(), Vec::new());
+        let generations =
+            state.generations_in_use(app).filter(|one| serving.contains(&one.config.generation));
+        for pool in generations.flat_map(|generation| &generation.pools) {
+            let checker = (pool.config.check.kind != CheckKind::None).then(|| Arc::clone(&pool.upstream));
+            for endpoint in &pool.upstream.set().load().endpoints {
+                if is_named(targets, &endpoint.target, &endpoint.address) {
+                    served.push(ServedEndpoint { endpoint: endpoint.clone(), checker: checker.clone() });
+                }
+            }
+        }
+        (!serving.is_empty()).then_some(served)
+    }
+}

@@ -1,0 +1,112 @@
+//! Asks all nodes how they use one target of an app.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use flotilla_api::{
+    is_unknown_method,
+    v1::{GetTargetActivityRequest, TargetActivity, TargetActivityOnNode, targets_client::TargetsClient},
+};
+use flotilla_raft_store::{NodeId, TooNew, same_port_targets};
+use futures_util::future::try_join_all;
+use tokio::time::timeout;
+use tonic::{Request, Status};
+
+use crate::{
+    api::{
+        context::NodeContext,
+        grpc::{
+            fleet::{app_name, clone_request, find_visible_app},
+            forward,
+        },
+    },
+    error::ApiError,
+    raft::{peer::channel::PeerChannel, replica::Replica},
+    restrictions::draining_activity,
+    security::teams::Visibility,
+};
+
+/// Long enough for a slow health check.
+const TIMEOUT: Duration = Duration::from_secs(8);
+/// A node that is down is asked all the same, because it may only have lost the leader.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn get(
+    shared: &NodeContext,
+    request: Request<GetTargetActivityRequest>,
+) -> Result<TargetActivity, Status> {
+    let (replica, query) = (shared.replica()?, request.get_ref());
+    let fleet = replica.fleet();
+    let app = find_visible_app(&fleet, &Visibility::of_request(&request), &app_name(&query.app)?)?;
+    let mut targets: BTreeSet<_> =
+        same_port_targets(&app.spec, &query.target).into_iter().map(str::to_owned).collect();
+    targets.insert(query.target.clone());
+    let here = local(shared, query, targets);
+    if forward::is_forwarded(&request) {
+        return Ok(TargetActivity { nodes: Vec::from_iter(here.await) });
+    }
+    let is_known = app.may_set_target(&query.target)
+        || fleet.with_serving_spec(&app).is_some_and(|serving| serving.may_set_target(&query.target));
+    if query.check && !is_known {
+        return Err(
+            ApiError::NoSuchTarget { app: app.spec.name.clone(), target: query.target.clone() }.into()
+        );
+    }
+    let others = fleet.current_members().filter(|(node, _)| *node != replica.me());
+    let (here, others) =
+        tokio::join!(here, try_join_all(others.map(|(node, _)| remote(&replica, node, &request))));
+    let mut nodes: Vec<_> = others?.into_iter().flatten().chain(here).collect();
+    nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    Ok(TargetActivity { nodes })
+}
+
+/// Returns `None` if this node has nothing to do with the app.
+async fn local(
+    shared: &NodeContext,
+    GetTargetActivityRequest { app, check, .. }: &GetTargetActivityRequest,
+    targets: BTreeSet<String>,
+) -> Option<TargetActivityOnNode> {
+    let usage = shared.proxy.target_usage(app, &targets).await;
+    let health = if *check { shared.proxy.check_targets(app, &targets).await } else { Ok(()) };
+    let query = draining_activity::Query { app: app.clone(), abort: false, targets };
+    let draining = draining_activity::query_all(&shared.config.data_dir, &query).await;
+    let in_flight = usage.in_flight + draining.iter().map(|old| old.requests + old.sessions).sum::<u64>();
+    (usage.is_app_served || in_flight > 0).then(|| TargetActivityOnNode {
+        node: shared.config.name.clone(),
+        in_rotation: usage.is_in_rotation,
+        in_flight,
+        sticky: usage.is_sticky,
+        unhealthy: health.err().unwrap_or_default(),
+        ..TargetActivityOnNode::default()
+    })
+}
+
+async fn remote(
+    replica: &Replica,
+    node: NodeId,
+    request: &Request<GetTargetActivityRequest>,
+) -> Result<Option<TargetActivityOnNode>, Status> {
+    let fleet = replica.fleet();
+    let down = fleet.absences.contains_key(&node);
+    let call = async {
+        let channel =
+            replica.peers.channel(node, PeerChannel::Forwarded).map_err(|_| Status::unavailable(""))?;
+        TargetsClient::new(channel).get_target_activity(forward::mark(clone_request(request))).await
+    };
+    let error = match timeout(if down { DOWN_TIMEOUT } else { TIMEOUT }, call).await {
+        Ok(Ok(reply)) => return Ok(reply.into_inner().nodes.pop()),
+        Ok(Err(status)) if is_unknown_method(&status) => {
+            let member =
+                fleet.members.get(&node).map(|member| (member.name.clone(), member.binary_version.clone()));
+            let (members, what) = (Vec::from_iter(member), "waiting for a target".to_owned());
+            return Err(ApiError::from(TooNew::ForMembers { members, what }).into());
+        }
+        Ok(Err(status)) if status.metadata().contains_key("flotilla-code") => status.message().to_owned(),
+        Ok(Err(_)) | Err(_) => "it does not respond".to_owned(),
+    };
+    Ok(Some(TargetActivityOnNode {
+        node: fleet.node_name(node),
+        error,
+        down,
+        ..TargetActivityOnNode::default()
+    }))
+}
