@@ -24,6 +24,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200 if time.time() > ready else 500)
         self.send_header("content-length", "2")
+        self.send_header("x-token", self.headers.get("x-token", ""))
         self.end_headers()
         time.sleep(0 if self.path == "/healthz" else 0.4)
         self.wfile.write(b"ok")
@@ -205,7 +206,7 @@ async fn a_repeated_command_succeeds_and_says_that_it_changed_nothing() {
          secret put token -f {cert}
          cert import a.test --cert {cert} --key {key}
          team add shop
-         team grant shop --port 8080
+         team grant shop --port 8080 --target-net 127.0.0.0/8
          team assign shop --app web
          node cordon {node}
          node uncordon {node}

@@ -28,7 +28,7 @@ const WAIT_MS: u32 = 3_000;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla target add web 10.0.0.13:3000 --wait
-  flotilla target add web 10.0.1.13:3000 --pool api --weight 10")]
+  flotilla target add web 10.0.0.13:3000 --weight 10")]
 pub(crate) struct AddArgs {
     /// Name of the app
     app: String,

@@ -19,6 +19,7 @@ use crate::{
 mod acme;
 pub(crate) mod challenge;
 mod desired;
+mod expiry;
 mod handshake;
 mod import;
 mod internal;
@@ -27,6 +28,7 @@ mod plan;
 mod usage;
 
 pub(crate) use desired::{blocking_host, first_missing, last_progress_at, missing_reason, request_of};
+pub use expiry::{Expiry, expiry};
 pub use manager::run;
 use usage::Catalog;
 

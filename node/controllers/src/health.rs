@@ -23,7 +23,7 @@ mod targets;
 mod tests;
 
 pub use app::app_health;
-pub use certificates::{ExpiredCertificates, Expiry, certificate_problems, expiry};
+pub use certificates::{ExpiredCertificates, certificate_problems};
 pub use instance::TargetState;
 pub use node::node_health;
 

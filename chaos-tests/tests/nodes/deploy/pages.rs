@@ -85,7 +85,8 @@ fn every_command_in_the_docs_is_run_by_a_transcript() {
         "flotilla app apply -f shop.toml",
     ];
     let (run, mut commands, mut missing) = (transcripts::commands(), 0, Vec::new());
-    for page in pages() {
+    // The tests in `scripting` run the recipes of that page whole.
+    for page in pages().into_iter().filter(|page| !page.path.ends_with("docs/scripting.md")) {
         for block in page.blocks().iter().filter(|block| block.language != "text") {
             for line in block.text.replace("\\\n  ", "").lines() {
                 let command = line.split(" # ").next().unwrap().trim();

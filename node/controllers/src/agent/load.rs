@@ -203,7 +203,7 @@ fn expiring_certificates(proxy: &Proxy) -> Vec<ExpiringCertificate> {
     let imported = proxy.certificates().into_iter().filter(|entry| entry.kind == Kind::Imported);
     let expiring = imported.filter_map(|entry| {
         let (not_before_ms, not_after_ms) = (millis(entry.facts.not_before), millis(entry.facts.not_after));
-        crate::health::expiry(not_before_ms..not_after_ms, now)?;
+        crate::certificates::expiry(not_before_ms..not_after_ms, now)?;
         Some(ExpiringCertificate { name: entry.name.clone(), not_before_ms, not_after_ms })
     });
     let mut expiring: Vec<_> = expiring.collect();

@@ -10,7 +10,7 @@ use nix::sys::{
 };
 
 use super::Finding;
-use crate::health::{Expiry, expiry};
+use crate::certificates::{Expiry, expiry};
 
 /// Recommended minimum for the open file limit. Below it, a node runs out of descriptors before any other resource.
 const DESCRIPTORS_MIN: u64 = 65_536;

@@ -280,7 +280,9 @@ async fn check_command(nodes: &[Machine], expected: &ExpectedState) -> Result<()
     let report = if is_broken { Value::Null } else { output.json() };
     let mut checks = items(&report["sections"]).flat_map(|section| items(&section["checks"]));
     let is_about_a_spec = |check: &&Value| ["W0715", "W0716"].contains(&text(&check["code"]));
-    let warning = checks.find(is_about_a_spec).filter(|_| has_0_3_settings());
+    // Version 0.3 also warns about routes with `inherit = false`.
+    let is_current = has_0_3_settings() && nodes.iter().all(|node| node.release != "0.3");
+    let warning = checks.find(is_about_a_spec).filter(|_| is_current);
     ensure!(warning.is_none(), "the sample's own apps cause a warning: {warning:?}");
     Ok(())
 }
