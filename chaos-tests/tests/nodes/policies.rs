@@ -4,9 +4,11 @@ use std::{net::SocketAddr, path::PathBuf, process::Command};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_chaos_tests::{
+    origin::Http,
     peers,
     poll::eventually,
     process::{SOON, TestFleet},
+    spec,
 };
 use jsonwebtoken::{EncodingKey, Header, encode};
 use serde_json::json;
@@ -781,4 +783,20 @@ async fn explain_shows_a_buffered_request_and_the_pool_that_a_sticky_key_selects
         assert_eq!(text.matches("Content-Length: {length}").count(), pools, "{text}");
         assert!(!text.contains("chunked") && !text.contains("100-continue"), "{text}");
     }
+}
+
+#[tokio::test]
+async fn an_error_page_keeps_only_the_headers_that_the_rules_leave() {
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
+    let settings = "response_headers = { remove = ['x-target'], security = true, add = { x-added = '1' } }
+                    error_page = [{ body = 'sorry', targets = true }]";
+    fleet.apply(&spec::app("web", "'http:8080'", &[origin.address()], settings)).await.assert_exit(0);
+    origin.fail_with(http::StatusCode::BAD_GATEWAY);
+    let url = format!("http://{}/", fleet.node(0).port(8080));
+    let output =
+        tokio::process::Command::new("curl").args(["-si", "--noproxy", "*", &url]).output().await.unwrap();
+    let response = String::from_utf8(output.stdout).unwrap().to_lowercase();
+    let counts =
+        ["sorry", "x-target", "x-added", "x-content-type-options"].map(|text| response.matches(text).count());
+    assert_eq!(counts, [1, 0, 1, 1], "{response}");
 }

@@ -147,6 +147,10 @@ async fn a_drain_waits_for_the_last_session_and_an_undrain_for_the_server() {
     let _back = Echo::start_at("back", address).unwrap();
     assert_eq!(run(&fleet, 0, &format!("{undrain} -o json")).await.assert_exit(0).json()["changed"], true);
     run(&fleet, 0, "target undrain web misspelt:80 --wait").await.assert_exit(6);
+    run(&fleet, 0, &format!("target add web localhost:{}", other.address().port())).await.assert_exit(0);
+    run(&fleet, 0, "target drain web 127.0.0.1:9 --wait").await.assert_exit(6);
+    let remove = format!("target remove web {} --wait", other.address());
+    run(&fleet, 0, &remove).await.assert_exit(1).assert_contains("a name that resolves to it");
 }
 
 #[tokio::test]

@@ -172,7 +172,11 @@ pub(crate) enum Detail {
 
 /// Whether a node's step is more than routine.
 fn is_notable(step: &RolloutStep) -> bool {
-    let is_held_up = step.step == "preparing" && step.readiness != "ready" && !step.detail.is_empty();
+    let reasons = step.detail.split_once(": ").map_or("", |(_, reasons)| reasons);
+    let is_undecided =
+        reasons.split("; ").all(|reason| reason.starts_with("checking ") || reason.starts_with("resolving "));
+    let is_held_up =
+        step.step == "preparing" && step.readiness != "ready" && !is_undecided && !step.detail.is_empty();
     step.step == "failed" || !step.live || is_held_up || !matches!(step.percent, 0 | 100)
 }
 

@@ -1,8 +1,7 @@
 //! `flotilla target add` and `remove` roll out a version of an app that has one target more or less.
 
 use flotilla_api::v1::{
-    AddTargetRequest, AppChanged, RemoveTargetRequest, SetTargetRequest, app_changed::Outcome,
-    set_target_request::Action, targets_client::TargetsClient,
+    AddTargetRequest, AppChanged, RemoveTargetRequest, app_changed::Outcome, targets_client::TargetsClient,
 };
 use tokio::time::Instant;
 use tonic::{Response, Status, transport::Channel};
@@ -10,7 +9,7 @@ use tonic::{Response, Status, transport::Channel};
 use super::wait::{Goal, Wait};
 use crate::{
     app::{apply, with_suggestion},
-    client::{Client, fleet},
+    client::Client,
     exit::{Exit, Failure},
     follow::WaitUntil,
     globals::GlobalArgs,
@@ -91,8 +90,10 @@ pub(super) async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Fai
     let apps = [changed];
     let (exit, rollouts) = apply::wait(globals, &mut client, &apps, WaitUntil::Finished).await?;
     if let Some(wait) = wait.filter(|_| exit == Exit::Done) {
-        wait.until(&client, Goal::InUse, "it is in the spec").await?;
-        globals.output.note(format!("✓ {} is healthy and in use", printable(&target)));
+        let (goal, state) =
+            if weight == Some(0) { (Goal::Healthy, "healthy") } else { (Goal::InUse, "healthy and in use") };
+        wait.until(&client, goal, "it is in the spec").await?;
+        globals.output.note(format!("✓ {} is {state}", printable(&target)));
     }
     globals.output.json("AppsApplied", || apply::applied_json(&apps, &rollouts))?;
     Ok(exit)
@@ -107,21 +108,15 @@ pub(super) async fn remove(args: RemoveArgs, globals: &GlobalArgs) -> Result<Exi
     let wait = if wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
     let call = async |channel| TargetsClient::new(channel).remove_target(request.clone()).await;
     let changed = send_in_turn(&client, globals, &app, call).await?;
-    let was_listed = changed.outcome() != Outcome::Unchanged;
-    if !was_listed {
+    if changed.outcome() == Outcome::Unchanged {
         globals.output.note(format!("the spec of {app} does not list {}", printable(&target)));
     }
     let apps = [changed];
     let (exit, rollouts) = apply::wait(globals, &mut client, &apps, WaitUntil::Finished).await?;
     if let Some(wait) = wait.filter(|_| exit == Exit::Done) {
+        wait.require_out_of_rotation(&client).await?;
         wait.until(&client, Goal::Idle, "it is no longer in the spec").await?;
         globals.output.note(format!("✓ {} is idle on every node", printable(&target)));
-    }
-    if exit == Exit::Done && was_listed && request.pool.is_empty() {
-        // `target list` would go on showing a drain. The call fails if there is none.
-        let undrain =
-            SetTargetRequest { app, target, action: Action::Undrain.into(), ..SetTargetRequest::default() };
-        drop(client.read(async |channel| fleet(channel).set_target(undrain.clone()).await).await);
     }
     globals.output.json("AppsApplied", || apply::applied_json(&apps, &rollouts))?;
     Ok(exit)

@@ -98,7 +98,11 @@ fn parse_weight(input: &str) -> Result<Weight, String> {
 pub(super) async fn drain(args: DrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let (client, TargetSelector { app, target }) = (globals.client(), args.which);
     let undo_hint = format!("Undo with: {} target undrain {app} {target}", globals.invocation());
-    let wait = if args.wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
+    let wait = if args.wait {
+        Some(Wait::prepare(&client, globals, &app, &target).await?.require_known()?)
+    } else {
+        None
+    };
     let request = SetTargetRequest { app, target, ..base_request(Action::Drain, args.even.yes) };
     let changed = set(&client, globals, &request).await?;
     let mut open = "requests in progress may finish";

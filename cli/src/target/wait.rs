@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use flotilla_api::v1::{GetTargetActivityRequest, TargetActivityOnNode, targets_client::TargetsClient};
+use flotilla_api::v1::{
+    GetTargetActivityRequest, TargetActivity, TargetActivityOnNode, targets_client::TargetsClient,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -32,6 +34,7 @@ pub(super) struct Wait<'a> {
     app: String,
     target: String,
     deadline: Instant,
+    is_known: bool,
 }
 
 impl<'a> Wait<'a> {
@@ -43,11 +46,37 @@ impl<'a> Wait<'a> {
         target: &str,
     ) -> Result<Self, Failure> {
         let deadline = Instant::now() + globals.rollout_timeout();
-        let wait = Self { globals, app: app.to_owned(), target: target.to_owned(), deadline };
+        let wait =
+            Self { globals, app: app.to_owned(), target: target.to_owned(), deadline, is_known: false };
         match wait.poll(client, false).await {
-            Ok(_) => Ok(wait),
+            Ok(activity) => Ok(Self { is_known: activity.known, ..wait }),
             Err(failure) => Err(with_suggestion(client, app, failure).await),
         }
+    }
+
+    /// Any address may be drained in an app with a DNS name, but a mistyped one would be idle at once.
+    pub(super) fn require_known(self) -> Result<Self, Failure> {
+        let message = format!("{} has no target or endpoint {}", self.app, self.target);
+        let help = format!("see `{} target list {} --endpoints`", self.globals.invocation(), self.app);
+        if self.is_known {
+            Ok(self)
+        } else {
+            Err(Failure::new(Exit::NotFound, message).code("E0311").help(help))
+        }
+    }
+
+    /// Fails if a target that has been removed stays in rotation, so that waiting is of no use.
+    pub(super) async fn require_out_of_rotation(&self, client: &Client) -> Result<(), Failure> {
+        let nodes = self.poll(client, false).await?.nodes;
+        let mut responding = nodes.iter().filter(|node| node.error.is_empty()).peekable();
+        if responding.peek().is_none() || responding.any(|node| !node.in_rotation) {
+            return Ok(());
+        }
+        let Self { app, target, .. } = self;
+        let message =
+            format!("{app} still sends to {target}, through another pool or a name that resolves to it");
+        let help = format!("to stop that: {} target drain {app} {target} --wait", self.globals.invocation());
+        Err(Failure::new(Exit::Failed, message).help(help))
     }
 
     /// `state` tells the user what the command has done if it times out.
@@ -56,7 +85,7 @@ impl<'a> Wait<'a> {
         let mut report_at = Instant::now() + REPORT_INTERVAL;
         let nodes = loop {
             let blockers = match self.poll(client, goal != Goal::Idle).await {
-                Ok(nodes) => match blockers(&nodes, goal) {
+                Ok(TargetActivity { nodes, .. }) => match blockers(&nodes, goal) {
                     blockers if blockers.is_empty() => break nodes,
                     blockers => printable(&blockers.join("; ")),
                 },
@@ -86,10 +115,10 @@ impl<'a> Wait<'a> {
         Ok(())
     }
 
-    async fn poll(&self, client: &Client, check: bool) -> Result<Vec<TargetActivityOnNode>, Failure> {
+    async fn poll(&self, client: &Client, check: bool) -> Result<TargetActivity, Failure> {
         let request = GetTargetActivityRequest { app: self.app.clone(), target: self.target.clone(), check };
         let call = async |channel| TargetsClient::new(channel).get_target_activity(request.clone()).await;
-        Ok(client.read(call).await?.nodes)
+        client.read(call).await
     }
 }
 

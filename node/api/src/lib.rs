@@ -22,12 +22,16 @@ impl Method {
     }
 }
 
-/// Whether a gRPC error means that the node does not implement the called method. A node of version 0.2 signals this
-/// with a permission error, which says that only nodes may call the method.
+/// Whether a gRPC error means that the node does not implement the called method. A node of version 0.2 or later
+/// signals this with a permission error, which says that only nodes may call the method.
 pub fn is_unknown_method(status: &tonic::Status) -> bool {
     match status.code() {
         tonic::Code::Unimplemented => status.message().is_empty(),
-        tonic::Code::PermissionDenied => status.message().starts_with("this needs to be a node,"),
+        tonic::Code::PermissionDenied => {
+            ["this needs to be a node,", "permission denied: requires a node identity,"]
+                .iter()
+                .any(|start| status.message().starts_with(start))
+        }
         _ => false,
     }
 }

@@ -31,7 +31,7 @@ use self::{
     csrf::RequestSource,
     grpc_bridge::Services,
     problem::Problem,
-    routes::{ResponseMode, RouteMatch, find},
+    routes::{HttpMethod, ResponseMode, RouteMatch, find},
     sse::Subscription,
 };
 use crate::{
@@ -210,14 +210,18 @@ fn is_set(message: &DynamicMessage, field: &str) -> bool {
 /// Builds the gRPC request message for an HTTP/JSON API request from its body, path and query string.
 async fn build_message(matched: &RouteMatch, parts: &Parts, body: Body) -> Result<DynamicMessage, Problem> {
     let descriptor = json::method_descriptor(matched.method).input();
-    let mut message = match matched.route.http_method.has_body() {
+    let bytes_max = match matched.route.path {
+        "/v1/apps" | "/v1/plan" => APPLY_BYTES_MAX,
+        _ => BODY_BYTES_MAX,
+    };
+    let http_method = matched.route.http_method;
+    // A DELETE needs no body, but ignoring one could remove more than was asked for.
+    let body = match http_method {
+        HttpMethod::Get => Bytes::new(),
+        _ => axum::body::to_bytes(body, bytes_max).await.map_err(|_| Problem::too_large(bytes_max))?,
+    };
+    let mut message = match http_method.has_body() || !body.is_empty() {
         true => {
-            let bytes_max = match matched.route.path {
-                "/v1/apps" | "/v1/plan" => APPLY_BYTES_MAX,
-                _ => BODY_BYTES_MAX,
-            };
-            let body = axum::body::to_bytes(body, bytes_max).await;
-            let body = body.map_err(|_| Problem::too_large(bytes_max))?;
             let document = serde_json::from_slice(&body)
                 .map_err(|err| json::DecodeError(format!("the body is not valid JSON: {err}")))?;
             json::read(&descriptor, &document)?

@@ -555,6 +555,11 @@ impl fleet_server::Fleet for Service {
             admission::allow_rejoin(&caller, caller.principal.as_ref(), node).await?;
         }
         let before = describe(node).unwrap_or_default();
+        let is_empty = before.drain.as_ref().is_some_and(|drain| drain.phase == "empty" && !drain.leaves);
+        if is_empty && matches!(change, Change::DrainNode { leaves: false, .. }) {
+            caller.changed.record(false);
+            return Ok(Response::new(before));
+        }
         caller
             .propose(request_id(request.request), change)
             .await?

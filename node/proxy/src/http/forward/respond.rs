@@ -83,6 +83,10 @@ pub(super) fn response_headers<C: Downstream>(
     if let Some(page) =
         error_page::for_upstream_response(&local.generation.config.error_pages, request, response)
     {
+        // The page keeps the target's other headers.
+        if let Some(route_filters) = exchange.route_filters() {
+            route_filters.response.apply(response);
+        }
         add_affinity_cookies(connection, exchange, routed, upstream_response.as_ref(), response);
         let page = error_page::replace(page, response);
         if let Some(upstream_response) = upstream_response {

@@ -2,12 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use flotilla_api::{
-    is_unknown_method,
-    v1::{GetTargetActivityRequest, TargetActivity, TargetActivityOnNode, targets_client::TargetsClient},
+use flotilla_api::v1::{
+    GetTargetActivityRequest, TargetActivity, TargetActivityOnNode, targets_client::TargetsClient,
 };
-use flotilla_raft_store::{NodeId, TooNew, same_port_targets};
-use futures_util::future::try_join_all;
+use flotilla_raft_store::{NodeId, same_port_targets, targets_of};
+use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::{Request, Status};
 
@@ -40,9 +39,14 @@ pub(super) async fn get(
     let mut targets: BTreeSet<_> =
         same_port_targets(&app.spec, &query.target).into_iter().map(str::to_owned).collect();
     targets.insert(query.target.clone());
+    let is_listed = targets.iter().any(|target| app.targets.contains_key(target))
+        || fleet
+            .specs_in_use(&app)
+            .flat_map(|spec| targets_of(spec))
+            .any(|(_, one)| targets.contains(&one.address));
     let here = local(shared, query, targets);
     if forward::is_forwarded(&request) {
-        return Ok(TargetActivity { nodes: Vec::from_iter(here.await) });
+        return Ok(TargetActivity { nodes: Vec::from_iter(here.await), known: is_listed });
     }
     let is_known = app.may_set_target(&query.target)
         || fleet.with_serving_spec(&app).is_some_and(|serving| serving.may_set_target(&query.target));
@@ -53,10 +57,11 @@ pub(super) async fn get(
     }
     let others = fleet.current_members().filter(|(node, _)| *node != replica.me());
     let (here, others) =
-        tokio::join!(here, try_join_all(others.map(|(node, _)| remote(&replica, node, &request))));
-    let mut nodes: Vec<_> = others?.into_iter().flatten().chain(here).collect();
+        tokio::join!(here, join_all(others.map(|(node, _)| remote(&replica, node, &request))));
+    let mut nodes: Vec<_> = others.into_iter().flatten().chain(here).collect();
     nodes.sort_by(|one, other| one.node.cmp(&other.node));
-    Ok(TargetActivity { nodes })
+    let known = is_listed || nodes.iter().any(|node| node.in_rotation || node.in_flight > 0);
+    Ok(TargetActivity { nodes, known })
 }
 
 /// Returns `None` if this node has nothing to do with the app.
@@ -84,7 +89,7 @@ async fn remote(
     replica: &Replica,
     node: NodeId,
     request: &Request<GetTargetActivityRequest>,
-) -> Result<Option<TargetActivityOnNode>, Status> {
+) -> Option<TargetActivityOnNode> {
     let fleet = replica.fleet();
     let down = fleet.absences.contains_key(&node);
     let call = async {
@@ -93,20 +98,9 @@ async fn remote(
         TargetsClient::new(channel).get_target_activity(forward::mark(clone_request(request))).await
     };
     let error = match timeout(if down { DOWN_TIMEOUT } else { TIMEOUT }, call).await {
-        Ok(Ok(reply)) => return Ok(reply.into_inner().nodes.pop()),
-        Ok(Err(status)) if is_unknown_method(&status) => {
-            let member =
-                fleet.members.get(&node).map(|member| (member.name.clone(), member.binary_version.clone()));
-            let (members, what) = (Vec::from_iter(member), "waiting for a target".to_owned());
-            return Err(ApiError::from(TooNew::ForMembers { members, what }).into());
-        }
+        Ok(Ok(reply)) => return reply.into_inner().nodes.pop(),
         Ok(Err(status)) if status.metadata().contains_key("flotilla-code") => status.message().to_owned(),
         Ok(Err(_)) | Err(_) => "it does not respond".to_owned(),
     };
-    Ok(Some(TargetActivityOnNode {
-        node: fleet.node_name(node),
-        error,
-        down,
-        ..TargetActivityOnNode::default()
-    }))
+    Some(TargetActivityOnNode { node: fleet.node_name(node), error, down, ..TargetActivityOnNode::default() })
 }
