@@ -63,7 +63,8 @@ impl Balancer {
                  echo \"{FLOW_LOG}\" | nft -f -'"
         ))
         .await;
-        let log = site.log("haproxy");
+        // HAProxy clears `O_APPEND`, so two of them would overwrite each other's lines in one file.
+        let log = site.log(&format!("haproxy-{name}"));
         let udp_sync = format!("{} {WORK}/balancer/udp-sync", shell::unprivileged(USER, "net_admin"));
         let keepalived = format!(
             "keepalived -nlP -f {WORK}/balancer/keepalived.conf -p /run/{name}.pid -r /run/{name}-vrrp.pid"
@@ -167,7 +168,11 @@ impl Balancers {
     pub(super) async fn node_of(&self, transport: Transport, port: u16) -> (Option<IpAddr>, String) {
         match transport {
             Transport::Tcp => {
-                let log = fs::read_to_string(&self.machines[0].log).unwrap();
+                let log = self
+                    .machines
+                    .each_ref()
+                    .map(|machine| fs::read_to_string(&machine.log).unwrap())
+                    .join("\n");
                 let client = format!(":{port}");
                 let is_match =
                     |line: &&str| line.split(' ').next().is_some_and(|source| source.ends_with(&client));

@@ -1,7 +1,12 @@
 //! Runs shell commands and background processes for the production deployment test. Any that are still running end with
 //! the test's PID namespace.
 
-use std::{fs::File, path::Path, process::Stdio};
+use std::{
+    fs::File,
+    io::{Seek as _, SeekFrom},
+    path::Path,
+    process::Stdio,
+};
 
 use tokio::process::{Child, Command};
 
@@ -20,7 +25,9 @@ pub(super) async fn try_sh(script: &str) -> Result<String, String> {
 
 /// Starts a script in the background, and appends its output to `log`.
 pub(super) fn spawn(script: &str, log: &Path) -> Child {
-    let log = File::options().create(true).append(true).open(log).unwrap();
+    let mut log = File::options().create(true).append(true).open(log).unwrap();
+    // For a program that clears `O_APPEND`.
+    log.seek(SeekFrom::End(0)).unwrap();
     command(script).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 

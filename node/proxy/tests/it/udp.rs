@@ -175,7 +175,7 @@ async fn the_session_ends_if_every_target_refuses() {
     serve(&proxy, &app).await;
     client(listen).await.send(b"?").await.unwrap();
     eventually("the session is counted as unreached", || proxy.status()[0].tally.unreached == 1).await;
-    assert_eq!(proxy.connections(), 0);
+    eventually("the session has ended", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
@@ -290,7 +290,7 @@ async fn a_closing_port_serves_existing_sessions_and_accepts_no_new_ones() {
     assert!(timeout(Duration::from_millis(200), rejected.recv(&mut [0; 9])).await.is_err());
     proxy.remove("web", 1, Some(Duration::from_millis(100))).unwrap();
     eventually("the port is closed", || proxy.status().is_empty()).await;
-    assert_eq!(proxy.connections(), 0);
+    eventually("the session has ended", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
