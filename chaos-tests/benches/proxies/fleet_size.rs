@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::{AppChange, ApplyAppsRequest};
+use flotilla_api::v1::{AppChange, ApplyAppsRequest, ClusterStatusRequest};
 use flotilla_chaos_tests::{
     origin::Http,
     process::{Node, NodeSettings, TestFleet},
@@ -20,9 +20,6 @@ use tokio::time::{Instant, sleep};
 use crate::{proxy::cpu_seconds, ratio::median};
 
 const APPS: usize = 1_000;
-/// Number of apps that the benchmark creates per `flotilla app apply` command, so that each command finishes within the
-/// CLI's timeout.
-const APPS_PER_APPLY: usize = 100;
 /// How long the benchmark lets a fleet finish its work before it measures it as idle.
 const SETTLE: Duration = Duration::from_secs(10);
 /// How long the benchmark measures an idle cluster: the longest interval of the nodes' periodic tasks.
@@ -37,19 +34,15 @@ const SOAK_GROWTH_MAX: f64 = 1.05;
 
 /// Prints the apply time, the idle cost and the time to recover from the loss of the leader, for a fleet of `nodes`.
 #[tokio::main(flavor = "current_thread")]
-pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
+pub(crate) async fn run(program: &str, nodes: usize, apps: usize) -> ExitCode {
     let (mut fleet, origin) = (start(program, nodes).await, Http::start("a"));
     let target = origin.address();
-    println!("{nodes} nodes, {APPS} apps");
+    println!("{nodes} nodes, {apps} apps");
     println!(
         "| work | seconds | leader's CPU, ms | median node's CPU, ms | between nodes, KiB |\n|{}",
         "---|".repeat(5)
     );
-    let create = async {
-        for first in (0..APPS).step_by(APPS_PER_APPLY) {
-            apply(&fleet, (first..first + APPS_PER_APPLY).map(|app| spec(app, 0, target))).await;
-        }
-    };
+    let create = apply(&fleet, (0..apps).map(|app| spec(app, 0, target)));
     report("create all apps", &fleet, 1.0, create).await;
     sleep(SETTLE).await;
     // A bare `sleep` would fix its deadline now, before the measurement starts.
@@ -58,7 +51,7 @@ pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
     let leader_memory = memory[fleet.leader().await];
     let changes = async {
         for app in 0..CHANGES {
-            apply(&fleet, [spec(app, 1, target)]).await;
+            apply(&fleet, [spec(app % apps, 1 + app, target)]).await;
         }
     };
     report("change one app", &fleet, CHANGES as f64, changes).await;
@@ -67,10 +60,10 @@ pub(crate) async fn run(program: &str, nodes: usize) -> ExitCode {
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let killed_at = Instant::now();
-    let file = fleet.file("one.json", &json!({ "app": [spec(0, 2, target)] }).to_string());
+    let file = fleet.file("one.json", &json!({ "app": [spec(0, 1 + CHANGES, target)] }).to_string());
     fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
     let committed = killed_at.elapsed();
-    apply(&fleet, [spec(0, 2, target)]).await;
+    apply(&fleet, [spec(0, 1 + CHANGES, target)]).await;
     println!(
         "leader killed: a change commits after {committed:.1?}, and serves after {:.1?}",
         killed_at.elapsed()
@@ -129,7 +122,7 @@ fn spec(app: usize, version: usize, target: SocketAddr) -> Value {
         "listen": [format!("http:{}", 10_000 + app)],
         "targets": [target],
         "timeouts": { "idle": format!("{}s", 100 + version) },
-        "rollout": { "min_healthy": "0s", "max_parallel": 15 },
+        "rollout": { "min_healthy": "0s" },
     })
 }
 
@@ -141,6 +134,19 @@ async fn apply(fleet: &TestFleet, specs: impl IntoIterator<Item = Value>) {
 /// Runs `work`, and prints its time, CPU time and traffic between nodes as a table row, each divided by `count`.
 async fn report(name: &str, fleet: &TestFleet, count: f64, work: impl Future<Output = ()>) {
     let leader = fleet.leader().await;
+    let term = async || {
+        fleet
+            .node(leader)
+            .client()
+            .await
+            .unwrap()
+            .cluster_status(ClusterStatusRequest {})
+            .await
+            .unwrap()
+            .into_inner()
+            .term
+    };
+    let term_before = term().await;
     let cpu = || fleet.nodes().iter().map(|node| cpu_seconds(&[node.pid()]));
     let (kib_before, cpu_before, start) = (cluster_kib(fleet), Vec::from_iter(cpu()), Instant::now());
     work.await;
@@ -148,7 +154,7 @@ async fn report(name: &str, fleet: &TestFleet, count: f64, work: impl Future<Out
     let millis: Vec<_> = cpu().zip(cpu_before).map(|(now, before)| (now - before) * 1e3 / count).collect();
     let kib = (cluster_kib(fleet) - kib_before) / count;
     // An overloaded machine may cause an election.
-    let note = if fleet.leader().await == leader { "" } else { " (the leader changed)" };
+    let note = if term().await == term_before { "" } else { " (with an election)" };
     println!("| {name}{note} | {seconds:.2} | {:.1} | {:.1} | {kib:.0} |", millis[leader], median(&millis));
 }
 

@@ -36,7 +36,7 @@ const SWITCHING_PROTOCOLS: &[u8] =
 /// The behaviour of a benchmark's backend server: HTTP, echo or an endless stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TargetKind {
-    /// An HTTP backend for benchmarks that serves `/` (11 bytes), `/64k`, `/1m`, `/page` (text) and `/ws` (a
+    /// An HTTP backend for benchmarks that serves `/` (11 bytes), `/64k`, `/1m`, `/page` (text), `/text` (1 MiB) and `/ws` (a
     /// WebSocket). It expects PUT requests to have a body of [`HUGE`] bytes.
     Http,
     /// A backend that echoes the bytes it receives.
@@ -65,6 +65,7 @@ struct Responses {
     large: Rc<[u8]>,
     huge: Rc<[u8]>,
     page: Rc<[u8]>,
+    text: Rc<[u8]>,
     switching: Rc<[u8]>,
     endless: Rc<[u8]>,
 }
@@ -103,7 +104,8 @@ impl Harness {
                 small: response(11),
                 large: response(LARGE),
                 huge: response(HUGE),
-                page: page(),
+                page: text(LARGE),
+                text: text(HUGE),
                 switching: SWITCHING_PROTOCOLS.into(),
                 endless,
             },
@@ -302,6 +304,7 @@ impl Connection {
             Some(b"/64k") => &responses.large,
             Some(b"/1m ") => &responses.huge,
             Some(b"/pag") => &responses.page,
+            Some(b"/tex") => &responses.text,
             Some(b"/ws ") => &responses.switching,
             _ => &responses.small,
         };
@@ -310,11 +313,10 @@ impl Connection {
     }
 }
 
-/// Returns an HTTP response for benchmarks whose body is [`LARGE`] bytes of real text: the beginning of the project's
-/// own manual.
-fn page() -> Rc<[u8]> {
+/// Returns an HTTP response whose body is `length` bytes of real text: pages of the project's own manual, repeated.
+fn text(length: usize) -> Rc<[u8]> {
     let read = |name| std::fs::read(format!("{}/../docs/{name}.md", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let text = ["app-spec", "cli", "metrics", "security", "migrate"].map(read).concat();
-    let head = format!("HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: {LARGE}\r\n\r\n");
-    [head.as_bytes(), &text[..LARGE]].concat().into()
+    let head = format!("HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: {length}\r\n\r\n");
+    head.bytes().chain(text.into_iter().cycle().take(length)).collect()
 }

@@ -38,6 +38,7 @@ mod grpc;
 mod harness;
 mod http3;
 mod limits;
+mod mixed;
 mod noise;
 mod proxy;
 mod ratio;
@@ -50,6 +51,7 @@ mod workers;
 
 use self::{
     harness::{Harness, TargetKind},
+    mixed::Background,
     noise::NoiseMonitor,
     proxy::{Capabilities, Configuration, PROXIES, ProxyUnderTest, RunningProxy, Targets, is_installed},
     ratio::Results,
@@ -87,6 +89,9 @@ struct Args {
     /// Number of nodes in the experiment `size`
     #[arg(long, default_value_t = 45)]
     nodes: usize,
+    /// Number of apps in the experiment `size`
+    #[arg(long, default_value_t = 1000)]
+    apps: usize,
     /// Print each measurement as it completes
     #[arg(short, long)]
     verbose: bool,
@@ -102,7 +107,7 @@ fn main() -> ExitCode {
         match experiment.as_str() {
             "workers" => return workers::run(args.rounds, args.seconds),
             "control" => return control::run(program, args.seconds),
-            "size" => return fleet_size::run(program, args.nodes),
+            "size" => return fleet_size::run(program, args.nodes, args.apps),
             "soak" => return fleet_size::soak(program),
             "limits" => return limits::run(program, args.rounds, args.seconds),
             "dns" => return dns::run(args.rounds, args.seconds),
@@ -228,7 +233,7 @@ impl<'a> Bench<'a> {
         self.proxies.iter().for_each(|proxy| println!("{}: {}", proxy.name, proxy.version()));
         if self.capabilities.tls {
             for proxy in 0..self.proxies.len() {
-                tls::assert_parameters(self.start(proxy, Configuration::Minimal).ports.tls);
+                tls::assert_parameters(self.start(proxy).ports.tls);
             }
             println!("TLS 1.3 with {}, {} and an ECDSA P-256 certificate", tls::KEY_EXCHANGE, tls::CIPHER);
         }
@@ -242,11 +247,17 @@ impl<'a> Bench<'a> {
             self.capacity = Some(self.capacity());
         }
         for row in rows {
+            let background = row.is_mixed().then(Background::start);
+            let mut targets = self.targets.clone();
+            if let Some(background) = &background {
+                targets.http.clone_from(&background.targets);
+            }
             let mut running = Vec::new();
             for round in 0..row.runs(rounds) {
                 if row.needs_fresh_proxy() || round % RUNS_PER_PROCESS == 0 {
-                    running =
-                        (0..self.proxies.len()).map(|proxy| self.start(proxy, row.configuration)).collect();
+                    running = (0..self.proxies.len())
+                        .map(|proxy| self.start_with(proxy, row.configuration, &targets))
+                        .collect();
                 }
                 for offset in 0..self.proxies.len() {
                     let proxy = (offset + round) % self.proxies.len();
@@ -255,6 +266,7 @@ impl<'a> Bench<'a> {
                         &running[proxy],
                         self.duration / u32::from(row.bursts()),
                         self.capacity.as_ref(),
+                        background.as_ref(),
                     );
                     if self.verbose {
                         println!("{round} {} {} {measurement}", self.proxies[proxy].name, row.name);
@@ -266,11 +278,15 @@ impl<'a> Bench<'a> {
         results
     }
 
-    fn start(&mut self, proxy: usize, configuration: Configuration) -> RunningProxy {
+    fn start(&mut self, proxy: usize) -> RunningProxy {
+        self.start_with(proxy, Configuration::Minimal, &self.targets.clone())
+    }
+
+    fn start_with(&mut self, proxy: usize, configuration: Configuration, targets: &Targets) -> RunningProxy {
         RunningProxy::start(
             &self.proxies[proxy].with(configuration),
             &mut self.harness,
-            &self.targets,
+            targets,
             self.capabilities,
             1,
             Some("0"),
@@ -284,7 +300,7 @@ impl<'a> Bench<'a> {
         for proxy in 0..self.proxies.len() {
             let mut best = Capacity { http: 0.0, echo: 0.0 };
             for _ in 0..2 {
-                let running = self.start(proxy, Configuration::Minimal);
+                let running = self.start(proxy);
                 let measured = Capacity::measure(&mut self.harness, &running, self.duration);
                 best = Capacity { http: best.http.max(measured.http), echo: best.echo.max(measured.echo) };
             }
@@ -301,6 +317,7 @@ impl<'a> Bench<'a> {
 fn targets(harness: &mut Harness) -> Targets {
     Targets {
         http: harness.start_targets(TargetKind::Http, 3),
+        small: harness.start_targets(TargetKind::Http, 1),
         echo: harness.start_targets(TargetKind::Echo, 3),
         source: harness.start_targets(TargetKind::Source, 3),
     }

@@ -12,10 +12,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::{time::ClockId, unistd::Pid};
+use nix::{
+    sys::signal::{Signal, kill},
+    time::ClockId,
+    unistd::Pid,
+};
 use tempfile::TempDir;
 
-use crate::{harness::Harness, site};
+use crate::{harness::Harness, mixed, site};
 
 pub(crate) mod callgrind;
 
@@ -29,21 +33,25 @@ pub(crate) const NGINX_PASS: &str =
     proxy_request_buffering off; client_body_buffer_size 128k; client_max_body_size 0;";
 
 /// Addresses of the HTTP, echo and streaming backends that the proxy forwards to.
+#[derive(Clone)]
 pub(crate) struct Targets {
     pub(crate) http: Vec<SocketAddr>,
+    /// The targets of the small requests under mixed load.
+    pub(crate) small: Vec<SocketAddr>,
     pub(crate) echo: Vec<SocketAddr>,
     pub(crate) source: Vec<SocketAddr>,
 }
 
 /// The listening ports of a benchmarked proxy. The cleartext HTTP/2 and TLS ports are open only if the Flotilla build
 /// and the installed tools support those protocols.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Ports {
     pub(crate) http: u16,
     pub(crate) echo: u16,
     pub(crate) source: u16,
     pub(crate) h2c: u16,
     pub(crate) tls: u16,
+    many_apps: u16,
 }
 
 /// The inputs from which the configuration of a benchmarked proxy is generated.
@@ -63,6 +71,10 @@ pub(crate) enum Configuration {
     /// The benchmarked proxy is configured like a typical web site, with routes, headers, a rate limit and an access
     /// log.
     Site,
+    /// The proxy compresses text, and has a route for the small requests of [`mixed`].
+    Mixed,
+    /// The same, with a thousand more apps.
+    ManyApps,
 }
 
 /// Optional protocols (h2c and TLS) that both this Flotilla build and the installed benchmark tools support. Every
@@ -168,8 +180,8 @@ impl RunningProxy {
         cpus: Option<&str>,
     ) -> RunningProxy {
         let directory = tempfile::tempdir().unwrap();
-        let [http, echo, source, h2c, tls] = free_ports();
-        let ports = Ports { http, echo, source, h2c, tls };
+        let [http, echo, source, h2c, tls, many_apps] = free_ports();
+        let ports = Ports { http, echo, source, h2c, tls, many_apps };
         if capabilities.tls {
             generate_certificate(directory.path());
         }
@@ -216,6 +228,18 @@ impl RunningProxy {
 
     pub(crate) fn directory(&self) -> &Path {
         self.directory.path()
+    }
+
+    /// Changes every app of [`Configuration::ManyApps`], and signals the proxy to reload its configuration.
+    pub(crate) fn change_all_apps(&self) {
+        let files = ["apps.toml", "nginx.conf", "haproxy.cfg"].map(|name| self.directory().join(name));
+        let file = files.iter().find(|file| file.exists()).unwrap();
+        let (text, [one, other]) = (fs::read_to_string(file).unwrap(), mixed::TIMEOUTS);
+        let changed = if text.contains(one) { text.replace(one, other) } else { text.replace(other, one) };
+        let draft = self.directory().join("draft");
+        fs::write(&draft, changed).unwrap();
+        fs::rename(draft, file).unwrap();
+        kill(Pid::from_raw(self.pid().cast_signed()), Signal::SIGHUP).unwrap();
     }
 
     fn pids(&self) -> Vec<u32> {
@@ -287,8 +311,8 @@ pub(crate) fn free_port() -> u16 {
     free_ports()[0]
 }
 
-fn free_ports() -> [u16; 5] {
-    let listeners = [(); 5].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+fn free_ports() -> [u16; 6] {
+    let listeners = [(); 6].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     listeners.map(|listener| listener.local_addr().unwrap().port())
 }
 
@@ -348,10 +372,10 @@ fn flotilla_with(settings: &ProxySettings<'_>, more: &str) -> Command {
     let tls = format!(", tls = {{ certificate = {{ cert = {cert:?}, key = {key:?} }} }}");
     let app = |name: &str, protocol: &str, port: u16, to: &[SocketAddr], tls: &str| {
         let to: Vec<_> = to.iter().map(SocketAddr::to_string).collect();
-        let more = if protocol == "http" && *configuration == Configuration::Site {
-            &site::flotilla()
-        } else {
-            more
+        let more = match (protocol, configuration) {
+            ("http", Configuration::Site) => &site::flotilla(),
+            ("http", Configuration::Mixed | Configuration::ManyApps) => &mixed::flotilla(&targets.small),
+            _ => more,
         };
         // As many idle connections as nginx keeps.
         let pool = if protocol == "http" { "upstream.max_idle = 512" } else { "" };
@@ -368,6 +392,9 @@ fn flotilla_with(settings: &ProxySettings<'_>, more: &str) -> Command {
     }
     if capabilities.tls {
         apps += &app("https", "http", ports.tls, &targets.http, &tls);
+    }
+    if *configuration == Configuration::ManyApps {
+        apps += &mixed::flotilla_apps(ports.many_apps, targets.http[0]);
     }
     let file = directory.join("apps.toml");
     fs::write(&file, apps).unwrap();
@@ -392,10 +419,14 @@ fn nginx(settings: &ProxySettings<'_>) -> Command {
             ports.tls
         );
     }
-    let [directives, locations] = match configuration {
+    let [mut directives, locations] = match configuration {
         Configuration::Minimal => [String::new(), format!("location / {{ {NGINX_PASS} }}")],
         Configuration::Site => site::nginx(directory, NGINX_PASS),
+        Configuration::Mixed | Configuration::ManyApps => mixed::nginx(&targets.small),
     };
+    if *configuration == Configuration::ManyApps {
+        directives += &mixed::nginx_apps(ports.many_apps, targets.http[0]);
+    }
     let server = format!(
         "listen 127.0.0.1:{} reuseport backlog=4096; {extra_listeners}
         {locations}
@@ -421,7 +452,7 @@ fn nginx(settings: &ProxySettings<'_>) -> Command {
     nginx_with(directory, *workers, &targets.http, [&directives, &server], &stream)
 }
 
-fn nginx_servers(targets: &[SocketAddr]) -> String {
+pub(crate) fn nginx_servers(targets: &[SocketAddr]) -> String {
     targets.iter().map(|target| format!("server {target}; ")).collect()
 }
 
@@ -437,14 +468,12 @@ pub(crate) fn nginx_with(
     let (dir, http) = (directory.display(), nginx_servers(targets));
     let temporary =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {dir};"));
-    // Debian ships the stream module as a dynamic module.
-    let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
-    let options = Command::new("nginx").arg("-V").output().unwrap().stderr;
-    let is_dynamic = String::from_utf8_lossy(&options).contains("--with-stream=dynamic");
-    let module = if is_dynamic && Path::new(module).exists() {
-        format!("load_module {module};")
-    } else {
-        String::new()
+    // Distributions ship the stream module as a dynamic module.
+    let options = String::from_utf8(Command::new("nginx").arg("-V").output().unwrap().stderr).unwrap();
+    let modules = options.split_whitespace().find_map(|option| option.strip_prefix("--modules-path="));
+    let module = match modules.filter(|_| !more.is_empty() && options.contains("--with-stream=dynamic")) {
+        Some(modules) => format!("load_module {modules}/ngx_stream_module.so;"),
+        None => String::new(),
     };
     let config = format!(
         "daemon off; user root; pid {dir}/pid; error_log {dir}/error.log error; {module}
@@ -490,16 +519,27 @@ fn haproxy(settings: &ProxySettings<'_>) -> Command {
             haproxy_servers(to)
         )
     };
-    let rules = if *configuration == Configuration::Site { site::haproxy() } else { String::new() };
+    let rules = match configuration {
+        Configuration::Minimal => String::new(),
+        Configuration::Site => site::haproxy(),
+        Configuration::Mixed | Configuration::ManyApps => mixed::haproxy(&targets.small),
+    };
     let apps = format!(
-        "frontend web\n bind 127.0.0.1:{} backlog 4096\n{extra_listeners} option http-no-delay\n{rules} \
-         default_backend app\nbackend app\n{}{}{}",
+        "frontend web\n bind 127.0.0.1:{} backlog 4096\n{extra_listeners} option http-no-delay\n \
+         default_backend app\n{rules}backend app\n{}{}{}",
         ports.http,
         haproxy_servers(&targets.http),
         tcp("echo", ports.echo, &targets.echo),
         tcp("source", ports.source, &targets.source),
     );
-    haproxy_with(directory, *workers, &apps)
+    if *configuration != Configuration::ManyApps {
+        return haproxy_with(directory, *workers, &apps);
+    }
+    let apps = apps + &mixed::haproxy_apps(ports.many_apps, targets.http[0]);
+    let mut command = haproxy_with(directory, *workers, &apps);
+    // Only the master-worker mode can reload.
+    command.arg("-W");
+    command
 }
 
 pub(crate) fn haproxy_servers(targets: &[SocketAddr]) -> String {

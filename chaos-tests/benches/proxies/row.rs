@@ -10,12 +10,15 @@ use crate::{
     client::{Exchange, Load, LoadResult},
     external_load,
     harness::Harness,
+    mixed::{Background, HeavyLoad, SMALL_PATH},
     proxy::{Capabilities, Configuration, RunningProxy},
 };
 
 const WARM_UP: Duration = Duration::from_millis(300);
 /// The load at which tail latencies are compared, as a fraction of the slowest proxy's capacity.
 const TAIL_LOAD: f64 = 0.6;
+/// Requests per second that leave every proxy idle most of the time.
+const LIGHT_RATE: f64 = 5_000.0;
 /// Number of clients in the slow-client benchmark, each of which sends one request per second.
 const SLOW_CLIENTS: usize = 2_000;
 /// Number of idle client connections in the benchmark. At L4, each costs two file descriptors in the proxy and two in
@@ -42,6 +45,8 @@ enum Workload {
     /// A benchmark that measures the proxy's CPU seconds per 100,000 operations, with clients that each send one
     /// request per second.
     Slow(Exchange),
+    /// Measures the proxy's CPU seconds per 100,000 requests at [`LIGHT_RATE`].
+    Light,
     /// Measures the proxy's CPU seconds per GiB transferred.
     Bytes(Exchange, usize),
     /// Measures the proxy's CPU time per request like [`Workload::Operations`], but over TLS with `wrk` as the client.
@@ -55,11 +60,13 @@ enum Workload {
     /// A benchmark that measures tail latency in microseconds, from each request's scheduled start, at 60 % of the
     /// throughput of the slowest proxy being compared.
     TailLatency(Exchange, usize),
+    /// Measures the tail latency of small requests at [`LIGHT_RATE`], beside other work.
+    Mixed(HeavyLoad),
     /// Measures the proxy's memory in KiB per idle connection.
     IdleMemory(Exchange),
 }
 
-pub(crate) const ROWS: [Row; 26] = [
+pub(crate) const ROWS: [Row; 32] = [
     row(
         "h1-64",
         "HTTP/1.1 keep-alive, 11 B, 64 connections, per 100,000",
@@ -71,6 +78,7 @@ pub(crate) const ROWS: [Row; 26] = [
         "HTTP/1.1, a connection per request, per 100,000",
         Workload::Operations(Exchange::GetOnce, 64),
     ),
+    row("h1-light", "HTTP/1.1 at 5,000 requests per second, per 100,000", Workload::Light),
     row(
         "h1-slow",
         "HTTP/1.1, 2,000 connections with one request per second each, per 100,000",
@@ -103,6 +111,11 @@ pub(crate) const ROWS: [Row; 26] = [
     row("l4-bulk1", "TCP, bulk over one connection, per GiB", Workload::Bytes(Exchange::Bulk, 1)),
     row("h1-tail", "HTTP/1.1 at 60 % of capacity", Workload::TailLatency(Exchange::Get("/"), 64)),
     row("l4-tail", "TCP 64 B at 60 % of capacity", Workload::TailLatency(Exchange::Ping, 64)),
+    mixed("mixed-bulk", "small requests beside 16 downloads of 1 MiB", HeavyLoad::Downloads),
+    mixed("mixed-gzip", "beside 4 downloads of 1 MiB with gzip", HeavyLoad::Compression),
+    mixed("mixed-tls", "beside bursts of 200 TLS handshakes", HeavyLoad::Handshakes),
+    mixed("mixed-h2", "beside an HTTP/2 connection with 100 busy streams", HeavyLoad::Http2),
+    mixed("mixed-apply", "beside a change of 1,000 apps", HeavyLoad::Reload),
     row("h1-idle", "memory of an idle HTTP connection, KiB", Workload::IdleMemory(Exchange::Get("/"))),
     row("ws-idle", "memory of an idle WebSocket, KiB", Workload::IdleMemory(Exchange::WebSocket)),
     row("l4-idle", "memory of an idle TCP session, KiB", Workload::IdleMemory(Exchange::Ping)),
@@ -114,6 +127,12 @@ const fn row(name: &'static str, description: &'static str, workload: Workload) 
 
 const fn site(name: &'static str, description: &'static str, workload: Workload) -> Row {
     Row { name, description, workload, configuration: Configuration::Site }
+}
+
+const fn mixed(name: &'static str, description: &'static str, heavy: HeavyLoad) -> Row {
+    let configuration =
+        if matches!(heavy, HeavyLoad::Reload) { Configuration::ManyApps } else { Configuration::Mixed };
+    Row { name, description, workload: Workload::Mixed(heavy), configuration }
 }
 
 /// A proxy's maximum throughput for HTTP and for TCP echo traffic, in requests per second.
@@ -140,9 +159,10 @@ impl Row {
     pub(crate) fn is_supported(&self, capabilities: Capabilities) -> bool {
         match self.workload {
             Workload::Tls(..) | Workload::Handshakes => capabilities.tls,
-            Workload::Browser(..) => capabilities.tls && capabilities.h2c,
+            Workload::Browser(..) | Workload::Mixed(_) => capabilities.tls && capabilities.h2c,
             Workload::H2c(_) => capabilities.h2c,
             Workload::Operations(..)
+            | Workload::Light
             | Workload::Slow(_)
             | Workload::Bytes(..)
             | Workload::TailLatency(..)
@@ -152,6 +172,10 @@ impl Row {
 
     pub(crate) fn needs_capacity(&self) -> bool {
         matches!(self.workload, Workload::TailLatency(..))
+    }
+
+    pub(crate) fn is_mixed(&self) -> bool {
+        matches!(self.workload, Workload::Mixed(_))
     }
 
     /// Whether this benchmark case needs a fresh proxy process. Memory is measured in a process that has run no other
@@ -165,11 +189,12 @@ impl Row {
     /// seconds and should affect them equally.
     pub(crate) fn bursts(&self) -> u8 {
         match self.workload {
-            Workload::Operations(..) | Workload::Bytes(..) | Workload::H2c(_) => 4,
+            Workload::Operations(..) | Workload::Light | Workload::Bytes(..) | Workload::H2c(_) => 4,
             Workload::Slow(_)
             | Workload::Tls(..)
             | Workload::Browser(..)
             | Workload::Handshakes
+            | Workload::Mixed(_)
             | Workload::TailLatency(..)
             | Workload::IdleMemory(_) => 1,
         }
@@ -180,10 +205,10 @@ impl Row {
     pub(crate) fn runs(&self, rounds: usize) -> usize {
         match self.workload {
             Workload::IdleMemory(_) => rounds.min(crate::FRESH_ROUNDS),
-            Workload::Slow(_) | Workload::Handshakes => rounds,
+            Workload::Slow(_) | Workload::Handshakes | Workload::Mixed(_) => rounds,
             Workload::Tls(..) | Workload::Browser(..) => 2 * rounds,
             Workload::TailLatency(..) => 3 * rounds,
-            Workload::Operations(..) | Workload::Bytes(..) | Workload::H2c(_) => {
+            Workload::Operations(..) | Workload::Light | Workload::Bytes(..) | Workload::H2c(_) => {
                 usize::from(self.bursts()) * rounds
             }
         }
@@ -191,7 +216,7 @@ impl Row {
 
     /// Returns the number of decimal places with which the results of this benchmark case are printed.
     pub(crate) fn digits(&self) -> usize {
-        if self.needs_capacity() { 0 } else { 2 }
+        if self.needs_capacity() || self.is_mixed() { 0 } else { 2 }
     }
 
     pub(crate) fn measure(
@@ -200,13 +225,21 @@ impl Row {
         running: &RunningProxy,
         duration: Duration,
         capacity: Option<&Capacity>,
+        background: Option<&Background>,
     ) -> Measurement {
         match self.workload {
             Workload::Operations(exchange, clients) => {
-                let (result, cpu) =
-                    drive(harness, running, &load(running, exchange, clients, None), duration);
-                let value = cpu / operations(&result) * 100_000.0;
-                Measurement::new(vec![("", value)], cpu, result)
+                measure_cpu(harness, running, &load(running, exchange, clients, None), duration)
+            }
+            Workload::Light => measure_cpu(
+                harness,
+                running,
+                &load(running, Exchange::Get("/"), 64, Some(LIGHT_RATE)),
+                duration,
+            ),
+            Workload::Mixed(heavy) => {
+                let background = background.expect("a mixed row has a background thread");
+                measure_mixed(harness, running, background, heavy, duration * 2)
             }
             Workload::Slow(exchange) => measure_slow_clients(harness, running, exchange, duration * 3),
             Workload::Bytes(exchange, clients) => {
@@ -235,8 +268,7 @@ impl Row {
                 let rate = if exchange == Exchange::Ping { capacity.echo } else { capacity.http } * TAIL_LOAD;
                 let load = load(running, exchange, clients, Some(rate));
                 let (result, cpu) = drive(harness, running, &load, duration);
-                let values = vec![(" p99", result.quantile(0.99)), (" p99.9", result.quantile(0.999))];
-                Measurement::new(values, cpu, result)
+                Measurement::new(tail_latencies(&result), cpu, result)
             }
             Workload::IdleMemory(exchange) => measure_idle_memory(harness, running, exchange),
         }
@@ -323,6 +355,56 @@ pub(crate) fn drive(
 #[allow(clippy::cast_precision_loss)]
 pub(crate) fn operations(result: &LoadResult) -> f64 {
     result.operations as f64
+}
+
+fn measure_cpu(
+    harness: &mut Harness,
+    running: &RunningProxy,
+    load: &Load,
+    duration: Duration,
+) -> Measurement {
+    let (result, cpu) = drive(harness, running, load, duration);
+    Measurement::new(vec![("", cpu / operations(&result) * 100_000.0)], cpu, result)
+}
+
+fn tail_latencies(result: &LoadResult) -> Vec<(&'static str, f64)> {
+    vec![(" p99", result.quantile(0.99)), (" p99.9", result.quantile(0.999))]
+}
+
+/// The rate in the result is that of the heavy load, because a proxy that neglects it has better latencies.
+fn measure_mixed(
+    harness: &mut Harness,
+    running: &RunningProxy,
+    background: &Background,
+    heavy: HeavyLoad,
+    duration: Duration,
+) -> Measurement {
+    let mut clients =
+        harness.open(&Load { yields_cpu: true, ..load(running, Exchange::Get(SMALL_PATH), 64, None) });
+    let before = running.cpu_seconds();
+    let [small, heavy_result] = background.beside(heavy, running.ports, duration, || {
+        if heavy == HeavyLoad::Reload {
+            running.change_all_apps();
+        }
+        clients.resume_at_rate(LIGHT_RATE);
+        let start = Instant::now();
+        harness.drive_clients(clients, |_| start.elapsed() >= duration)
+    });
+    let (cpu, values) = (running.cpu_seconds() - before, tail_latencies(&small));
+    if heavy == HeavyLoad::Reload {
+        // The rest of the reload must not fall into the next proxy's turn.
+        let mut used = f64::NEG_INFINITY;
+        while running.cpu_seconds() - std::mem::replace(&mut used, running.cpu_seconds()) > 0.02 {
+            harness.serve_for(Duration::from_millis(200));
+        }
+    }
+    let result = LoadResult {
+        operations: heavy_result.operations,
+        failed: small.failed + heavy_result.failed,
+        first_error: small.first_error.or(heavy_result.first_error),
+        ..small
+    };
+    Measurement::new(values, cpu, result)
 }
 
 fn measure_external(
