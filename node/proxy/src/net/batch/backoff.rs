@@ -6,6 +6,8 @@ use std::cell::Cell;
 const WORTHWHILE_OPERATIONS_MIN: usize = 4;
 /// Number of consecutive small io_uring batches after which batching is suspended.
 const SMALL_BATCHES_MAX: u32 = 256;
+/// Number of small batches after which batching is suspended again, if none has been worthwhile since it resumed.
+const TRIAL_BATCHES: u32 = 32;
 /// Number of socket operations for which io_uring batching stays suspended after a series of small batches; about 20 ms
 /// at full load.
 const SUSPENDED_OPERATIONS: u32 = 4096;
@@ -27,10 +29,11 @@ impl Backoff {
     pub(super) fn record_batch(&self, operations: usize) {
         let small_batches =
             if operations < WORTHWHILE_OPERATIONS_MIN { self.small_batches.get() + 1 } else { 0 };
+        self.small_batches.set(small_batches);
         if small_batches == SMALL_BATCHES_MAX {
             self.suspended_operations.set(SUSPENDED_OPERATIONS);
+            self.small_batches.set(SMALL_BATCHES_MAX - TRIAL_BATCHES);
         }
-        self.small_batches.set(small_batches % SMALL_BATCHES_MAX);
     }
 }
 
@@ -56,7 +59,7 @@ mod tests {
     fn batching_follows_the_load() {
         let backoff = Backoff::default();
         assert_eq!(batched_percent(&backoff, &[1, 1, 30]), 100);
-        assert_eq!(batched_percent(&backoff, &[1]), 5);
+        assert_eq!(batched_percent(&backoff, &[1]), 1);
         assert_eq!(batched_percent(&backoff, &[30]), 99);
     }
 }
