@@ -1010,6 +1010,7 @@ impl ControlState {
                 bindings,
                 datagram_router,
                 tcp_bindings: Default::default(),
+                turns: 0.into(),
             };
             let mut port = Box::new(Port::new(listener, sockets));
             port.set_reserved(reserved_on(&self.reserved_prefixes, key));

@@ -28,9 +28,9 @@ use crate::{
     http::worker::HttpWorker,
     net::{batch, socket::PortSockets},
     port::{ListenerState, PortBinding},
-    runtime::{clock::TICK, task::catch_panic, time_slice},
+    runtime::{clock::TICK, heavy, task::catch_panic, time_slice},
     upstream::pool::RunningPool,
-    worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared},
+    worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared, handoff::Handoff},
 };
 
 /// Capacity of a worker thread's command queue, enough for several commands for each of the 65,536 possible ports. The
@@ -92,6 +92,7 @@ pub(crate) fn start(
     index: usize,
     config: &ProxyConfig,
     shared: Arc<WorkerShared>,
+    mut handoffs: mpsc::Receiver<Handoff>,
 ) -> io::Result<WorkerHandle> {
     let (commands, received) = mpsc::channel(COMMANDS_MAX);
     let (started, starting) = std::sync::mpsc::sync_channel(1);
@@ -106,7 +107,10 @@ pub(crate) fn start(
             return;
         }
         let mut inbox = Inbox { replayed: VecDeque::new(), received };
-        while runtime.block_on(run_supervised(index, &shared, uses_io_uring, &mut inbox)).is_continue() {
+        while runtime
+            .block_on(run_supervised(index, &shared, uses_io_uring, &mut inbox, &mut handoffs))
+            .is_continue()
+        {
             // This ends all remaining tasks of the failed worker, and closes their sockets.
             runtime.shutdown_background();
             runtime = match new_runtime() {
@@ -148,8 +152,10 @@ async fn run_supervised(
     shared: &Arc<WorkerShared>,
     uses_io_uring: bool,
     inbox: &mut Inbox,
+    handoffs: &mut mpsc::Receiver<Handoff>,
 ) -> ControlFlow<()> {
     let worker = Rc::new(HttpWorker::new(Worker::new(index, Arc::clone(shared))));
+    worker.essential_tasks.spawn(heavy::enable());
     if uses_io_uring {
         match batch::enable() {
             Ok(task) => worker.essential_tasks.spawn(task),
@@ -159,7 +165,7 @@ async fn run_supervised(
         }
     }
     let mut listeners = Listeners::new(Rc::clone(&worker));
-    if worker.essential_tasks.supervise(run(&worker, &mut listeners, inbox)).await.is_some() {
+    if worker.essential_tasks.supervise(run(&worker, &mut listeners, inbox, handoffs)).await.is_some() {
         return ControlFlow::Break(());
     }
     tracing::error!(
@@ -191,7 +197,12 @@ fn restoring_commands(worker: &Worker, listeners: Listeners) -> impl Iterator<It
         .chain(worker.preconnector.pools().into_iter().map(|pool| WorkerCommand::Preconnect { pool }))
 }
 
-async fn run(worker: &Rc<HttpWorker>, listeners: &mut Listeners, inbox: &mut Inbox) {
+async fn run(
+    worker: &Rc<HttpWorker>,
+    listeners: &mut Listeners,
+    inbox: &mut Inbox,
+    handoffs: &mut mpsc::Receiver<Handoff>,
+) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut maintenance = pin!(run_maintenance(worker));
@@ -240,6 +251,7 @@ async fn run(worker: &Rc<HttpWorker>, listeners: &mut Listeners, inbox: &mut Inb
                 Some(WorkerCommand::Stall { time }) => stall(time),
                 Some(WorkerCommand::Exit) | None => break,
             },
+            Some(handoff) = handoffs.recv() => listeners.serve(handoff),
             now = tick.tick() => worker.tick(now),
             () = listeners.supervise() => {}
             () = &mut maintenance => {}

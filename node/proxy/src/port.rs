@@ -60,6 +60,8 @@ pub(crate) struct ListenerState {
     /// If this is an HTTP/3 (UDP) port: the apps that listen on the TCP port with the same number, including apps that
     /// do not enable HTTP/3.
     pub(crate) tcp_bindings: ArcSwapOption<BindingsCell>,
+    /// How many connections were assigned to the workers in turn; see [`crate::worker::handoff`].
+    pub(crate) turns: std::sync::atomic::AtomicU64,
 }
 
 /// The limits that apply to a client before its app is known: for each, the most generous one of the port's apps.

@@ -207,6 +207,7 @@ impl Proxy {
         ));
         let overload = Overload::new(config.memory_budget);
         let caches = Arc::new(Caches::new(config.cache_bytes, overload.budget));
+        let (handoffs, handoff_receivers) = crate::worker::handoff::queues(workers);
         let shared = Arc::new(WorkerShared {
             strategies,
             layers,
@@ -218,6 +219,7 @@ impl Proxy {
             handshake_limits: HandshakeLimits::from(&config),
             shutdown_idle_millis: AtomicU64::new(0),
             heartbeats: (0..workers).map(|_| AtomicU64::new(0)).collect(),
+            handoffs,
             listener_restarts: AtomicU64::new(0),
             config_version: AtomicU64::new(0),
             request_counts: Arc::default(),
@@ -232,8 +234,8 @@ impl Proxy {
         let mut commands = Vec::new();
         let mut threads = Vec::new();
         let mut runtimes = Vec::new();
-        for index in 0..workers {
-            let worker = event_loop::start(index, &config, Arc::clone(&shared))?;
+        for (index, handoffs) in handoff_receivers.into_iter().enumerate() {
+            let worker = event_loop::start(index, &config, Arc::clone(&shared), handoffs)?;
             commands.push(worker.commands);
             threads.push(worker.thread);
             runtimes.push(worker.runtime);

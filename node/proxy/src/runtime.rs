@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod date;
 pub(crate) mod descriptors;
 pub(crate) mod epoll_set;
+pub(crate) mod heavy;
 pub(crate) mod mapping;
 pub(crate) mod pipe;
 pub(crate) mod read_buf;

@@ -40,6 +40,7 @@ use crate::{
     runtime::{
         buffers::Buffer,
         clock::{Expiry, NEVER, Timer},
+        heavy,
         pipe::Pipe,
         task::spawn_with_cleanup,
     },
@@ -73,9 +74,6 @@ const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
 /// How long a TCP session must have lasted before TCP keepalive is enabled on it. Short sessions thus avoid the four
 /// system calls that enable keepalive. The delay is far shorter than the idle time before the first keepalive probe.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
-/// Number of bytes that one direction of a TCP session copies before it yields to other tasks. Copying this much takes
-/// about a third of a millisecond.
-const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
 /// The data that was read from a client connection before its TCP proxy session began, such as the server name (SNI).
 pub(crate) struct Preamble {
@@ -627,7 +625,7 @@ impl<'a> Direction<'a> {
         to: &BatchedSocket,
         opposite: DirectionState,
     ) -> Poll<Result<(), CopyError>> {
-        let yield_at = self.bytes_written + YIELD_AFTER_BYTES;
+        let yield_at = self.bytes_written + heavy::COPY_BYTES;
         loop {
             if self.state == DirectionState::Done {
                 return Poll::Ready(Ok(()));
@@ -649,7 +647,7 @@ impl<'a> Direction<'a> {
             }
             let should_yield = self.bytes_written >= yield_at;
             if should_yield {
-                cx.waker().wake_by_ref();
+                heavy::requeue(cx);
             }
             // Readiness is checked first, so that an idle session holds no buffer.
             if should_yield || from.poll_read_ready(cx).map_err(|_| CopyError::Source)?.is_pending() {

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::{sync::mpsc, time::Instant};
 
 use self::{
     filter::{LocalFilter, StartFilters},
@@ -56,6 +56,7 @@ pub(crate) mod admit;
 pub(crate) mod connection_info;
 pub(crate) mod filter;
 pub(crate) mod generation;
+pub(crate) mod handoff;
 mod log;
 pub(crate) mod overload;
 pub(crate) mod port;
@@ -93,6 +94,8 @@ pub(crate) struct WorkerShared {
     pub(crate) shutdown_idle_millis: AtomicU64,
     /// Time of each worker thread's last heartbeat, in milliseconds of that worker's clock.
     pub(crate) heartbeats: Vec<AtomicU64>,
+    /// The queue of connections that each worker receives from the others.
+    pub(crate) handoffs: Vec<mpsc::Sender<handoff::Handoff>>,
     pub(crate) listener_restarts: AtomicU64,
     /// Incremented after every change to the proxy's apps or ports.
     pub(crate) config_version: AtomicU64,
@@ -144,6 +147,7 @@ pub(crate) struct Worker {
     pub(crate) bans: Rc<LocalBans>,
     pub(crate) suspensions: Rc<LocalSuspensions>,
     pub(crate) date: CachedDate,
+    pub(crate) handoff_budget: handoff::Budget,
     pub(crate) mirrors: MirrorLimiter,
     pub(crate) essential_tasks: EssentialTasks,
     pub(crate) preconnector: Preconnector,
@@ -203,6 +207,7 @@ impl Worker {
             #[cfg(target_os = "linux")]
             datagrams: Cell::default(),
             date: CachedDate::default(),
+            handoff_budget: handoff::Budget::default(),
             mirrors: MirrorLimiter::default(),
             essential_tasks: EssentialTasks::default(),
             preconnector: Preconnector::default(),

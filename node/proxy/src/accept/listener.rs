@@ -18,7 +18,7 @@ use std::{
 use tokio::{
     io::{Interest, unix::AsyncFd},
     net::TcpStream,
-    sync::oneshot,
+    sync::{mpsc, oneshot, watch},
     task::{Id, JoinSet},
 };
 use tokio_util::sync::CancellationToken;
@@ -36,6 +36,7 @@ use crate::{
     tcp::{self, hold::Selection, socket::LazySocket},
     worker::{
         Worker, admit, connection_info,
+        handoff::Handoff,
         port::{ListenerRef, LocalPort},
     },
 };
@@ -130,6 +131,14 @@ impl Listeners {
             accept_loop.done = Some(done);
             accept_loop.close.cancel();
         }
+    }
+
+    /// Serves a connection that another worker has accepted. This worker may not have opened its port yet, or may have
+    /// closed it already.
+    pub(crate) fn serve(&self, handoff: Handoff) {
+        let open = self.ports.get(&handoff.listener.id).map(|accept_loop| Rc::clone(&accept_loop.port));
+        let port = open.unwrap_or_else(|| self.worker.port(handoff.listener));
+        spawn_connection(&self.worker, &port, handoff.stream, handoff.peer);
     }
 
     pub(crate) fn start_filters(&mut self, listener_id: u64, binding: &Arc<PortBinding>) {
@@ -299,6 +308,7 @@ async fn accept(
     listener: Listener,
     close: CancellationToken,
 ) {
+    let in_transit = watch::Sender::new(());
     loop {
         // Both arms are cancel-safe: a connection is dispatched within the poll that accepted it.
         tokio::select! {
@@ -306,9 +316,10 @@ async fn accept(
             () = close.cancelled() => {
                 #[cfg(feature = "test-hooks")]
                 assert!(!port.inject_panic.take(), "asked to fail");
-                return drain_backlog(&worker, &port, sockets, listener);
+                drain_backlog(&worker, &port, sockets, listener);
+                return in_transit.closed().await;
             }
-            error = accept_until_error(&worker, &port, sockets, &listener) => {
+            error = accept_until_error(&worker, &port, sockets, &listener, &in_transit) => {
                 if is_connection_error(&error) {
                     continue;
                 }
@@ -325,6 +336,7 @@ async fn accept_until_error(
     port: &Rc<LocalPort>,
     sockets: &PortSockets,
     listener: &Listener,
+    in_transit: &watch::Sender<()>,
 ) -> io::Error {
     poll_fn(|cx| {
         if port.single_request_connections.get() >= DEFER_ACCEPT_THRESHOLD {
@@ -336,8 +348,16 @@ async fn accept_until_error(
                 Ok(acceptable) => acceptable,
                 Err(error) => return Poll::Ready(error),
             };
-            match acceptable.try_io(|listener| accept_one(listener.get_ref())) {
-                Ok(Ok((stream, peer))) => spawn_connection(worker, port, sockets, stream, peer),
+            match acceptable.try_io(|listener| {
+                accept_one(listener.get_ref()).inspect(|(stream, _)| sockets.prepare_accepted(stream))
+            }) {
+                Ok(Ok((stream, peer))) => match other_worker(worker, &port.listener) {
+                    None => spawn_connection(worker, port, stream, peer),
+                    Some(queue) => {
+                        let (listener, _in_transit) = (Arc::clone(&port.listener), in_transit.subscribe());
+                        queue.send(Handoff { listener, stream, peer, _in_transit });
+                    }
+                },
                 Ok(Err(error)) => return Poll::Ready(error),
                 // The backlog is empty; the next iteration waits for readiness.
                 Err(_would_block) => {}
@@ -349,13 +369,20 @@ async fn accept_until_error(
     .await
 }
 
+/// Returns a place in the queue of the worker that is to serve the next connection; `None` if that is this worker.
+fn other_worker<'a>(worker: &'a Worker, listener: &ListenerState) -> Option<mpsc::Permit<'a, Handoff>> {
+    let queues = &worker.shared.handoffs;
+    let next = worker.handoff_budget.next_worker(listener, queues.len(), worker.clock.now());
+    queues[next.filter(|next| *next != worker.index)?].try_reserve().ok()
+}
+
 /// Accepts the connections left in the backlog of a closing port, whose TCP handshake has already completed.
 fn drain_backlog(worker: &Rc<HttpWorker>, port: &Rc<LocalPort>, sockets: &PortSockets, listener: Listener) {
     // Call accept directly, because the runtime may not have seen the latest readiness event yet.
     let listener = listener.into_inner();
     loop {
-        match accept_one(&listener) {
-            Ok((stream, peer)) => spawn_connection(worker, port, sockets, stream, peer),
+        match accept_one(&listener).inspect(|(stream, _)| sockets.prepare_accepted(stream)) {
+            Ok((stream, peer)) => spawn_connection(worker, port, stream, peer),
             Err(error) if is_connection_error(&error) => {}
             Err(_) => return,
         }
@@ -389,13 +416,11 @@ fn is_connection_error(error: &io::Error) -> bool {
 fn spawn_connection(
     worker: &Rc<HttpWorker>,
     port: &Rc<LocalPort>,
-    sockets: &PortSockets,
     stream: std::net::TcpStream,
     peer: SocketAddr,
 ) {
     // A rejected connection gets no timer, but changes metrics.
     worker.clock.mark_active();
-    sockets.prepare_accepted(&stream);
     let register = |stream| match TcpStream::from_std(stream) {
         Ok(stream) => Some(stream),
         Err(error) => {

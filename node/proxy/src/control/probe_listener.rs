@@ -98,6 +98,7 @@ impl ControlState {
         let listener = ListenerState {
             id: self.last_id,
             tcp_bindings: Default::default(),
+            turns: 0.into(),
             address: address.ip(),
             // Use the number of the real port: it is a metric label, and a probe listener must not add label values.
             port: label,

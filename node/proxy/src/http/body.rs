@@ -28,7 +28,7 @@ use crate::{
         batch::BatchedSocket,
         body_io::{BodyIo, Disconnected, watch_for_reset},
     },
-    runtime::{buffers::ReadBufferPool, pipe::Pipe, read_buf::ReadBuffer},
+    runtime::{buffers::ReadBufferPool, heavy, pipe::Pipe, read_buf::ReadBuffer},
     tcp::socket::LazySocket,
 };
 
@@ -428,6 +428,7 @@ impl MessageWriter {
         if self.is_framed {
             return self.poll_write_frames(cx, source, to, sent);
         }
+        let yield_at = self.written + heavy::COPY_BYTES;
         loop {
             if self.yields_to_splice && !self.is_head_only && !self.has_pending() && source.should_splice() {
                 return Poll::Ready(Ok(()));
@@ -451,6 +452,10 @@ impl MessageWriter {
             if self.is_complete {
                 return Poll::Ready(Ok(()));
             }
+            if self.written >= yield_at {
+                heavy::requeue(cx);
+                return Poll::Pending;
+            }
         }
     }
 
@@ -463,7 +468,12 @@ impl MessageWriter {
         to: &mut W,
         sent: &LocalCounter,
     ) -> Poll<Result<(), TransferError>> {
+        let yield_at = self.written + heavy::COPY_BYTES;
         while !self.is_complete {
+            if self.written >= yield_at {
+                heavy::requeue(cx);
+                return Poll::Pending;
+            }
             if source.poll_bytes(cx).map_err(TransferError::Source)?.is_pending() {
                 // What the stream has buffered must not wait for more of the body.
                 ready!(Pin::new(to).poll_flush(cx)).map_err(|_| TransferError::Destination)?;

@@ -12,7 +12,10 @@ use flotilla_http::{
 };
 
 use super::body::BodySource;
-use crate::config::{CompressionConfig, ContentCoding};
+use crate::{
+    config::{CompressionConfig, ContentCoding},
+    runtime::heavy,
+};
 
 mod encoder;
 
@@ -20,9 +23,6 @@ use encoder::Encoder;
 
 /// Number of response body bytes that are compressed in one step, after which the compressed output must be written.
 const STEP_BYTES: usize = 32 * 1024;
-
-/// How many body bytes are compressed before the task yields to other connections. This takes a few milliseconds.
-const TIME_SLICE_BYTES: usize = 256 * 1024;
 
 /// The memory of one compressor with its output, for the largest of the codings.
 pub(crate) const MEMORY_BYTES: u64 = 768 << 10;
@@ -188,8 +188,6 @@ pub(crate) struct Compressor {
     source_error: Option<BodyError>,
     /// How many body bytes were compressed since the task last yielded to other connections.
     slice_bytes: usize,
-    /// How many body bytes may be compressed before the task yields to other connections.
-    slice_bytes_max: usize,
 }
 
 impl Compressor {
@@ -201,15 +199,7 @@ impl Compressor {
             is_done: false,
             source_error: None,
             slice_bytes: 0,
-            slice_bytes_max: usize::MAX,
         }
-    }
-
-    /// Makes the compressor yield periodically to the worker's other connections, because compression is the most
-    /// CPU-intensive step of a request.
-    pub(crate) fn with_time_slices(mut self) -> Compressor {
-        self.slice_bytes_max = TIME_SLICE_BYTES;
-        self
     }
 
     fn bytes(&self) -> &[u8] {
@@ -233,16 +223,16 @@ impl<S: BodySource> BodySource for CompressedBody<'_, S> {
             if let Some(error) = compressor.source_error {
                 return Poll::Ready(Err(error));
             }
-            if compressor.slice_bytes >= compressor.slice_bytes_max {
+            if compressor.slice_bytes >= compressor.encoder.slice_bytes() {
                 compressor.slice_bytes = 0;
-                cx.waker().wake_by_ref();
+                heavy::requeue(cx);
                 return Poll::Pending;
             }
             compressor.encoder.output_mut().clear();
             compressor.sent = 0;
             let written = match source.poll_bytes(cx) {
                 Poll::Ready(Ok(())) => {
-                    let n = source.bytes().len().min(STEP_BYTES);
+                    let n = source.bytes().len().min(STEP_BYTES).min(compressor.encoder.slice_bytes());
                     let written = compressor.encoder.write(&source.bytes()[..n]);
                     source.consume(n);
                     compressor.slice_bytes += n;

@@ -17,14 +17,15 @@ use super::body::{BodyDecoder, BodySource, MessageWriter, TransferError};
 use crate::{
     metrics::LocalCounter,
     net::{batch::BatchedSocket, body_io::BodyIo},
-    runtime::pipe::{Pipe, PipePool},
+    runtime::{
+        heavy,
+        pipe::{Pipe, PipePool},
+    },
 };
 
 /// Minimum number of HTTP body bytes for which `splice(2)` is used. Copying this much through user space costs about as
 /// much as two system calls and a pipe.
 pub(super) const BYTES_MIN: u64 = 24 * 1024;
-/// How many bytes of an HTTP body are forwarded with `splice(2)` before the task yields to other connections.
-const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
 /// Whether `splice(2)` has forwarded a whole HTTP body or only part of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +96,7 @@ impl Splice<'_> {
         body: &mut BodyDecoder,
         out: &mut MessageWriter,
     ) -> Poll<Result<SpliceProgress, TransferError>> {
-        let yield_at = out.bytes_written() + YIELD_AFTER_BYTES;
+        let yield_at = out.bytes_written() + heavy::COPY_BYTES;
         loop {
             if let Some(mut full) = out.pipe.take() {
                 let drained = self.poll_drain(cx, &mut full, out);
@@ -114,7 +115,7 @@ impl Splice<'_> {
                 return Poll::Ready(Ok(SpliceProgress::Partial));
             }
             if out.bytes_written() >= yield_at {
-                cx.waker().wake_by_ref();
+                heavy::requeue(cx);
                 return Poll::Pending;
             }
             let Some(mut fresh) = self.pipes.take() else { return Poll::Ready(Ok(SpliceProgress::Partial)) };

@@ -24,6 +24,7 @@ use crate::{
     runtime::{
         buffers::Buffer,
         clock::{Expiry, Timer},
+        heavy,
     },
     tcp::{
         self, CloseTracker, CopyError, CopyResult, DirectionState, Streams,
@@ -32,9 +33,6 @@ use crate::{
     upstream::h2::ClientStreamIo,
     worker::Worker,
 };
-
-/// Number of reads after which one direction of a TCP session yields to other tasks: 1 MiB if the buffers are full.
-const YIELD_AFTER_READS: u32 = 32;
 
 /// Copies data between the client and the upstream until both directions have ended, with splice(2) if neither
 /// connection uses TLS. `prefixes` are sent before anything is read: the first to the upstream, the second to the
@@ -200,7 +198,8 @@ impl<'a> Direction<'a> {
         to: &mut (impl AsyncWrite + Unpin),
         opposite_failed: bool,
     ) -> Poll<Result<(), CopyError>> {
-        for _ in 0..YIELD_AFTER_READS {
+        let yield_at = self.bytes_written + heavy::COPY_BYTES;
+        while self.bytes_written < yield_at {
             if self.state == DirectionState::Done {
                 return Poll::Ready(Ok(()));
             }
@@ -225,7 +224,7 @@ impl<'a> Direction<'a> {
             }
             ready!(read).map_err(|_| CopyError::Source)?;
         }
-        cx.waker().wake_by_ref();
+        heavy::requeue(cx);
         Poll::Pending
     }
 

@@ -28,6 +28,7 @@ fn worker() -> Worker {
         handshake_limits: HandshakeLimits::from(&crate::ProxyConfig::default()),
         shutdown_idle_millis: 0.into(),
         heartbeats: vec![0.into()],
+        handoffs: Vec::new(),
         listener_restarts: 0.into(),
         config_version: 0.into(),
         request_counts: Arc::default(),

@@ -77,3 +77,4 @@ mod traffic_shift;
 mod udp;
 mod unix_sockets;
 mod warm_connections;
+mod workers;

@@ -239,6 +239,7 @@ async fn negotiate(
         }
         guard => guard,
     };
+    crate::runtime::heavy::next_slice().await;
     let stream = hello.into_stream(settings.server(name.address())).await?;
     let (_, session) = stream.get_ref();
     let version = match session.protocol_version() {

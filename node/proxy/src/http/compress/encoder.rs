@@ -49,6 +49,16 @@ impl Encoder {
         }
     }
 
+    /// How many bytes are compressed before other tasks run, which takes 0.2 to 0.5 ms at level 1. With less, zstd needs
+    /// up to half as much CPU again, and Brotli's output grows.
+    pub(super) fn slice_bytes(&self) -> usize {
+        match self {
+            Encoder::Gzip(_) | Encoder::Done(_) => 16 << 10,
+            Encoder::Brotli(_) => 32 << 10,
+            Encoder::Zstd(_) => 128 << 10,
+        }
+    }
+
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Encoder::Gzip(encoder) => encoder.write_all(bytes),

@@ -193,6 +193,8 @@ fn output_is_flushed_when_the_source_is_pending_and_round_trips() {
                         break;
                     }
                 }
+                // The compressor has used up its slice.
+                Poll::Pending if !compressor.is_flushed => {}
                 Poll::Pending => {
                     pauses += 1;
                     source.remaining.pop_front();

@@ -249,8 +249,7 @@ pub(super) fn stream_body<C: Downstream>(
         deadline.start(&worker.clock, TimeoutKind::Body, policy.timeouts.stream_idle);
         let uploaded = upload.bytes();
         let coding = policy.compression.as_ref().zip(plan.content_coding);
-        let compressor =
-            coding.map(|(config, coding)| Box::new(Compressor::new(coding, config).with_time_slices()));
+        let compressor = coding.map(|(config, coding)| Box::new(Compressor::new(coding, config)));
         let filters_body =
             exchange.filter_chain.as_ref().is_some_and(|chain| chain.filters_body(Direction::Response));
         let is_passthrough = compressor.is_none() && !filters_body;

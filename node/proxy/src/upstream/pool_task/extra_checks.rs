@@ -20,7 +20,7 @@ use crate::{
 
 /// Minimum time between two rounds of extra checks, and between two looks at the failures of clients.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the rounds go on after a client was refused.
+/// How long the rounds continue after a client was refused.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -90,7 +90,7 @@ pub(super) struct Rounds {
     refused_at: Option<Instant>,
     stale_since: Option<Instant>,
     last_at: Option<Instant>,
-    /// The last endpoint of the previous round, after which the next one of a large pool goes on.
+    /// The last endpoint of the previous round, after which the next one of a large pool continues.
     cursor: Option<Address>,
     running: HashSet<Address>,
 }

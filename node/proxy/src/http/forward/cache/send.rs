@@ -130,8 +130,7 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
         exchange.cache.as_mut().filter(|_| !plan.end_stream).map(|cache| std::mem::take(&mut cache.body));
     let mut body = CountedBody { cursor: cursor.unwrap_or_default(), bytes: 0, pipe: None };
     let coding = policy.compression.as_ref().zip(plan.content_coding);
-    let mut compressor =
-        coding.map(|(config, coding)| Box::new(Compressor::new(coding, config).with_time_slices()));
+    let mut compressor = coding.map(|(config, coding)| Box::new(Compressor::new(coding, config)));
     let is_filtered =
         exchange.filter_chain.as_ref().is_some_and(|chain| chain.filters_body(Direction::Response));
     let may_splice = !is_filtered && compressor.is_none();
