@@ -212,6 +212,23 @@ impl Fleet {
     /// Applies the Raft command at log index `index` to the cluster state. A rejected command changes only the applied
     /// index, the cluster clock, the cache of replies to recent requests, and the audit log.
     pub fn apply(&mut self, index: u64, command: &Command) -> ApplyResult {
+        self.apply_with(index, command, self.supported_schema_version())
+    }
+
+    /// Applies the commands of one log entry.
+    pub(crate) fn apply_all(&mut self, index: u64, commands: &[Command]) -> Vec<ApplyResult> {
+        // An entry may have a command for each member, and the version is computed from all members.
+        let (mut members, mut supported) = (self.members.clone(), self.supported_schema_version());
+        let apply = |command| {
+            if !members.ptr_eq(&self.members) {
+                (members, supported) = (self.members.clone(), self.supported_schema_version());
+            }
+            self.apply_with(index, command, supported)
+        };
+        commands.iter().map(apply).collect()
+    }
+
+    fn apply_with(&mut self, index: u64, command: &Command, supported: SchemaVersion) -> ApplyResult {
         self.index = index;
         // A leader that has not applied the whole log yet may use an earlier timestamp than a previous entry.
         self.time = self.time.max(command.time);
@@ -219,7 +236,7 @@ impl Fleet {
             return result;
         }
         // Version 0.1 uses the command's timestamp unchanged, so do the same while any member runs it.
-        let all_have_clocks = self.supported_schema_version() >= SchemaVersion::V0_2;
+        let all_have_clocks = supported >= SchemaVersion::V0_2;
         let time = if all_have_clocks { self.time } else { command.time };
         let at = LogPosition { index, time, wall_time: self.wall_time(time) };
         let result =

@@ -30,12 +30,17 @@ mod tail;
 /// Maximum number of bytes that one read for replication returns, except for a single larger entry. Otherwise 64 large
 /// entries could exceed the 4 MiB gRPC message limit, and that append would fail forever.
 const READ_BYTES_MAX: usize = 1 << 20;
+/// Maximum encoded size of the cached entries that a read copies on an async thread. The leader copies an entry for every
+/// member, which for an apply of a thousand apps would keep it from sending heartbeats for seconds.
+const INLINE_COPY_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Clone, Debug)]
 pub struct LogStore {
     engine: Engine,
     writer: Writer,
     tail: Arc<Mutex<LogTail>>,
+    /// Held while large cached entries are copied, so that this takes one thread and not one for each member.
+    copying: Arc<tokio::sync::Mutex<()>>,
     /// The lock on the data directory. It is the last field, so that the directory is unlocked only after the sled
     /// database is dropped.
     _lock: Arc<DirLock>,
@@ -43,7 +48,7 @@ pub struct LogStore {
 
 impl LogStore {
     pub(crate) fn new(engine: Engine, writer: Writer, lock: Arc<DirLock>) -> Self {
-        Self { engine, writer, tail: Arc::default(), _lock: lock }
+        Self { engine, writer, tail: Arc::default(), copying: Arc::default(), _lock: lock }
     }
 
     /// Returns a handle for reading the id of the last Raft log entry. The handle may outlive the Raft store.
@@ -59,12 +64,20 @@ impl LogStore {
             return Ok(Vec::new());
         }
         let is_durable = self.view().last.is_some_and(|last| indexes.end <= last.index + 1);
-        if is_durable && let Some(entries) = self.tail().get(&indexes, bytes_max) {
-            return Ok(entries);
-        }
-        let engine = self.engine.clone();
+        let cached = self.tail().get(&indexes, bytes_max).filter(|_| is_durable);
+        let copy = |entries: Vec<Arc<Entry>>| entries.into_iter().map(Arc::unwrap_or_clone).collect();
         let (start, subject) = (indexes.start, ErrorSubject::LogIndex(indexes.start));
-        let entries = tokio::task::spawn_blocking(move || read(&engine, indexes, bytes_max)).await;
+        let entries = match cached {
+            Some((entries, ..=INLINE_COPY_BYTES_MAX)) => return Ok(copy(entries)),
+            Some((entries, _)) => {
+                let _copying = self.copying.lock().await;
+                tokio::task::spawn_blocking(move || Ok(copy(entries))).await
+            }
+            None => {
+                let engine = self.engine.clone();
+                tokio::task::spawn_blocking(move || read(&engine, indexes, bytes_max)).await
+            }
+        };
         match entries {
             Ok(Ok(entries)) => Ok(entries),
             Ok(Err(err)) => {

@@ -118,10 +118,7 @@ impl State {
                 ApplyResults::default()
             }
             EntryPayload::Normal(Batch(commands)) => {
-                let fleet = Arc::make_mut(&mut self.fleet);
-                ApplyResults(
-                    commands.iter().map(|command| fleet.apply(entry.log_id.index, command)).collect(),
-                )
+                ApplyResults(Arc::make_mut(&mut self.fleet).apply_all(entry.log_id.index, &commands))
             }
         }
     }

@@ -106,7 +106,7 @@ pub fn read(file: &[u8]) -> Result<Backup, BackupError> {
     if !file.starts_with(&MAGIC[..file.len().min(MAGIC.len())]) {
         return Err(BackupError::Stranger);
     }
-    // Every format ends with this digest, without which a format number is not believed.
+    // Every format ends with this digest, without which a format number is not trusted.
     let (content, digest) = file.split_at(file.len().saturating_sub(DIGEST_BYTES));
     let is_intact = Sha256::digest(content).as_slice() == digest;
     if let Some(&format) = file.get(MAGIC.len()).filter(|format| is_intact && **format != FORMAT) {

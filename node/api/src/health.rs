@@ -7,7 +7,7 @@ mod older_leader;
 
 pub use older_leader::from_older_leader;
 
-/// The reason why a node is degraded that reports to the leader, but does not hear it.
+/// The reason why a node is degraded that reports to the leader, but receives none of its messages.
 pub const UNREACHABLE_REASON: &str = "it does not respond to the leader, and so gets no changes; check its disk, and that its cluster port is open";
 
 /// Maximum number of names that a message lists; the rest are only counted.

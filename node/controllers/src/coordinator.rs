@@ -34,7 +34,7 @@ use crate::{
         reports::Reports,
     },
     coordinator::plan::WaitStatus,
-    host::{clock, resync},
+    host::{blocking, clock, resync},
     raft::replica::{self, FIRST_NODE, Replica},
     restrictions::SuspendedApps,
     telemetry::metrics,
@@ -56,8 +56,7 @@ const PLAN_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// again before the next proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Maximum number of commands that the rollout coordinator proposes per planning round, because the Raft proposal queue
-/// is bounded. The rest follow in the next round.
+/// Maximum number of commands that the rollout coordinator proposes at once, because the Raft proposal queue is bounded.
 const COMMANDS_MAX: usize = 512;
 /// How long the rollout coordinator delays the Raft commands that clean up old config generations, so that they can be
 /// batched. Unbatched, they would delay the Raft commands that a user is waiting for.
@@ -74,6 +73,8 @@ const REBALANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of apps for which the check for load rebalancing runs in the coordinator's own task. With so few
 /// apps, that is faster than starting a thread.
 const INLINE_REBALANCE_APPS_MAX: usize = 32;
+/// Maximum number of apps times nodes that are planned without handing the thread's other tasks to another thread.
+const INLINE_PLAN_REPLICAS_MAX: usize = 1_000;
 /// Minimum interval between corrections of the offset between the monotonic cluster clock and the wall clock, so that
 /// an unstable clock cannot fill the Raft log.
 const CLOCK_CORRECTION_INTERVAL: Duration = Duration::from_secs(10);
@@ -111,7 +112,13 @@ pub async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
     let mut metrics = replica.raft.metrics();
     let mut coordinator: Option<Coordinator> = None;
     let mut last_leader = None;
+    let mut awaited_index = 0;
     loop {
+        // A node that is slow or cut off delays only the first round after a change.
+        let index = replica.fleet().index;
+        if coordinator.is_some() && std::mem::replace(&mut awaited_index, index) != index {
+            replica.liveness.wait_until_applied(index).await;
+        }
         let leadership @ replica::Leadership { leader, own_term: term } =
             replica::Leadership::of(&metrics.borrow_and_update());
         if leader.is_some() && leader != last_leader {
@@ -262,7 +269,6 @@ impl Coordinator {
             self.idle_until = next_expiry.map(|at| at.min(self.sampled_at + SAMPLE_INTERVAL));
         }
         self.defer_cleanup(&mut plan.commands);
-        plan.commands.truncate(COMMANDS_MAX);
         let drains = std::mem::take(&mut plan.drains);
         context.status.drains.send_if_modified(|published| {
             let changed = **published != drains;
@@ -281,11 +287,19 @@ impl Coordinator {
         let liveness_changes = liveness::transitions(&fleet, &observed, since);
         let term = self.term;
         let events = context.reports.take_events();
-        let changes = plan.commands.into_iter().chain(liveness_changes).chain(events).map(|transition| {
+        let to_change = |transition| {
             log(&transition);
             Change::Coordinate { term, transition }
-        });
-        self.propose(replica, changes).await
+        };
+        let mut commands = plan.commands.into_iter();
+        let first = commands.by_ref().take(COMMANDS_MAX).chain(liveness_changes).chain(events);
+        let mut is_known = self.propose(replica, first.map(to_change)).await;
+        // The pause is used for the rest of a large plan. What is left after it is planned again.
+        while is_known && commands.len() > 0 && self.paused_until.is_some_and(|until| Instant::now() < until)
+        {
+            is_known = self.propose(replica, commands.by_ref().take(COMMANDS_MAX).map(to_change)).await;
+        }
+        is_known
     }
 
     /// Returns the `TakeControl` Raft command if this leader must propose it. The command records the leader as the
@@ -308,25 +322,27 @@ impl Coordinator {
     }
 
     fn plan(&mut self, fleet: &Arc<Fleet>, observed: &mut ObservedState, now: Timestamp) -> Plan {
-        let mut plan = match self.dirty_set.dirty_apps(fleet, observed) {
-            Some(mut names) => {
-                let elapsed = self.resynced_at.elapsed().min(SAMPLE_INTERVAL);
-                if elapsed >= TICK {
-                    self.resynced_at = Instant::now();
-                    let batches =
-                        resync::period(RESYNC_PERIOD_MIN, fleet.apps.len()).as_millis() / elapsed.as_millis();
-                    let batch_size =
-                        fleet.apps.len().div_ceil(usize::try_from(batches).unwrap_or(usize::MAX));
-                    names.extend(self.dirty_set.next_resync_batch(fleet, batch_size));
-                }
-                observed.windows = self.windows.update(fleet, &names, &observed.reports, now);
-                plan::plan_apps(fleet, observed, now, &names)
+        let mut names = self.dirty_set.dirty_apps(fleet, observed);
+        let elapsed = self.resynced_at.elapsed().min(SAMPLE_INTERVAL);
+        if let Some(names) = names.as_mut().filter(|_| elapsed >= TICK) {
+            self.resynced_at = Instant::now();
+            let batches =
+                resync::period(RESYNC_PERIOD_MIN, fleet.apps.len()).as_millis() / elapsed.as_millis();
+            let batch_size = fleet.apps.len().div_ceil(usize::try_from(batches).unwrap_or(usize::MAX));
+            names.extend(self.dirty_set.next_resync_batch(fleet, batch_size));
+        }
+        let mut plan = || match &names {
+            Some(names) => {
+                observed.windows = self.windows.update(fleet, names, &observed.reports, now);
+                plan::plan_apps(fleet, observed, now, names)
             }
             None => {
                 observed.windows = self.windows.update(fleet, fleet.apps.keys(), &observed.reports, now);
                 plan::plan(fleet, observed, now)
             }
         };
+        let replicas = names.as_ref().map_or(fleet.apps.len(), BTreeSet::len) * fleet.assignments.len();
+        let mut plan = if replicas > INLINE_PLAN_REPLICAS_MAX { blocking::in_place(plan) } else { plan() };
         let active = std::mem::take(&mut plan.active);
         self.dirty_set.set_active(active);
         plan

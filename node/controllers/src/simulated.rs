@@ -37,7 +37,7 @@ use crate::{
         consistency::{self, Action, log_check::SentAppend, poll},
         disk::DiskStatus,
         elections, membership,
-        peer::{Connector, Peers},
+        peer::{Connector, Peers, entries::Encoding},
         replica::{Replica, StoreParts},
     },
 };
@@ -46,8 +46,10 @@ use crate::{
 pub mod bans;
 pub(crate) mod convergence;
 pub(crate) mod fake_proxy;
+mod ideal_agent;
 
 use fake_proxy::FakeProxy;
+pub use ideal_agent::IdealAgent;
 
 pub use crate::compat::simulated::*;
 
@@ -300,21 +302,39 @@ impl Member {
         proxy.reconcile(&fleet, self.replica.me(), pins);
         proxy.serve_clients(requests);
         let report = Report {
+            connections: proxy.sessions(),
+            stats: proxy.stats.clone(),
+            ..self.next_report(fleet.index, GenerationReports::Full(proxy.reports(&fleet)))
+        };
+        Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, NodeReport(report)))
+    }
+
+    fn next_report(&self, applied: u64, generations: GenerationReports) -> Report {
+        Report {
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
             incarnation: self.replica.incarnation,
-            applied: fleet.index,
-            connections: proxy.sessions(),
+            applied,
+            connections: 0,
             store_bytes: 0,
             load: Arc::default(),
             stopping: false,
             disk: DiskStatus::default(),
             rotation: Default::default(),
             extensions: Arc::default(),
-            stats: proxy.stats.clone(),
+            stats: Default::default(),
             baselines: Default::default(),
-            generations: GenerationReports::Full(proxy.reports(&fleet)),
-        };
-        Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, NodeReport(report)))
+            generations,
+        }
+    }
+
+    /// Stops this member from hashing its state.
+    pub fn skip_digests(&self) {
+        self.replica.consistency.skip_digests();
+    }
+
+    /// Returns the size in which this member would send `request` to the member `to`, in bytes.
+    pub fn encoded_len(&self, to: NodeId, request: &AppendEntriesRequest<TypeConfig>) -> usize {
+        prost::Message::encoded_len(&self.replica.peers.append_request(to, request, Some(Encoding::Zstd)))
     }
 
     /// Handles a status report from another simulated member. Returns `None` unless this member is the leader and has a

@@ -1,6 +1,7 @@
 //! Access to the machine: the clock, resource limits, sockets, the data directory and outgoing HTTP requests.
 
 pub mod allocator;
+pub mod blocking;
 pub mod clock;
 pub mod data_dir;
 pub mod fd_limit;

@@ -3,7 +3,7 @@
 //! ```text
 //! "flotsnap" | format u8 | meta length u32 | body length u64 | meta | body | SHA-256 of the preceding bytes
 //! ```
-//! Every format must end with that digest, without which a format number is not believed.
+//! Every format must end with that digest, without which a format number is not trusted.
 //! The same bytes are sent to other nodes, so the digest also covers the transfer. The two newest snapshots are
 //! retained, along with the log since the older one: if the newest is corrupt, the older one plus the log yields the
 //! same state. This module does not interpret the body.

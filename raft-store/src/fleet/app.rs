@@ -436,25 +436,27 @@ impl Fleet {
     /// removed.
     pub(super) fn collect_garbage(&mut self, at: LogPosition, app: &AppName) {
         let Some(record) = self.apps.get(app).cloned() else { return };
-        let assigned: BTreeSet<GenerationId> = self
-            .assignments
-            .keys()
-            .flat_map(|node| self.assignments_of(*node, app))
-            .map(|(generation, _)| generation)
-            .collect();
-        let is_removable = record.deleted && assigned.is_empty();
+        // This runs once for each node that drops a generation. They do so in the order of their ids, so a search
+        // from the end is short.
+        let nodes = || self.assignments.iter().rev();
+        let is_removable =
+            record.deleted && nodes().all(|(node, _)| self.assignments_of(*node, app).next().is_none());
         let mut referenced: BTreeSet<GenerationId> =
             record.history.iter().map(|entry| entry.generation).collect();
         referenced.extend(record.serving);
         referenced.insert(record.wanted);
         for generation in self.generation_ids(app) {
-            if assigned.contains(&generation) {
+            let key = (app.clone(), generation);
+            let is_obsolete = is_removable || !referenced.contains(&generation);
+            let is_candidate = is_obsolete || self.generations[&key].state == GenerationState::Draining;
+            if !is_candidate || self.assignments.iter().rev().any(|(_, assigned)| assigned.contains_key(&key))
+            {
                 continue;
             }
-            if is_removable || !referenced.contains(&generation) {
-                self.generations.remove(&(app.clone(), generation));
-                self.rollouts.remove(&(app.clone(), generation));
-            } else if self.generations[&(app.clone(), generation)].state == GenerationState::Draining {
+            if is_obsolete {
+                self.generations.remove(&key);
+                self.rollouts.remove(&key);
+            } else {
                 self.set_generation_state(app, generation, GenerationState::Retired);
             }
         }

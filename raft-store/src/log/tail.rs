@@ -1,7 +1,7 @@
 //! A cache of the newest log entries. openraft reads every entry once to apply it, and on the leader once more for each
 //! other member. Without the cache, each of these reads would take a blocking thread, and parse the entry again.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use crate::{codec, types::Entry};
 
@@ -13,7 +13,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// Consecutive entries at the end of the Raft log, each with its encoded size in bytes.
 #[derive(Debug, Default)]
 pub(super) struct LogTail {
-    entries: VecDeque<(Entry, usize)>,
+    entries: VecDeque<(Arc<Entry>, usize)>,
     bytes: usize,
 }
 
@@ -28,7 +28,7 @@ impl LogTail {
             self.clear();
         }
         self.bytes += encoded.len();
-        self.entries.push_back((entry, encoded.len()));
+        self.entries.push_back((Arc::new(entry), encoded.len()));
         while (self.bytes > BYTES_MAX || self.entries.len() > ENTRIES_MAX)
             && let Some((_, bytes)) = self.entries.pop_front()
         {
@@ -40,14 +40,14 @@ impl LogTail {
         *self = Self::default();
     }
 
-    /// Returns the Raft log entries with the given indexes; `None` unless all of them are cached, and their encoded size
+    /// Returns the Raft log entries with the given indexes, and their encoded size; `None` unless all of them are cached, and their encoded size
     /// is at most `bytes_max`.
-    pub(super) fn get(&self, indexes: &Range<u64>, bytes_max: usize) -> Option<Vec<Entry>> {
+    pub(super) fn get(&self, indexes: &Range<u64>, bytes_max: usize) -> Option<(Vec<Arc<Entry>>, usize)> {
         let cached = self.indexes();
         let wanted = self.entries.iter().filter(|(entry, _)| indexes.contains(&entry.log_id.index));
-        let fits = wanted.clone().map(|(_, bytes)| bytes).sum::<usize>() <= bytes_max;
-        (fits && cached.start <= indexes.start && indexes.end <= cached.end)
-            .then(|| wanted.map(|(entry, _)| entry.clone()).collect())
+        let bytes = wanted.clone().map(|(_, bytes)| bytes).sum();
+        (bytes <= bytes_max && cached.start <= indexes.start && indexes.end <= cached.end)
+            .then(|| (wanted.map(|(entry, _)| Arc::clone(entry)).collect(), bytes))
     }
 
     fn indexes(&self) -> Range<u64> {
@@ -75,7 +75,7 @@ mod tests {
         let mut tail = LogTail::default();
         push(&mut tail, 0..200);
         let first_and_count = |indexes, bytes_max| {
-            tail.get(&indexes, bytes_max).map(|entries| (entries[0].log_id.index, entries.len()))
+            tail.get(&indexes, bytes_max).map(|(entries, _)| (entries[0].log_id.index, entries.len()))
         };
         assert_eq!(first_and_count(72..200, usize::MAX), Some((72, ENTRIES_MAX)));
         assert_eq!(first_and_count(100..102, usize::MAX), Some((100, 2)));

@@ -13,7 +13,9 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{balancer::local::LocalReadiness, cluster::observed::RunningState, raft::replica::Replica};
+use crate::{
+    balancer::local::LocalReadiness, cluster::observed::RunningState, host::blocking, raft::replica::Replica,
+};
 
 /// Minimum time between two writes of the node's last known good cluster state to disk.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(250);
@@ -74,9 +76,12 @@ pub async fn persist(
         // After cancellation, the latest state is written one last time.
         let is_last = stop.is_cancelled();
         let LastKnownGood { identity, fleet } = desired.borrow_and_update().clone();
-        let current = LastKnownGood { fleet: Arc::new(fleet.node_view(identity.node)), identity };
         let start = Instant::now();
-        if written.as_ref().is_none_or(|written| has_changed(written, &current)) {
+        let current = blocking::in_place(|| {
+            let current = LastKnownGood { fleet: Arc::new(fleet.node_view(identity.node)), identity };
+            written.as_ref().is_none_or(|written| has_changed(written, &current)).then_some(current)
+        });
+        if let Some(current) = current {
             let task = tokio::task::spawn_blocking(move || {
                 let result = file.write(&current);
                 (file, current, result)

@@ -198,6 +198,7 @@ struct AppView<'a> {
     now: Timestamp,
     name: &'a AppName,
     app: &'a App,
+    /// Sorted by node.
     assigned: &'a [DesiredState<'a>],
     placement_inputs: &'a OnceCell<PlacementInputs>,
 }
@@ -267,8 +268,7 @@ impl<'a> AppView<'a> {
 
     /// Whether the node serves a healthy config generation of the app.
     fn is_serving_healthy(&self, node: NodeId) -> bool {
-        let on_node = self.assigned.iter().filter(|entry| entry.node == node);
-        let mut reports = on_node.filter_map(|entry| self.report(node, entry.generation));
+        let mut reports = self.on_node(node).filter_map(|entry| self.report(node, entry.generation));
         reports.any(|report| report.readiness == Readiness::Serving && report.is_healthy())
     }
 
@@ -295,6 +295,11 @@ impl<'a> AppView<'a> {
     /// Returns the time elapsed since `since`, but at most the time for which `node` has been continuously live.
     fn elapsed_while_live(&self, since: Timestamp, node: &ObservedNode) -> Duration {
         self.now.since(since).min(node.live_for)
+    }
+
+    fn on_node(&self, node: NodeId) -> impl Iterator<Item = &'a DesiredState<'a>> + use<'a> {
+        let first = self.assigned.partition_point(|entry| entry.node < node);
+        self.assigned[first..].iter().take_while(move |entry| entry.node == node)
     }
 
     fn with_desired(&self, desired: Desired) -> impl Iterator<Item = &DesiredState<'a>> {

@@ -30,11 +30,17 @@ struct OpenWindow {
     generation: GenerationId,
     /// When the rollout step began. Traffic is measured separately for each step.
     since: Timestamp,
-    opened_at: Timestamp,
     /// Whether the app was paused or in maintenance mode during the rollout's current observation period. If so, the
     /// traffic on the new config generation cannot be compared with the app's earlier traffic.
     was_suspended: bool,
     new: GenerationStats,
+    cohort: Arc<Cohort>,
+}
+
+/// The state of all nodes when some windows of an app were opened. The windows of one round share it, because each
+/// would otherwise hold and sum up the counters of every node.
+struct Cohort {
+    opened_at: Timestamp,
     /// Each node's traffic counters for the app's old config generation, recorded when the rollout began to monitor the
     /// current traffic split between the old and the new generation.
     ///
@@ -45,6 +51,23 @@ struct OpenWindow {
     /// for traffic. It is recorded each time the rollout starts to monitor the new configuration at another percentage
     /// of the traffic.
     untouched: BTreeMap<NodeId, u64>,
+}
+
+/// The traffic of the old generation on all nodes.
+struct CohortTraffic {
+    /// Since the cohort's windows were opened.
+    during: GenerationStats,
+    before: GenerationStats,
+    others_silent: bool,
+}
+
+/// The reports about one rollout.
+struct RolloutReports<'a> {
+    reports: &'a NodeReports,
+    app: &'a AppName,
+    generation: GenerationId,
+    from: GenerationId,
+    steps: &'a BTreeMap<NodeId, Step>,
 }
 
 impl BakeWindows {
@@ -62,62 +85,38 @@ impl BakeWindows {
         for app in apps {
             let Some((generation, rollout)) = fleet.newest_rollout(app) else { continue };
             let (RolloutState::Progressing, Some(from)) = (rollout.state, rollout.from) else { continue };
+            let reports = RolloutReports { reports, app, generation, from, steps: &rollout.steps };
+            let (mut new_cohort, mut traffic_by_cohort) = (None, BTreeMap::new());
             for (&node, step) in &rollout.steps {
                 let Step::Monitoring { since, .. } = *step else { continue };
                 let key = (app.clone(), node);
-                let old = || -> BTreeMap<NodeId, GenerationStats> {
-                    reports.keys().map(|node| (*node, stats_of(reports, *node, app, from))).collect()
-                };
-                let new = || stats_of(reports, node, app, generation);
-                let baseline = |node: &NodeId| -> Baseline {
-                    let report = reports.get(node);
-                    let baseline = report.and_then(|report| report.baselines.get(&(app.clone(), generation)));
-                    baseline.copied().unwrap_or_default()
-                };
-                let untouched =
-                    |node: &&NodeId| rollout.steps.get(node).is_none_or(|step| step.share().is_none());
                 let is_current = |open: &OpenWindow| open.generation == generation && open.since == since;
                 let mut open = previous.remove(&key).filter(is_current).unwrap_or_else(|| OpenWindow {
                     generation,
                     since,
-                    opened_at: now,
                     was_suspended: false,
-                    new: new(),
-                    old: old(),
-                    untouched: reports
-                        .keys()
-                        .filter(untouched)
-                        .map(|node| (*node, baseline(node).min_rate))
-                        .collect(),
+                    new: reports.stats(node, generation),
+                    cohort: Arc::clone(new_cohort.get_or_insert_with(|| Arc::new(reports.cohort(now)))),
                 });
                 open.was_suspended |= self.suspended.contains_key(app.as_str());
-                let mut window = BakeWindow {
-                    age: now.since(open.opened_at),
-                    new: delta(&new(), &open.new),
-                    baseline: if open.was_suspended { Baseline::default() } else { baseline(&node) },
-                    ..BakeWindow::default()
-                };
-                window.node_requests = window.new.requests;
-                let (mut expected, mut received) = (0, 0);
-                for (other, now) in old() {
-                    let old_delta = delta(&now, &open.old.get(&other).cloned().unwrap_or_default());
-                    if other == node {
-                        window.node_requests += old_delta.requests;
-                    }
-                    if let Some(steady) = open.untouched.get(&other).filter(|_| untouched(&&other)) {
-                        expected += Baseline::expected_count(*steady, window.age);
-                        received += old_delta.requests;
-                    }
-                    add(&mut window.old, &old_delta);
-                }
+                let traffic = traffic_by_cohort
+                    .entry(Arc::as_ptr(&open.cohort))
+                    .or_insert_with(|| reports.traffic(&open.cohort, now));
+                let new = delta(&reports.stats(node, generation), &open.new);
+                let mut old = traffic.during.clone();
                 // On the only or the last node, the old generation gets no traffic any more. What it did before is
                 // then the baseline.
-                if window.old.requests < BASELINE_REQUESTS_MIN && window.new.requests > 0 {
-                    open.old.values().for_each(|before| {
-                        add(&mut window.old, &GenerationStats { rejected: 0, ..before.clone() })
-                    });
+                if old.requests < BASELINE_REQUESTS_MIN && new.requests > 0 {
+                    add(&mut old, &traffic.before);
                 }
-                window.others_silent = is_silence(received, expected);
+                let window = BakeWindow {
+                    age: now.since(open.cohort.opened_at),
+                    node_requests: new.requests + reports.old_since(&open.cohort, node).requests,
+                    new,
+                    old,
+                    baseline: if open.was_suspended { Baseline::default() } else { reports.baseline(node) },
+                    others_silent: traffic.others_silent,
+                };
                 windows.insert(key.clone(), window);
                 self.open.insert(key, open);
             }
@@ -126,9 +125,54 @@ impl BakeWindows {
     }
 }
 
-fn stats_of(reports: &NodeReports, node: NodeId, app: &AppName, generation: GenerationId) -> GenerationStats {
-    let report = reports.get(&node).and_then(|report| report.stats.get(&(app.clone(), generation)));
-    report.cloned().unwrap_or_default()
+impl RolloutReports<'_> {
+    fn stats(&self, node: NodeId, generation: GenerationId) -> GenerationStats {
+        let stats =
+            self.reports.get(&node).and_then(|report| report.stats.get(&(self.app.clone(), generation)));
+        stats.cloned().unwrap_or_default()
+    }
+
+    fn baseline(&self, node: NodeId) -> Baseline {
+        let key = (self.app.clone(), self.generation);
+        self.reports.get(&node).and_then(|report| report.baselines.get(&key)).copied().unwrap_or_default()
+    }
+
+    fn is_untouched(&self, node: NodeId) -> bool {
+        self.steps.get(&node).is_none_or(|step| step.share().is_none())
+    }
+
+    fn cohort(&self, opened_at: Timestamp) -> Cohort {
+        let nodes = || self.reports.keys().copied();
+        let untouched = nodes().filter(|node| self.is_untouched(*node));
+        Cohort {
+            opened_at,
+            old: nodes().map(|node| (node, self.stats(node, self.from))).collect(),
+            untouched: untouched.map(|node| (node, self.baseline(node).min_rate)).collect(),
+        }
+    }
+
+    fn old_since(&self, cohort: &Cohort, node: NodeId) -> GenerationStats {
+        delta(&self.stats(node, self.from), &cohort.old.get(&node).cloned().unwrap_or_default())
+    }
+
+    fn traffic(&self, cohort: &Cohort, now: Timestamp) -> CohortTraffic {
+        let (mut during, mut before) = (GenerationStats::default(), GenerationStats::default());
+        let (mut expected, mut received) = (0, 0);
+        for &node in self.reports.keys() {
+            let old = self.old_since(cohort, node);
+            if let Some(steady) = cohort.untouched.get(&node).filter(|_| self.is_untouched(node)) {
+                expected += Baseline::expected_count(*steady, now.since(cohort.opened_at));
+                received += old.requests;
+            }
+            add(&mut during, &old);
+        }
+        cohort.old.values().for_each(|stats| add(&mut before, stats));
+        CohortTraffic {
+            during,
+            before: GenerationStats { rejected: 0, ..before },
+            others_silent: is_silence(received, expected),
+        }
+    }
 }
 
 /// Returns the increase in a config generation's cumulative traffic counters between two reports. If they decreased,

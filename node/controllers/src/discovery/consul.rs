@@ -90,7 +90,7 @@ struct QueryResponse<T> {
     /// The result's `X-Consul-Index`, which the next blocking query sends to wait for a change. It is at least 1,
     /// because a query with the index 0 would not block.
     index: u64,
-    /// Whether the Consul server that responded has a Raft leader, and has heard from it lately.
+    /// Whether the Consul server that responded has a Raft leader, and has had contact with it recently.
     has_leader: bool,
     /// Whether Consul has omitted results that the ACL token may not read.
     is_filtered: bool,

@@ -79,6 +79,12 @@ impl Consistency {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Stops this node from hashing its state, for simulations in which all nodes share one.
+    #[cfg(feature = "testing")]
+    pub fn skip_digests(&self) {
+        self.state().next_digest = Some(Instant::now() + Duration::from_secs(1 << 30));
+    }
+
     /// Whether the Raft store has lost log entries that this node acknowledged, so that the node must not take part in
     /// Raft.
     pub fn is_stale(&self) -> bool {

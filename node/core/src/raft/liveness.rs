@@ -12,6 +12,9 @@ use tokio::{sync::watch, time::Instant};
 /// Heartbeats a node may miss before it counts as down.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 
+/// How long the leader waits for nodes to apply a change, for each node of the cluster; see [`Liveness::wait_until_applied`].
+const APPLY_WAIT_PER_NODE: Duration = Duration::from_millis(5);
+
 /// The part of a node's periodic status report that Raft elections and membership changes depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
@@ -57,6 +60,29 @@ impl Liveness {
     /// Returns a receiver that is notified when a node becomes live again or its heartbeat has new content.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
+    }
+
+    /// Waits until all live nodes have reported the log index `index`, but at most a heartbeat interval, and less in a
+    /// small cluster.
+    ///
+    /// Every node reports every change. A task that visits all nodes, or proposes an entry, for each of those reports
+    /// would cost the square of their number.
+    pub async fn wait_until_applied(&self, index: u64) {
+        let mut changes = self.changes();
+        let (mut behind, nodes) = {
+            let last = self.lock();
+            let behind = last.iter().filter(|(_, last)| last.applied < index).map(|(node, _)| *node);
+            (Vec::from_iter(behind), u32::try_from(last.len()).unwrap_or(u32::MAX))
+        };
+        let deadline =
+            Instant::now() + (APPLY_WAIT_PER_NODE * nodes).min(self.timeout / MISSED_HEARTBEATS_MAX);
+        while let Some(&node) = behind.last() {
+            if self.current(node).is_none_or(|last| last.applied >= index) {
+                behind.pop();
+            } else if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// The last heartbeat of `node`, however old it is.
@@ -121,6 +147,39 @@ impl Liveness {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_leader_waits_for_live_nodes_to_apply_a_change_but_not_for_long() {
+        let liveness = Liveness::new(Duration::from_millis(500));
+        let record = |node, applied| {
+            let received_at = Instant::now();
+            let heartbeat = Heartbeat {
+                received_at,
+                applied,
+                is_stopping: false,
+                is_disk_unwritable: false,
+                is_disk_degraded: false,
+            };
+            liveness.record(NodeId(node), heartbeat);
+        };
+        let waited_ms = async |index| {
+            let start = Instant::now();
+            liveness.wait_until_applied(index).await;
+            start.elapsed().as_millis()
+        };
+        record(0, 1);
+        tokio::time::sleep(liveness.timeout * 2).await;
+        (1..20).for_each(|node| record(node, 2));
+        assert_eq!(waited_ms(2).await, 0, "node 0 is down");
+        let report = async {
+            tokio::time::sleep(Duration::from_millis(7)).await;
+            (1..20).for_each(|node| record(node, 3));
+        };
+        assert_eq!(tokio::join!(waited_ms(3), report).0, 7);
+        assert_eq!(waited_ms(4).await, 100);
+        (1..300).for_each(|node| record(node, 3));
+        assert_eq!(waited_ms(4).await, 500);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_has_never_reported_is_unavailable_once_the_leader_has_waited_for_it() {

@@ -27,6 +27,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the leader re-evaluates the Raft membership when no event triggers it, to notice nodes that have stopped
 /// sending status reports.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a pass that has found nothing to change, for each member.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
@@ -225,6 +227,10 @@ pub async fn run(replica: Arc<Replica>, lost_after: Duration) -> anyhow::Result<
                 }
                 Err(_) => warn!(change = description, "membership change timed out; it may still be applied"),
             }
+        } else if leader_since.is_some() {
+            // Every response and report of every member wakes this loop, and a pass visits all members.
+            let members = u32::try_from(replica.fleet().members.len()).unwrap_or(u32::MAX);
+            tokio::time::sleep(POLL_INTERVAL.min(PAUSE_PER_MEMBER * members)).await;
         }
         // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {

@@ -9,15 +9,19 @@ use std::{
 };
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
-use flotilla_raft_store::{ClusterId, Fleet, NodeId};
+use flotilla_raft_store::{ClusterId, Fleet, NodeId, types::TypeConfig};
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use crate::{raft::consistency::log_check::AckedIndexes, security::TlsMode};
+use crate::{
+    raft::{consistency::log_check::AckedIndexes, convert},
+    security::TlsMode,
+};
 
 pub mod channel;
 mod connector;
-mod entry_encoder;
+pub mod entries;
 pub(crate) mod network;
 pub use network::backoff;
 mod responses;
@@ -43,7 +47,7 @@ pub struct Peers {
     pub transfer_term: AtomicU64,
     pub acknowledged: AckedIndexes,
     pub pending_appends: Arc<PendingAppends>,
-    entry_encoder: entry_encoder::EntryEncoder,
+    entry_encoder: entries::EntryEncoder,
 }
 
 #[derive(Default)]
@@ -71,7 +75,7 @@ impl Peers {
             state: Mutex::default(),
             transfer_term: AtomicU64::default(),
             acknowledged: AckedIndexes::default(),
-            entry_encoder: entry_encoder::EntryEncoder::default(),
+            entry_encoder: entries::EntryEncoder::default(),
             pending_appends: Arc::default(),
         })
     }
@@ -126,6 +130,24 @@ impl Peers {
 
     pub fn client_on(&self, node: NodeId, kind: PeerChannel) -> Result<PeerClient<Channel>, NoAddress> {
         Ok(peer_client(self.channel(node, kind)?))
+    }
+
+    /// Converts an AppendEntries request for the member `to`. Without an encoding, its entries are left out, which makes
+    /// it a heartbeat.
+    pub fn append_request(
+        &self,
+        to: NodeId,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+        encoding: Option<entries::Encoding>,
+    ) -> v1::AppendEntriesRequest {
+        let encode = |entry| Some(self.entry_encoder.encode(entry, encoding?));
+        v1::AppendEntriesRequest {
+            envelope: self.envelope(to),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            prev_log_id: rpc.prev_log_id.as_ref().map(convert::log_id_to_pb),
+            entries: rpc.entries.iter().map_while(encode).collect(),
+            leader_commit: rpc.leader_commit.as_ref().map(convert::log_id_to_pb),
+        }
     }
 
     pub fn envelope(&self, to: NodeId) -> Option<v1::Envelope> {

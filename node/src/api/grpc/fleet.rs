@@ -607,7 +607,9 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::ClusterStatusRequest>,
     ) -> RpcResult<v1::ClusterStatusReply> {
         let (caller, _) = on_leader_or_here!(self, request, cluster_status);
-        let mut status = convert::status_to_pb(&caller.control);
+        // This visits every app on every node, which must not delay heartbeats.
+        let control = caller.control.clone();
+        let mut status = spawn_blocking(move || Ok(convert::status_to_pb(&control))).await?;
         caller.visibility().filter_status(&caller.fleet(), &mut status);
         Ok(Response::new(status))
     }

@@ -70,8 +70,9 @@ impl Peer for Service {
         &self,
         request: Request<v1::AppendEntriesRequest>,
     ) -> Result<Response<v1::AppendEntriesReply>, Status> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         let (replica, _) = self.check_envelope(request.envelope.as_ref())?;
+        peer::entries::decompress(&mut request.entries).map_err(ApiError::from)?;
         let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
         let read = || Ok(raft::convert::append_request(request).map_err(ApiError::from)?);
         let request = if is_large { spawn_blocking(read).await? } else { read()? };
@@ -92,7 +93,9 @@ impl Peer for Service {
             return Err(ApiError::DiskFailure(replica.disk().problem).into());
         }
         let response = replica.raft.append_entries(request).await.map_err(raft_error)?;
-        Ok(Response::new(raft::convert::append_reply_to_pb(&response)))
+        let mut response = Response::new(raft::convert::append_reply_to_pb(&response));
+        peer::entries::accept_compressed(response.metadata_mut());
+        Ok(response)
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {

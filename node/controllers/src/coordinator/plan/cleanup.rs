@@ -122,11 +122,12 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
 /// it neither allocates memory nor ranks nodes.
 fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
     let Ok(record) = view.fleet.generation(view.name, serving) else { return true };
-    let replicas = || {
-        let entry = view.with_desired(Desired::Serve).filter(|entry| entry.generation == serving);
-        entry.filter(|entry| !view.is_excluded(entry.node))
+    let is_replica = |entry: &&DesiredState<'_>| {
+        (entry.assignment.desired, entry.generation) == (Desired::Serve, serving)
+            && !view.is_excluded(entry.node)
     };
-    let has = |node: NodeId| replicas().any(|entry| entry.node == node);
+    let replicas = || view.assigned.iter().filter(is_replica);
+    let has = |node: NodeId| view.on_node(node).any(|entry| is_replica(&entry));
     let is_eligible = |node: NodeId| placement::may_run(view.fleet, &record.spec, node, has(node));
     let count = replicas().count();
     let enough = match view.fleet.replicas(&record.spec) {
@@ -194,7 +195,7 @@ fn withdraw(view: &AppView<'_>, entry: &DesiredState<'_>, wanted: &BTreeSet<Node
 fn place_missing(view: &AppView<'_>, serving: GenerationId, wanted: &BTreeSet<NodeId>, plan: &mut Plan) {
     let Ok(record) = view.fleet.generation(view.name, serving) else { return };
     for &node in wanted {
-        let existing = view.assigned.iter().find(|entry| entry.node == node && entry.generation == serving);
+        let existing = view.on_node(node).find(|entry| entry.generation == serving);
         match existing.map(|entry| entry.assignment.desired) {
             Some(Desired::Prepare | Desired::Serve) => continue,
             // Never propose two commands for the same assignment at once: their order is undefined.

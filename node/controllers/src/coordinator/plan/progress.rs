@@ -10,7 +10,7 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppName, RolloutStrategy};
 
 use super::{
-    AppView, DesiredState, NodeLiveness, Plan, ShiftBudget, WaitReason,
+    AppView, NodeLiveness, Plan, ShiftBudget, WaitReason,
     cleanup::replaceable_ports,
     gate::{self, Verdict},
     join::Join,
@@ -237,8 +237,7 @@ impl ActiveRollout<'_> {
     /// Whether the rollout's config generation is about to be retried on `node` with newly allocated ports, after that
     /// node rejected it because a port was in use.
     fn will_reallocate_ports(&self, node: NodeId) -> bool {
-        let entry = |entry: &&DesiredState<'_>| entry.node == node && entry.generation == self.generation;
-        let entry = self.view.assigned.iter().find(entry);
+        let entry = self.view.on_node(node).find(|entry| entry.generation == self.generation);
         // A report from before the ports were reallocated does not apply to the new ports.
         entry.is_some_and(|entry| {
             replaceable_ports(self.view, entry).is_some() || !self.view.has_applied(node, entry.assignment)
@@ -372,12 +371,11 @@ impl ActiveRollout<'_> {
         waits: &mut Vec<(NodeId, WaitReason)>,
     ) {
         let since = self.view.now;
+        let has_passed: BTreeSet<NodeId> = passed.iter().map(|(node, _)| *node).collect();
+        let in_flight = self.rollout.steps.iter().filter(|(node, step)| self.in_flight(**node, step));
+        let slowest =
+            in_flight.filter_map(|(node, step)| Some((step.share()?, has_passed.contains(node)))).min();
         for &(node, percent) in passed {
-            let lags = |(other, step): (&NodeId, &Step)| {
-                let share = step.share().filter(|_| self.in_flight(*other, step));
-                let has_passed = passed.iter().any(|(passed, _)| passed == other);
-                share.is_some_and(|share| share < percent || (share == percent && !has_passed))
-            };
             let next = self.percents().iter().copied().find(|next| *next > percent);
             let step = match next {
                 None => Step::Done,
@@ -385,7 +383,9 @@ impl ActiveRollout<'_> {
                     waits.push((node, WaitReason::Promotion));
                     continue;
                 }
-                Some(_) if self.moves_together() && self.rollout.steps.iter().any(lags) => {
+                Some(_)
+                    if self.moves_together() && slowest.is_some_and(|slowest| slowest < (percent, true)) =>
+                {
                     waits.push((node, WaitReason::OthersBaking));
                     continue;
                 }
@@ -436,14 +436,15 @@ impl ActiveRollout<'_> {
         moves: &mut Vec<(NodeId, Step)>,
         waits: &mut Vec<(NodeId, WaitReason)>,
     ) {
-        for &node in may_shift {
-            let Some(Step::Preparing { since }) = self.rollout.steps.get(&node) else { continue };
-            let advances = moves.iter().any(|(moving, _)| *moving == node);
-            if !advances && self.view.now.since(*since) >= READY_RECORD_DELAY {
-                moves.push((node, Step::Ready));
-                waits.retain(|(waiting, _)| *waiting != node);
-            }
-        }
+        let advancing: BTreeSet<NodeId> = moves.iter().map(|(node, _)| *node).collect();
+        let is_due = |node: &&NodeId| match self.rollout.steps.get(node) {
+            Some(Step::Preparing { since }) => self.view.now.since(*since) >= READY_RECORD_DELAY,
+            Some(_) | None => false,
+        };
+        let ready: BTreeSet<NodeId> =
+            may_shift.iter().filter(is_due).filter(|node| !advancing.contains(node)).copied().collect();
+        moves.extend(ready.iter().map(|node| (*node, Step::Ready)));
+        waits.retain(|(waiting, _)| !ready.contains(waiting));
     }
 
     /// Chooses the nodes that now move more of the app's traffic to the new config generation, and the percentage of
@@ -464,7 +465,7 @@ impl ActiveRollout<'_> {
         // failure domain at a time.
         let zone =
             |node: &NodeId| self.view.fleet.members.get(node).map(|member| (&member.region, &member.zone));
-        may_shift.sort_by_key(|node| (self.view.is_serving_healthy(*node), zone(node), *node));
+        may_shift.sort_by_cached_key(|node| (self.view.is_serving_healthy(*node), zone(node), *node));
         let steps = &self.rollout.steps;
         let has_started = self.has_started_shifting();
         let is_down = |node: &NodeId| matches!(self.view.liveness(*node), NodeLiveness::Down);
@@ -523,16 +524,13 @@ impl ActiveRollout<'_> {
         let since = self.view.now;
         let canaries = usize::try_from(policy.canaries()).unwrap_or(usize::MAX).min(steps.len());
         // A node that finishes in this round frees its slot immediately, in the same command.
-        let finishes = |node: &NodeId| moves.iter().any(|(moving, to)| moving == node && *to == Step::Done);
-        let done: BTreeSet<NodeId> = steps
-            .iter()
-            .filter(|(node, step)| **step == Step::Done || finishes(node))
-            .map(|(node, _)| *node)
-            .collect();
+        let all_steps = steps.iter().chain(moves.iter().map(|(node, step)| (node, step)));
+        let done: BTreeSet<NodeId> =
+            all_steps.filter(|(_, step)| **step == Step::Done).map(|(node, _)| *node).collect();
         let mut in_flight =
             steps.iter().filter(|(node, step)| self.in_flight(**node, step) && !done.contains(node)).count();
         let wave = pace::wave_size(pace::parallelism(self.view.fleet, policy), steps.len(), done.len());
-        let mut shifting = Vec::new();
+        let mut shifting = BTreeSet::new();
         for &node in may_shift {
             let is_canary = done.len() < canaries;
             let (limit, percent) = match (is_canary, canaries) {
@@ -548,7 +546,7 @@ impl ActiveRollout<'_> {
                 WaitReason::LastReplica
             } else {
                 in_flight += 1;
-                shifting.push(node);
+                shifting.insert(node);
                 moves.push((node, Step::Shifting { since, percent }));
                 continue;
             };
@@ -561,15 +559,15 @@ impl ActiveRollout<'_> {
     ///
     /// A node that goes down at that stage keeps counting until it is back and has reported its status, because the new
     /// generation may have crashed it. The exceptions are an app's first rollout, in which all nodes switch together,
-    /// a rollout that skips its canary checks, and a node that is running but cannot hear the leader.
+    /// a rollout that skips its canary checks, and a node that is running but does not receive the leader's messages.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.liveness(node) {
                 NodeLiveness::Live(_) | NodeLiveness::Unknown => true,
                 NodeLiveness::Down => {
-                    let is_deaf =
+                    let is_unreachable =
                         self.view.observed.recent_report(node).is_some_and(|report| report.is_unreachable);
-                    self.rollout.from.is_some() && !self.is_expedited && !is_deaf
+                    self.rollout.from.is_some() && !self.is_expedited && !is_unreachable
                 }
             },
             Step::Preparing { .. } | Step::Ready | Step::Done | Step::Failed { .. } => false,
@@ -593,7 +591,12 @@ impl ActiveRollout<'_> {
     /// Whether a rollout must postpone shifting traffic on `node`, because the app would otherwise have no healthy
     /// replica that is not being updated. If `node` is the app's only live node, waiting would not help and this
     /// returns false, unless the app is being added to another node.
-    fn takes_the_last_replica(&self, node: NodeId, shifting: &[NodeId], done: &BTreeSet<NodeId>) -> bool {
+    fn takes_the_last_replica(
+        &self,
+        node: NodeId,
+        shifting: &BTreeSet<NodeId>,
+        done: &BTreeSet<NodeId>,
+    ) -> bool {
         let view = self.view;
         let stays = |other: NodeId| {
             let step = self.rollout.steps.get(&other).filter(|_| !done.contains(&other));
@@ -698,8 +701,7 @@ pub(super) fn progress_rollback(
     let mut missing = Vec::new();
     for entry in view.with_desired(Desired::Serve).filter(|entry| entry.generation == from) {
         let node = entry.node;
-        let applied_all = view.assigned.iter().filter(|other| other.node == node);
-        let applied_all = applied_all.into_iter().all(|other| view.has_applied(node, other.assignment));
+        let applied_all = view.on_node(node).all(|other| view.has_applied(node, other.assignment));
         let report = view.report(node, from);
         let left = |report: &GenerationReport| report.readiness != Readiness::Serving;
         let has_left = view.report(node, generation).is_none_or(left);

@@ -26,13 +26,13 @@ use openraft::{
     network::{Backoff, RPCOption},
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
-use prost::Message as _;
-use tokio::{fs::File, io::AsyncReadExt as _, task::JoinSet, time::Instant};
+use tokio::{fs::File, io::AsyncReadExt as _, sync::watch, task::JoinSet, time::Instant};
 use tonic::transport::Channel;
 
 use super::{
     Peers,
     channel::{PeerChannel, transfer_time},
+    entries::{self, Encoding},
     peer_client,
 };
 use crate::{
@@ -63,6 +63,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             address: node.addr.clone(),
             retry: self.retry,
             inflight: None,
+            encoding: watch::Sender::default(),
         }
     }
 }
@@ -75,6 +76,8 @@ pub(crate) struct PeerConnection {
     address: String,
     retry: Duration,
     inflight: Option<InflightAppend>,
+    /// The form of entries that the peer accepted in its last response.
+    encoding: watch::Sender<Encoding>,
 }
 
 /// A large Raft AppendEntries request that is being sent to a peer in the background. Dropping it cancels the request.
@@ -112,15 +115,8 @@ impl PeerConnection {
         Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
     }
 
-    /// Converts the AppendEntries request `rpc` to a heartbeat, which is the same request without entries.
     fn heartbeat(&self, rpc: &AppendRequest) -> v1::AppendEntriesRequest {
-        v1::AppendEntriesRequest {
-            envelope: self.peers.envelope(self.target),
-            vote: Some(convert::vote_to_pb(&rpc.vote)),
-            prev_log_id: rpc.prev_log_id.as_ref().map(convert::log_id_to_pb),
-            entries: Vec::new(),
-            leader_commit: rpc.leader_commit.as_ref().map(convert::log_id_to_pb),
-        }
+        self.peers.append_request(self.target, rpc, None)
     }
 
     fn send(
@@ -128,12 +124,18 @@ impl PeerConnection {
         request: v1::AppendEntriesRequest,
         time_limit: Duration,
     ) -> impl Future<Output = Result<AppendResponse, Unreachable>> + use<> {
-        let bytes = request.encoded_len();
+        let bytes = entries::plain_bytes(&request.entries);
         let (client, target) = (self.client(PeerChannel::for_bytes(bytes)), self.target);
+        let encoding = self.encoding.clone();
         async move {
             let started = Instant::now();
-            let reply =
-                call(time_limit + transfer_time(bytes as u64), client?.append_entries(request)).await?;
+            let response =
+                call(time_limit + transfer_time(bytes as u64), client?.append_entries(request)).await;
+            // A member may fail because it has been downgraded.
+            encoding.send_replace(
+                response.as_ref().map_or(Encoding::Plain, |response| Encoding::accepted(response.metadata())),
+            );
+            let reply = response?.into_inner();
             metrics::record_peer_rtt(target, started.elapsed());
             convert::append_reply(reply).map_err(|err| Unreachable::new(&err))
         }
@@ -145,9 +147,10 @@ impl PeerConnection {
         };
         self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
         if self.inflight.is_none() {
-            let entries = rpc.entries.iter().map(|entry| self.peers.entry_encoder.encode(entry)).collect();
-            let request = v1::AppendEntriesRequest { entries, ..self.heartbeat(&rpc) };
-            let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
+            let request = self.peers.append_request(self.target, &rpc, Some(*self.encoding.borrow()));
+            // Decoding and storing the entries takes as long as without compression.
+            let is_large =
+                PeerChannel::for_bytes(entries::plain_bytes(&request.entries)) == PeerChannel::Bulk;
             let prev_log_id = match rpc.prev_log_id {
                 Some(prev_log_id) if is_large => prev_log_id,
                 // A partial success cannot express that nothing matches yet, so send the first log entry on its own.
@@ -222,7 +225,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
             handed_over: self.peers.transfer_term.load(Ordering::Relaxed),
         };
-        let reply = call(option.hard_ttl(), self.client(PeerChannel::Control)?.vote(request)).await?;
+        let reply =
+            call(option.hard_ttl(), self.client(PeerChannel::Control)?.vote(request)).await?.into_inner();
         convert::vote_reply(reply).map_err(|err| RPCError::Network(NetworkError::new(&err)))
     }
 
@@ -252,7 +256,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let reply = tokio::select! {
             // Cancel-safe: the receiver installs only complete snapshots.
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            reply = call(option.hard_ttl() + transfer_time(size_bytes), install) => reply?,
+            reply = call(option.hard_ttl() + transfer_time(size_bytes), install) => reply?.into_inner(),
         };
         let vote =
             convert::vote(reply.vote).map_err(|err| StreamingError::Network(NetworkError::new(&err)))?;
@@ -284,9 +288,9 @@ async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
 async fn call<T>(
     time_limit: Duration,
     response: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, Unreachable> {
+) -> Result<tonic::Response<T>, Unreachable> {
     match tokio::time::timeout(time_limit, response).await {
-        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => Err(Unreachable::new(&status)),
         Err(elapsed) => Err(Unreachable::new(&elapsed)),
     }

@@ -1,0 +1,149 @@
+//! The form in which log entries are sent to members. Each is encoded and compressed once for all of them.
+//!
+//! An entry that changes an app has a part for each of its nodes, and is sent to each node. Those parts are nearly equal,
+//! so compression keeps the traffic from growing with the square of the cluster's size.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+};
+
+use flotilla_raft_store::{
+    codec::raft::encode_entry,
+    types::{Entry, LogId},
+};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use zstd::zstd_safe;
+
+use super::MESSAGE_BYTES_MAX;
+use crate::error::MalformedMessage;
+
+/// Maximum number of encoded Raft log entries that are cached. The oldest are dropped first.
+const ENTRIES_MAX: usize = 64;
+/// Maximum size of all cached encodings of Raft log entries, in bytes. The oldest are dropped first.
+const BYTES_MAX: usize = 4 << 20;
+/// A smaller entry is never compressed, because that saves too little.
+const COMPRESSED_BYTES_MIN: usize = 256;
+/// The response header with which a member accepts compressed entries. Members older than 0.4 do not send it.
+const ACCEPT_HEADER: &str = "flotilla-accept-entries";
+
+/// The form of log entries that a member accepts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Encoding {
+    #[default]
+    Plain,
+    Zstd,
+}
+
+impl Encoding {
+    pub(super) fn accepted(response: &MetadataMap) -> Self {
+        if response.get(ACCEPT_HEADER).is_some_and(|value| value == "zstd") {
+            Self::Zstd
+        } else {
+            Self::Plain
+        }
+    }
+}
+
+/// Announces in a response to the leader that this member accepts compressed entries.
+pub fn accept_compressed(response: &mut MetadataMap) {
+    response.insert(ACCEPT_HEADER, MetadataValue::from_static("zstd"));
+}
+
+/// Replaces each compressed entry by its content. A zstd frame cannot begin with an entry's format byte.
+pub fn decompress(entries: &mut [Vec<u8>]) -> Result<(), MalformedMessage> {
+    let mut bytes_left = MESSAGE_BYTES_MAX;
+    for entry in entries {
+        let Some(length) = content_length(entry) else { continue };
+        let malformed =
+            |why: &dyn std::fmt::Display| MalformedMessage(format!("compressed log entry: {why}"));
+        bytes_left = bytes_left.checked_sub(length).ok_or_else(|| malformed(&"it is too large"))?;
+        *entry = zstd::bulk::decompress(entry, length).map_err(|error| malformed(&error))?;
+    }
+    Ok(())
+}
+
+/// Returns the size of these entries after [`decompress`].
+pub(super) fn plain_bytes(entries: &[Vec<u8>]) -> usize {
+    entries.iter().map(|entry| content_length(entry).unwrap_or(entry.len())).sum()
+}
+
+fn content_length(entry: &[u8]) -> Option<usize> {
+    zstd_safe::get_frame_content_size(entry).ok()??.try_into().ok()
+}
+
+/// A cache of the encodings of the newest Raft log entries. It needs no invalidation, because entries with the same log
+/// id have the same content (Raft §5.3).
+#[derive(Default)]
+pub struct EntryEncoder(Mutex<BTreeMap<(LogId, Encoding), Vec<u8>>>);
+
+impl EntryEncoder {
+    pub fn encode(&self, entry: &Entry, encoding: Encoding) -> Vec<u8> {
+        let encode = || {
+            let plain = encode_entry(entry);
+            if encoding == Encoding::Plain || plain.len() < COMPRESSED_BYTES_MIN {
+                return plain;
+            }
+            zstd::bulk::compress(&plain, 1)
+                .ok()
+                .filter(|compressed| compressed.len() < plain.len())
+                .unwrap_or(plain)
+        };
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let encoded = cache.entry((entry.log_id, encoding)).or_insert_with(encode).clone();
+        while cache.len() > ENTRIES_MAX || cache.values().map(Vec::len).sum::<usize>() > BYTES_MAX {
+            cache.pop_first();
+        }
+        encoded
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::{Batch, Change, Command, GenerationId, NodeId, Timestamp, Transition};
+    use flotilla_spec::AppName;
+    use openraft::{CommittedLeaderId, EntryPayload};
+
+    use super::*;
+
+    #[test]
+    fn the_cache_is_bounded_and_distinguishes_terms() {
+        let encoder = EntryEncoder::default();
+        for (term, index) in (0..100).map(|index| (1, index)).chain([(1, 99), (2, 99), (1, 0)]) {
+            let log_id = LogId::new(CommittedLeaderId::new(term, NodeId(1)), index);
+            let entry = Entry { log_id, payload: EntryPayload::Blank };
+            assert_eq!(encoder.encode(&entry, Encoding::Zstd), encode_entry(&entry));
+        }
+        assert_eq!(encoder.0.lock().unwrap().len(), ENTRIES_MAX);
+    }
+
+    #[test]
+    fn only_a_member_that_has_announced_it_gets_compressed_entries() {
+        let forget = |node| {
+            let (app, generation) = (AppName::parse("shop").unwrap(), GenerationId(4711));
+            let transition = Transition::Forget { node: NodeId(node), app, generation };
+            Command {
+                request: None,
+                time: Timestamp(1 << 40),
+                change: Change::Coordinate { term: 3, transition },
+            }
+        };
+        let payload = EntryPayload::Normal(Batch((1..=100).map(forget).collect()));
+        let (entry, encoder) = (Entry { log_id: LogId::default(), payload }, EntryEncoder::default());
+        let (plain, mut response) = (encode_entry(&entry), MetadataMap::new());
+        let for_older_member = encoder.encode(&entry, Encoding::accepted(&response));
+        accept_compressed(&mut response);
+        let mut entries = [encoder.encode(&entry, Encoding::accepted(&response)), for_older_member];
+        assert!(entries[0].len() * 10 < plain.len(), "{} of {} bytes", entries[0].len(), plain.len());
+        assert_eq!((&entries[1], plain_bytes(&entries)), (&plain, 2 * plain.len()));
+        decompress(&mut entries).unwrap();
+        assert_eq!(entries, [plain.clone(), plain]);
+    }
+
+    #[test]
+    fn truncated_and_oversized_entries_are_rejected() {
+        let half = zstd::bulk::compress(&vec![1; MESSAGE_BYTES_MAX / 2 + 1], 1).unwrap();
+        assert!(decompress(&mut [half[..half.len() - 1].to_vec()]).is_err());
+        assert!(decompress(&mut [half.clone(), half]).unwrap_err().0.contains("too large"));
+    }
+}
