@@ -14,6 +14,7 @@ pub mod limits;
 mod machine;
 pub mod network;
 pub mod random;
+pub mod scale;
 mod scenario;
 mod users;
 

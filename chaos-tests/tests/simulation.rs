@@ -39,6 +39,8 @@ use flotilla_chaos_tests::{
 mod bans;
 #[path = "simulation/limits.rs"]
 mod limits;
+#[path = "simulation/scale.rs"]
+mod scale;
 
 /// The random seeds with which CI runs the cluster simulation.
 const SEEDS: Range<u64> = 2..4;

@@ -46,7 +46,7 @@ struct State {
     epoch: u64,
     durable: DurableState,
     /// Raft log entries that are written to the simulated disk but not yet synced.
-    pending: Vec<Entry>,
+    pending: Vec<Arc<Entry>>,
     /// No sync returns before this time.
     hangs_until: Option<Instant>,
 }
@@ -62,7 +62,7 @@ impl State {
 #[derive(Clone, Debug, Default)]
 pub struct DurableState {
     vote: Option<Vote>,
-    log: BTreeMap<u64, Entry>,
+    log: BTreeMap<u64, Arc<Entry>>,
     purged: Option<LogId>,
     committed: Option<LogId>,
     snapshot: Option<(SnapshotMeta, Vec<u8>)>,
@@ -134,7 +134,7 @@ impl DurableState {
         for entry in
             self.log.range(next..).map(|(_, entry)| entry).take_while(|entry| entry.log_id.index <= up_to)
         {
-            state.apply(entry.clone());
+            state.apply(Entry::clone(entry));
         }
         state
     }
@@ -246,13 +246,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
         let state = self.disk.state();
-        let in_range = |entry: &&Entry| range.contains(&entry.log_id.index);
+        let in_range = |entry: &&Arc<Entry>| range.contains(&entry.log_id.index);
         let start = match range.start_bound() {
             Bound::Included(start) | Bound::Excluded(start) => *start,
             Bound::Unbounded => 0,
         };
         let durable = state.durable.log.range(start..).map(|(_, entry)| entry);
-        Ok(durable.chain(&state.pending).filter(in_range).cloned().collect())
+        Ok(durable.chain(&state.pending).filter(in_range).map(|entry| Entry::clone(entry)).collect())
     }
 }
 
@@ -296,7 +296,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().collect();
+        let entries: Vec<_> = entries.into_iter().map(|entry| self.history.store(entry)).collect();
         self.update(|state| state.pending.extend(entries));
         self.sync().await;
         self.update(|state| {
@@ -337,6 +337,9 @@ impl StateMachine {
     }
 
     fn apply_one(&mut self, entry: Entry) -> ApplyResults {
+        if let Some(results) = self.log.history.apply_shared(&mut self.state, &entry) {
+            return results;
+        }
         // A crashed process runs on for a moment. Its writes are dropped, so it may read entries that it has replaced.
         if self.log.disk.state().epoch != self.log.epoch {
             return self.state.apply(entry);

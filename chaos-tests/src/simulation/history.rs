@@ -6,7 +6,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use flotilla_raft_store::{Fleet, NodeId, RolloutState, types::LogId};
+use flotilla_raft_store::{
+    AppliedState, Fleet, NodeId, RolloutState,
+    types::{ApplyResults, Entry, LogId},
+};
 use tokio::time::Instant;
 
 /// Statistics of a successful simulation run.
@@ -57,6 +60,8 @@ struct HistoryState {
     /// restoring nodes' disks to an earlier state, and skipping the startup check that compares a node's Raft store
     /// with those of its peers.
     may_fork: bool,
+    /// What all replicas share in a large simulation; `None` if each has its own.
+    shared: Option<SharedLog>,
     /// For each Raft log index, the log id and checksum of the entry at that index, as recorded by the first simulated
     /// node that applied it.
     entries: BTreeMap<u64, (LogId, u32)>,
@@ -77,6 +82,12 @@ struct HistoryState {
     violation: Option<String>,
 }
 
+#[derive(Debug, Default)]
+struct SharedLog {
+    entries: BTreeMap<LogId, Arc<Entry>>,
+    applied: BTreeMap<LogId, (AppliedState, ApplyResults)>,
+}
+
 impl History {
     /// Creates an empty event history for a simulation run. With `verbose`, events are printed to stderr as they
     /// happen.
@@ -85,6 +96,7 @@ impl History {
             started_at: Instant::now(),
             verbose,
             may_fork: false,
+            shared: None,
             entries: BTreeMap::new(),
             leaders: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
@@ -104,6 +116,32 @@ impl History {
         let history = Self::new(verbose);
         history.lock().may_fork = true;
         history
+    }
+
+    /// Creates a history through which all replicas share their entries and states. It checks no invariants.
+    pub fn sharing_state() -> Self {
+        let history = Self::new(false);
+        history.lock().shared = Some(SharedLog::default());
+        history
+    }
+
+    /// Returns the copy of `entry` that a disk is to hold.
+    pub(super) fn store(&self, entry: Entry) -> Arc<Entry> {
+        match &mut self.lock().shared {
+            Some(shared) => shared.entries.entry(entry.log_id).or_insert_with(|| Arc::new(entry)).clone(),
+            None => Arc::new(entry),
+        }
+    }
+
+    /// Advances `state` by `entry`, which is applied only for the first replica; `None` if replicas share nothing.
+    pub(super) fn apply_shared(&self, state: &mut AppliedState, entry: &Entry) -> Option<ApplyResults> {
+        let mut history = self.lock();
+        let (after, results) = history.shared.as_mut()?.applied.entry(entry.log_id).or_insert_with(|| {
+            let results = state.apply(entry.clone());
+            (state.clone(), results)
+        });
+        state.clone_from(after);
+        Some(results.clone())
     }
 
     pub fn log(&self, message: &str) {

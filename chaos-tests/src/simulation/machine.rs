@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::{
     disk::{Disk, DurableState},
     history::{History, RarePath},
-    network::{Host, Network},
+    network::{Host, Network, Transport},
     random::Random,
 };
 
@@ -64,6 +64,7 @@ pub(super) enum StartMode {
 
 pub(super) struct Process {
     pub(super) member: Arc<Member>,
+    pub(super) transport: Transport,
     raft: Raft,
 }
 
@@ -78,6 +79,10 @@ impl Environment {
             started_at: Instant::now(),
             snapshot_entries,
         }
+    }
+
+    pub(super) fn without_snapshots(seed: u64, history: History) -> Self {
+        Self { snapshot_entries: u64::from(u32::MAX), ..Self::new(seed, history) }
     }
 
     /// Returns the simulation's true wall-clock time, without the clock offset of any simulated machine.
@@ -171,7 +176,7 @@ impl Machine {
         if let StartMode::Checked(seeds) = start {
             poller.seeds = seeds;
             if let Some(verdict) = member.check_at_start(&poller).await {
-                self.process = Some(Process { member: Arc::new(member), raft });
+                self.process = Some(Process { member: Arc::new(member), transport, raft });
                 self.crash(env).await;
                 return Some(verdict);
             }
@@ -180,13 +185,13 @@ impl Machine {
         member.run(move |node, last| voter.clone().pre_vote(node, last), poller);
         let member = Arc::new(member);
         env.network.attach(&transport, member.clone());
-        self.process = Some(Process { member, raft });
+        self.process = Some(Process { member, transport, raft });
         None
     }
 
     /// Simulates a power failure of the machine, which stops its node.
     pub(super) async fn crash(&mut self, env: &Environment) {
-        let Some(Process { member, raft }) = self.process.take() else { return };
+        let Some(Process { member, raft, .. }) = self.process.take() else { return };
         env.history.log(&format!("{} crashes", self.name));
         env.network.detach(self.host);
         self.disk.lose_power();

@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::{CanvassReply, RecallReply, RecallRequest};
-use flotilla_node::simulated::Member;
+use flotilla_api::v1::{CanvassReply, Reached, RecallReply, RecallRequest};
+use flotilla_node::simulated::{Member, NodeReport};
 use flotilla_raft_store::{
     Identity, NodeId,
     types::{LogId, Snapshot, Timings, TypeConfig, Vote},
@@ -55,6 +55,14 @@ struct State {
     deaf: BTreeSet<Host>,
     /// The percentage of messages that the simulated network drops.
     loss_percent: u64,
+    traffic: Traffic,
+}
+
+/// The Raft appends, status reports and consistency checks that have been sent between machines.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    pub requests: u64,
+    pub bytes: u64,
 }
 
 /// The error for a request or response that was lost on the simulated network.
@@ -119,6 +127,16 @@ impl Network {
         self.connects(from, to) && !self.random.chance(loss)
     }
 
+    pub fn traffic(&self) -> Traffic {
+        self.state().traffic
+    }
+
+    fn count_request(&self, bytes: usize) {
+        let traffic = &mut self.state().traffic;
+        traffic.requests += 1;
+        traffic.bytes += bytes as u64;
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -146,7 +164,18 @@ impl Transport {
     /// that the sender is known to have stored. The sender uses the reply to detect that it has lost log entries.
     pub async fn query_high_water_mark(self, address: String, request: RecallRequest) -> Option<RecallReply> {
         let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
+        self.network.count_request(prost::Message::encoded_len(&request));
         self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?
+    }
+
+    /// Sends a status report of `bytes` bytes, and returns the leader's response.
+    pub async fn report(&self, leader: NodeId, report: NodeReport, bytes: usize) -> Option<Vec<Reached>> {
+        let (me, host) = (self.identity.node, self.host_of(leader)?);
+        if host == self.host {
+            return self.member()?.handle_report(me, report);
+        }
+        self.network.count_request(bytes);
+        self.call(host, CALL_TIMEOUT, async |member| member.handle_report(me, report)).await.ok()?
     }
 
     /// Returns the simulated cluster member that owns this network transport, if it is still running.
@@ -165,7 +194,11 @@ impl Transport {
     /// Finds the simulated machine that runs the given node in the sender's cluster. A node of another cluster would
     /// reject the sender's messages.
     fn host_of(&self, node: NodeId) -> Option<Host> {
-        self.find(|identity| identity.node == node && identity.cluster == self.identity.cluster)
+        let is_node =
+            |identity: &Identity| identity.node == node && identity.cluster == self.identity.cluster;
+        // A machine keeps the number of its first node, unless that node has rejoined.
+        let first = self.process(Host(node.0)).filter(|(_, member)| is_node(member.identity()));
+        first.map(|_| Host(node.0)).or_else(|| self.find(is_node))
     }
 
     fn find(&self, matches: impl Fn(&Identity) -> bool) -> Option<Host> {
@@ -259,6 +292,9 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError<RaftError<NodeId>>> {
         let request = rpc.clone();
+        if let Some(me) = self.transport.member() {
+            self.transport.network.count_request(me.encoded_len(self.target, &rpc));
+        }
         let response =
             self.call(option.hard_ttl(), |member| async move { member.append_entries(request).await });
         let response = response.await.ok().flatten();
