@@ -61,6 +61,8 @@ const HELP_KEY_BINARY: &str = "flotilla-help-bin";
 
 /// The CLI's error code for a cluster that has no leader or no quorum.
 const NO_LEADER: &str = "E0401";
+/// The error code of a node that already belongs to a cluster, for example because its data directory is reused.
+pub(crate) const ALREADY_MEMBER: &str = "E0501";
 
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {

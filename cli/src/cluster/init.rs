@@ -10,12 +10,10 @@ use crate::{
         Client, cluster, fleet,
         key::{IssuedCredentials, UserKey},
     },
-    exit::{Exit, Failure},
+    exit::{ALREADY_MEMBER, Exit, Failure},
     globals::GlobalArgs,
     humanize,
 };
-
-const ALREADY_MEMBER: &str = "E0501";
 
 /// Create a cluster, with the node at --addr as its first member
 ///

@@ -10,12 +10,8 @@ use super::{
 };
 use crate::{
     client::{Client, cluster, fleet},
-    exit::{Exit, Failure},
+    exit::{ALREADY_MEMBER, Exit, Failure},
 };
-
-/// The error code that a node returns if it already belongs to a cluster, for example because its data directory is
-/// reused.
-const ALREADY_MEMBER: &str = "E0501";
 
 /// Creates the local development cluster or, if it already exists, waits until all its members are ready again.
 pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, Failure> {

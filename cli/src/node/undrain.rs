@@ -30,7 +30,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         SetNodeRequest { node: args.node, action: Action::Undrain.into(), ..SetNodeRequest::default() };
     let node = change_state::send(&client, globals, request).await?;
     let was_active = before.nodes.iter().any(|before| before.id == node.id && before.drain.is_none());
-    let message = if was_active { "is not draining; nothing changed" } else { "receives traffic again" };
+    let message = if was_active { "is not draining" } else { "receives traffic again" };
     globals.output.emit_change(
         client.has_changed(),
         "Node",
