@@ -9,6 +9,7 @@ use flotilla_chaos_tests::{
     origin,
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
+    simulation::random::Random,
     spec,
 };
 
@@ -19,7 +20,11 @@ use crate::{
 
 /// Limits the inbound bandwidth of a node's machine.
 fn throttle(node: usize, rate: &str) {
-    let args = format!("qdisc replace dev port{} root tbf rate {rate} burst 16k latency 30ms", node + 1);
+    shape(node, &format!("rate {rate} burst 16k latency 30ms"));
+}
+
+fn shape(node: usize, token_bucket: &str) {
+    let args = format!("qdisc replace dev port{} root tbf {token_bucket}", node + 1);
     assert!(Command::new("tc").args(args.split(' ')).status().unwrap().success());
 }
 
@@ -47,9 +52,28 @@ async fn wait_until_serving(fleet: &TestFleet, node: usize) {
     eventually("the node serves the app", 2 * SOON, async || whoami(fleet.node(node).port(9000)).await).await;
 }
 
-/// Returns an app spec of 900 kB.
+/// Returns an app spec with a description of `bytes` random letters and digits, which compression shrinks by a quarter.
+fn app_of_size(echo: &origin::Echo, bytes: usize) -> String {
+    let (random, symbols) = (Random::new(1), Vec::from_iter(('a'..='z').chain('A'..='Z').chain('0'..='9')));
+    let description: String = (0..bytes).map(|_| random.pick(&symbols)).collect();
+    spec::app("web", "9000", &[echo.address()], &format!("description = \"{description}\""))
+}
+
 fn large_app(echo: &origin::Echo) -> String {
-    spec::app("web", "9000", &[echo.address()], &format!("description = \"{}\"", "x".repeat(900_000)))
+    app_of_size(echo, 900_000)
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_small_entry_commits_although_it_takes_longer_than_a_heartbeat_interval() {
+    if !setup_machines() {
+        return;
+    }
+    let fleet = three_voters().await;
+    let (echo, before) = (origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap(), term(&fleet).await);
+    (1..3).for_each(|node| shape(node, "rate 128kbit burst 2k latency 2s"));
+    fleet.apply(&app_of_size(&echo, 14_000)).await.assert_exit(0);
+    assert_eq!(term(&fleet).await, before);
 }
 
 #[tokio::test]

@@ -410,19 +410,17 @@ impl Coordinator {
             async move { (ending, replica.propose(None, change).await) }
         };
         let mut responses: FuturesUnordered<_> = changes.into_iter().map(propose).collect();
-        let mut outcomes_known = true;
+        let mut failure = None;
         while let Some((ending, response)) = responses.next().await {
             match response {
                 Ok(Ok(_)) => ending.into_iter().for_each(metrics::RolloutOutcome::record),
                 // The fleet changed between planning and commit; the next round plans from the new state.
                 Ok(Err(rejection)) => debug!(%rejection, "transition rejected"),
-                Err(error) => {
-                    warn!(error = %error, "failed to commit a state change");
-                    outcomes_known = false;
-                }
+                Err(error) => failure = Some(error),
             }
         }
-        outcomes_known
+        // Hundreds of changes may fail for the same reason.
+        failure.inspect(|error| warn!(%error, "failed to commit a state change")).is_none()
     }
 }
 

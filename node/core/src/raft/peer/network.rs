@@ -1,9 +1,9 @@
 //! openraft's network layer, implemented over the connections of [`Peers`].
 //!
-//! openraft 0.9 cancels every AppendEntries call after one heartbeat interval, and then retries it. Log entries that
-//! take longer to transfer or to read would never arrive, and would block all later entries. Large entries are
-//! therefore sent as an [`InflightAppend`], a transfer that continues after openraft cancels the call. Until that
-//! transfer completes, each retry by openraft is sent as an empty heartbeat.
+//! openraft 0.9 cancels every AppendEntries call after one heartbeat interval, and then retries it. If a large entry, a
+//! slow link or a busy machine takes longer, no entry would ever arrive, and no heartbeat, which causes an election.
+//! Calls therefore continue after openraft has cancelled them. Until an [`InflightAppend`] completes, each retry by
+//! openraft is sent as an empty heartbeat.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -26,7 +26,13 @@ use openraft::{
     network::{Backoff, RPCOption},
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
-use tokio::{fs::File, io::AsyncReadExt as _, sync::watch, task::JoinSet, time::Instant};
+use tokio::{
+    fs::File,
+    io::AsyncReadExt as _,
+    sync::{oneshot, watch},
+    task::JoinSet,
+    time::Instant,
+};
 use tonic::transport::Channel;
 
 use super::{
@@ -41,6 +47,8 @@ use crate::{
 };
 
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
+/// How many of openraft's timeouts a call may take: as long as the longest election timeout.
+const TIMEOUTS_MAX: u32 = 6;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 type AppendResponse = AppendEntriesResponse<NodeId>;
@@ -63,6 +71,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             address: node.addr.clone(),
             retry: self.retry,
             inflight: None,
+            heartbeats: JoinSet::new(),
             encoding: watch::Sender::default(),
         }
     }
@@ -76,11 +85,12 @@ pub(crate) struct PeerConnection {
     address: String,
     retry: Duration,
     inflight: Option<InflightAppend>,
+    heartbeats: JoinSet<()>,
     /// The form of entries that the peer accepted in its last response.
     encoding: watch::Sender<Encoding>,
 }
 
-/// A large Raft AppendEntries request that is being sent to a peer in the background. Dropping it cancels the request.
+/// A Raft AppendEntries request that is being sent to a peer in the background. Dropping it cancels the request.
 struct InflightAppend {
     vote: Vote<NodeId>,
     /// The id of the log entry just before the first entry of this AppendEntries request.
@@ -99,13 +109,10 @@ impl InflightAppend {
             && rpc.entries.iter().any(|entry| entry.log_id == self.last_log_id)
     }
 
-    /// Waits for the peer's response to the in-flight AppendEntries request. Returns the id of the last entry if the
-    /// peer has accepted all entries.
-    async fn wait(&mut self) -> Result<Option<LogId>, Unreachable> {
+    async fn response(&mut self) -> Result<AppendResponse, Unreachable> {
         let ended =
             self.task.join_next().await.expect("an in-flight append is dropped once it has completed");
-        let response = ended.map_err(|panic| Unreachable::new(&panic))??;
-        Ok(matches!(response, AppendResponse::Success).then_some(self.last_log_id))
+        ended.map_err(|panic| Unreachable::new(&panic))?
     }
 }
 
@@ -115,8 +122,17 @@ impl PeerConnection {
         Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
     }
 
-    fn heartbeat(&self, rpc: &AppendRequest) -> v1::AppendEntriesRequest {
-        self.peers.append_request(self.target, rpc, None)
+    /// Sends `rpc` without its entries. Dropping the future does not cancel the call.
+    fn send_heartbeat(
+        &mut self,
+        rpc: &AppendRequest,
+        time_limit: Duration,
+    ) -> impl Future<Output = Result<AppendResponse, Unreachable>> + use<> {
+        while self.heartbeats.try_join_next().is_some() {}
+        let call = self.send(self.peers.append_request(self.target, rpc, None), time_limit);
+        let (sender, response) = oneshot::channel();
+        self.heartbeats.spawn(async move { drop(sender.send(call.await)) });
+        async move { response.await.map_err(|ended| Unreachable::new(&ended))? }
     }
 
     fn send(
@@ -129,8 +145,11 @@ impl PeerConnection {
         let encoding = self.encoding.clone();
         async move {
             let started = Instant::now();
-            let response =
-                call(time_limit + transfer_time(bytes as u64), client?.append_entries(request)).await;
+            let response = call(
+                time_limit * TIMEOUTS_MAX + transfer_time(bytes as u64),
+                client?.append_entries(request),
+            )
+            .await;
             // A member may fail because it has been downgraded.
             encoding.send_replace(
                 response.as_ref().map_or(Encoding::Plain, |response| Encoding::accepted(response.metadata())),
@@ -143,7 +162,7 @@ impl PeerConnection {
 
     async fn append(&mut self, rpc: AppendRequest, time_limit: Duration) -> Result<AppendResponse, RpcError> {
         let Some(last_log_id) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return Ok(self.send(self.heartbeat(&rpc), time_limit).await?);
+            return Ok(self.send_heartbeat(&rpc, time_limit).await?);
         };
         self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
         if self.inflight.is_none() {
@@ -152,16 +171,23 @@ impl PeerConnection {
             let is_large =
                 PeerChannel::for_bytes(entries::plain_bytes(&request.entries)) == PeerChannel::Bulk;
             let prev_log_id = match rpc.prev_log_id {
-                Some(prev_log_id) if is_large => prev_log_id,
+                Some(prev_log_id) => prev_log_id,
                 // A partial success cannot express that nothing matches yet, so send the first log entry on its own.
                 None if is_large && rpc.entries.len() > 1 => {
                     return Err(PayloadTooLarge::new_entries_hint(1).into());
                 }
-                Some(_) | None => return Ok(self.send(request, time_limit).await?),
+                None => return Ok(self.send(request, time_limit).await?),
             };
             let mut task = JoinSet::new();
             task.spawn(self.send(request, time_limit));
-            self.inflight = Some(InflightAppend { vote: rpc.vote, prev_log_id, last_log_id, task });
+            let inflight =
+                self.inflight.insert(InflightAppend { vote: rpc.vote, prev_log_id, last_log_id, task });
+            // Small entries need no separate heartbeat until openraft retries.
+            if !is_large {
+                let response = inflight.response().await;
+                self.inflight = None;
+                return Ok(response?);
+            }
         }
         Ok(self.wait_for_inflight(&rpc, time_limit).await?)
     }
@@ -174,8 +200,7 @@ impl PeerConnection {
         rpc: &AppendRequest,
         time_limit: Duration,
     ) -> Result<AppendResponse, Unreachable> {
-        let (heartbeat, pause) =
-            (self.send(self.heartbeat(rpc), time_limit), tokio::time::sleep(time_limit / 2));
+        let (heartbeat, pause) = (self.send_heartbeat(rpc, time_limit), tokio::time::sleep(time_limit / 2));
         let heartbeat = async {
             match heartbeat.await? {
                 AppendResponse::Success => pause.await,
@@ -185,17 +210,20 @@ impl PeerConnection {
         };
         let mut heartbeat = std::pin::pin!(heartbeat);
         let Some(inflight) = &mut self.inflight else { return heartbeat.await };
+        let last_log_id = inflight.last_log_id;
         // Cancel-safe: the in-flight append is a task, and the heartbeat is pinned outside.
         let result = tokio::select! {
             biased;
-            result = inflight.wait() => result,
+            result = inflight.response() => result,
             response = &mut heartbeat => return response,
         };
         self.inflight = None;
         match result? {
-            Some(last) => Ok(AppendResponse::PartialSuccess(Some(last))),
+            AppendResponse::Success => Ok(AppendResponse::PartialSuccess(Some(last_log_id))),
             // The rejection may be stale, and openraft would conclude that the peer's log has been truncated.
-            None => heartbeat.await,
+            AppendResponse::PartialSuccess(_) | AppendResponse::Conflict | AppendResponse::HigherVote(_) => {
+                heartbeat.await
+            }
         }
     }
 }
