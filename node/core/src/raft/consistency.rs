@@ -80,7 +80,7 @@ impl Consistency {
     }
 
     /// Stops this node from hashing its state, for simulations in which all nodes share one.
-    #[cfg(feature = "testing")]
+    #[cfg(any(fuzzing, feature = "testing"))]
     pub fn skip_digests(&self) {
         self.state().next_digest = Some(Instant::now() + Duration::from_secs(1 << 30));
     }
