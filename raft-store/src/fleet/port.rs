@@ -3,7 +3,7 @@
 //! Ports are allocated only inside `apply`, so two leaders cannot allocate the same port twice.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
 };
 
@@ -69,6 +69,23 @@ pub struct PortOwners {
 }
 
 impl PortOwners {
+    fn sole(app: &AppName, hosts: BTreeSet<String>) -> Self {
+        let mut owners = Self::default();
+        owners.add(app, hosts);
+        owners
+    }
+
+    fn add(&mut self, app: &AppName, hosts: BTreeSet<String>) {
+        self.apps.insert(app.clone());
+        self.hosts.extend(hosts.into_iter().map(|host| (host, app.clone())));
+    }
+
+    /// Whether `app` owns all of `hosts`, and none of them is moving.
+    fn are_settled(&self, app: &AppName, hosts: &BTreeSet<String>) -> bool {
+        let is_settled = |host| self.hosts.get(host) == Some(app) && !self.moving.contains_key(host);
+        self.apps.contains(app) && hosts.iter().all(is_settled)
+    }
+
     fn claimants(&self, host: &str) -> impl Iterator<Item = &AppName> {
         let moving = self.moving.get(host);
         let owner = self.hosts.get(host).filter(|_| moving.is_none());
@@ -102,7 +119,9 @@ impl PortOwners {
 pub(super) struct PortClaims {
     /// The apps that own each port, with the listener settings (`listen` entry) of one of them; all apps on a port have
     /// matching settings.
-    taken: BTreeMap<PortKey, (PortOwners, Box<Listen>)>,
+    taken: BTreeMap<PortKey, Arc<(PortOwners, Listen)>>,
+    /// The value in `taken` of a port that only one app uses, by app and listener index. All nodes of the app share it.
+    sole: BTreeMap<(AppName, usize), Arc<(PortOwners, Listen)>>,
     /// For each port with HTTP/3 enabled, one app that enables it.
     http3: BTreeMap<(NodeId, u16), AppName>,
     /// The new spec of each app that the Raft command changes, and the nodes on which that app will be placed.
@@ -134,16 +153,25 @@ impl PortClaims {
         app: &AppName,
         hosts: &BTreeSet<String>,
     ) -> Option<(String, AppName)> {
-        let (owners, _) = self.taken.get(&key)?;
+        let (owners, _) = self.get(key)?;
         let mut owned = hosts.iter().filter_map(|host| Some((host, owners.hosts.get(host)?)));
         owned.find(|(_, owner)| *owner != app).map(|(host, owner)| (host.clone(), owner.clone()))
     }
 
-    fn take(&mut self, key: PortKey, app: &AppName, hosts: BTreeSet<String>, listen: &Listen) {
-        let (owners, _) =
-            self.taken.entry(key).or_insert_with(|| (PortOwners::default(), Box::new(listen.clone())));
-        owners.apps.insert(app.clone());
-        owners.hosts.extend(hosts.into_iter().map(|host| (host, app.clone())));
+    fn get(&self, key: PortKey) -> Option<&(PortOwners, Listen)> {
+        self.taken.get(&key).map(Arc::as_ref)
+    }
+
+    /// Reserves a port for the listener `spec.listen[entry]`.
+    fn take(&mut self, key: PortKey, spec: &AppSpec, entry: usize, hosts: BTreeSet<String>) {
+        let (app, listen) = (&spec.name, &spec.listen[entry]);
+        match self.taken.entry(key) {
+            Entry::Occupied(shared) => Arc::make_mut(shared.into_mut()).0.add(app, hosts),
+            Entry::Vacant(free) => {
+                let new = || Arc::new((PortOwners::sole(app, hosts), listen.clone()));
+                free.insert(Arc::clone(self.sole.entry((app.clone(), entry)).or_insert_with(new)));
+            }
+        }
         if listen.has_http3() {
             self.http3.entry((key.0, key.1.number)).or_insert_with(|| app.clone());
         }
@@ -188,13 +216,13 @@ impl Fleet {
         spec: &AppSpec,
     ) -> Result<(), Rejection> {
         let member = self.member(node)?;
-        for listen in spec.listen.iter().filter(|listen| listen.port != 0) {
+        for (entry, listen) in spec.listen.iter().enumerate().filter(|(_, listen)| listen.port != 0) {
             let port = listen.port;
             if member.reserved_ports.contains(&port) || self.is_balancer_port(port) {
                 return Err(Rejection::PortReserved { port, node: member.name.clone() });
             }
             let key = (node, PortId::of(listen, port));
-            if claims.taken.get(&key).is_some_and(|(owners, _)| owners.apps.contains(&spec.name)) {
+            if claims.get(key).is_some_and(|(owners, _)| owners.apps.contains(&spec.name)) {
                 // An assignment cannot use the same port twice.
                 return Err(Rejection::PortTaken {
                     port,
@@ -227,7 +255,7 @@ impl Fleet {
             for (host, from) in moves.into_iter().filter(|(_, from)| claims.changed.contains_key(from)) {
                 claims.host_moves.entry((spec.name.clone(), from)).or_insert(HostMove { node, port, host });
             }
-            claims.take(key, &spec.name, hosts, listen);
+            claims.take(key, spec, entry, hosts);
         }
         Ok(())
     }
@@ -261,7 +289,7 @@ impl Fleet {
         let app = &spec.name;
         let key = (node, PortId::of(listen, listen.port));
         let held = self.ports.get(&key).map(Arc::as_ref);
-        let taken = claims.taken.get(&key);
+        let taken = claims.get(key);
         if taken.is_none() && held.is_none_or(|held| held.other_than(app).is_none()) {
             return Ok(Vec::new());
         }
@@ -338,7 +366,7 @@ impl Fleet {
             move |app: &&AppName| self.listeners_at(tcp, app).any(|(.., listen)| listen.has_http3());
         let held =
             held.into_iter().flat_map(|owners| &owners.apps).filter(move |app| !is_udp || has_http3(app));
-        let for_datagrams = claims.taken.get(&udp).filter(|_| listen.has_http3());
+        let for_datagrams = listen.has_http3().then(|| claims.get(udp)).flatten();
         let for_datagrams = for_datagrams.into_iter().flat_map(|(owners, _)| &owners.apps);
         let for_http3 = claims.http3.get(&(node, number)).filter(|_| is_udp);
         held.chain(for_datagrams).chain(for_http3)
@@ -535,7 +563,7 @@ impl Fleet {
             });
             let exhausted = || Rejection::PortPoolExhausted { node: member.name.clone(), from, to };
             let port = chosen.ok_or_else(exhausted)?;
-            claims.take((node, id(port)), &spec.name, flotilla_spec::claims(spec, listen), listen);
+            claims.take((node, id(port)), spec, entry, flotilla_spec::claims(spec, listen));
             ports.push(port);
         }
         Ok(ports)
@@ -584,10 +612,20 @@ impl Fleet {
         let app = &spec.name;
         for (listen, port) in spec.listen.iter().zip(ports) {
             let key = (node, PortId::of(listen, *port));
+            let hosts = flotilla_spec::claims(spec, listen);
+            match self.ports.get(&key) {
+                None => {
+                    self.ports.insert(key, self.shared_with_previous_node(key, PortOwners::sole(app, hosts)));
+                    continue;
+                }
+                // Most changes keep an app's hosts, and need no copy of what all apps on the port own.
+                Some(owners) if owners.are_settled(app, &hosts) => continue,
+                Some(_) => {}
+            }
             let owners = Arc::make_mut(self.ports.entry(key).or_default());
             owners.apps.insert(app.clone());
             let mut moving = BTreeSet::new();
-            for host in flotilla_spec::claims(spec, listen) {
+            for host in hosts {
                 match owners.hosts.get(&host) {
                     Some(owner) if owner != app || owners.moving.contains_key(&host) => {
                         moving.insert(host);
@@ -599,6 +637,13 @@ impl Fleet {
         }
     }
 
+    /// A port usually has the same owners on all nodes. A copy for each would be most of the state of a large cluster.
+    fn shared_with_previous_node(&self, (node, port): PortKey, owners: PortOwners) -> Arc<PortOwners> {
+        let previous = node.0.checked_sub(1).and_then(|id| self.assignments.get_prev(&NodeId(id)));
+        let there = previous.and_then(|(previous, _)| self.ports.get(&(*previous, port)));
+        there.filter(|there| ***there == owners).cloned().unwrap_or_else(|| Arc::new(owners))
+    }
+
     /// Releases an app's ownership of the given listening ports on a node, except for ports that another config
     /// generation of the app still uses on that node.
     pub(super) fn release_ports(&mut self, node: NodeId, spec: &AppSpec, ports: &[u16]) {
@@ -606,9 +651,14 @@ impl Fleet {
         for (listen, port) in spec.listen.iter().zip(ports) {
             let key = (node, PortId::of(listen, *port));
             let kept = self.host_claims_at(key, app);
+            let hosts = flotilla_spec::claims(spec, listen);
+            let keeps_all = !kept.is_empty() && hosts.iter().all(|host| kept.contains_key(host));
+            if keeps_all && self.ports.get(&key).is_some_and(|owners| owners.are_settled(app, &hosts)) {
+                continue;
+            }
             let Some(owners) = self.ports.get_mut(&key).map(Arc::make_mut) else { continue };
             let mut moving = BTreeSet::new();
-            for host in flotilla_spec::claims(spec, listen) {
+            for host in hosts {
                 if owners.moving.contains_key(&host) {
                     moving.insert(host);
                 } else if !kept.contains_key(&host) {

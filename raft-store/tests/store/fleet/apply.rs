@@ -1,6 +1,6 @@
 //! Scenario tests for the effect of each command on a fleet.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flotilla_raft_store::*;
 use flotilla_spec::{AppName, Autoscale, Replicas};
@@ -375,6 +375,28 @@ fn an_app_keeps_a_port_until_its_last_generation_has_left_the_node() {
     scenario.assert_rejects(app_change(3, &[81], &[N1]), taken);
     scenario.coordinate(forget(new));
     scenario.apply_app(3, &[81], &[N1]);
+}
+
+#[test]
+fn nodes_and_generations_share_one_record_of_a_port_until_its_owners_differ() {
+    let mut scenario = Scenario::new();
+    let owners = |scenario: &Scenario, node| Arc::clone(&scenario.fleet.ports[&(node, PortId::tcp(80))]);
+    let old = scenario.roll_out(&[80], &[N1, N2]);
+    let first = owners(&scenario, N1);
+    scenario.roll_out(&[80, 81], &[N1, N2]);
+    let (node, app) = (N1, name(APP));
+    scenario.coordinate(Transition::Assign {
+        node,
+        app: app.clone(),
+        generation: old,
+        desired: Desired::Remove,
+    });
+    scenario.coordinate(Transition::Forget { node, app, generation: old });
+    assert!([N1, N2].iter().all(|node| Arc::ptr_eq(&owners(&scenario, *node), &first)));
+
+    scenario.apply(Change::ApplyApps { apps: vec![app_for_hosts(2, &["a.test"], &[N3])] });
+    assert_eq!(owners(&scenario, N3).apps, [name(2)].into());
+    assert_eq!(first.apps, [name(APP)].into());
 }
 
 /// Builds an HTTP app that serves the given hosts on port 80.
