@@ -39,8 +39,6 @@ pub struct LogStore {
     engine: Engine,
     writer: Writer,
     tail: Arc<Mutex<LogTail>>,
-    /// Held while large cached entries are copied, so that this takes one thread and not one for each member.
-    copying: Arc<tokio::sync::Mutex<()>>,
     /// The lock on the data directory. It is the last field, so that the directory is unlocked only after the sled
     /// database is dropped.
     _lock: Arc<DirLock>,
@@ -48,7 +46,7 @@ pub struct LogStore {
 
 impl LogStore {
     pub(crate) fn new(engine: Engine, writer: Writer, lock: Arc<DirLock>) -> Self {
-        Self { engine, writer, tail: Arc::default(), copying: Arc::default(), _lock: lock }
+        Self { engine, writer, tail: Arc::default(), _lock: lock }
     }
 
     /// Returns a handle for reading the id of the last Raft log entry. The handle may outlive the Raft store.
@@ -69,10 +67,7 @@ impl LogStore {
         let (start, subject) = (indexes.start, ErrorSubject::LogIndex(indexes.start));
         let entries = match cached {
             Some((entries, ..=INLINE_COPY_BYTES_MAX)) => return Ok(copy(entries)),
-            Some((entries, _)) => {
-                let _copying = self.copying.lock().await;
-                tokio::task::spawn_blocking(move || Ok(copy(entries))).await
-            }
+            Some((entries, _)) => tokio::task::spawn_blocking(move || Ok(copy(entries))).await,
             None => {
                 let engine = self.engine.clone();
                 tokio::task::spawn_blocking(move || read(&engine, indexes, bytes_max)).await
