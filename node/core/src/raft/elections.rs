@@ -262,7 +262,11 @@ pub async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
         }
         // Randomize the timeout, so that two simultaneous candidates do not collide again.
         election_timeout = heartbeat / 2 + jitter(heartbeat);
-        if pre_vote(&replica, &voters, &send).await {
+        // On a busy machine the pre-vote is slow, and the leader may make contact meanwhile.
+        let asked = Instant::now();
+        let is_silent =
+            || replica.leadership.since_leader_contact().is_none_or(|idle| idle > asked.elapsed());
+        if pre_vote(&replica, &voters, &send).await && is_silent() {
             info!("no contact with a leader and pre-vote succeeded; starting an election");
             replica.leadership.record_vote(replica.me());
             replica.raft.trigger().elect().await.context("failed to start an election")?;

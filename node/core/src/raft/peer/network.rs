@@ -6,7 +6,7 @@
 //! openraft is sent as an empty heartbeat.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
@@ -29,8 +29,7 @@ use openraft::{
 use tokio::{
     fs::File,
     io::AsyncReadExt as _,
-    sync::{oneshot, watch},
-    task::JoinSet,
+    task::{self, JoinSet},
     time::Instant,
 };
 use tonic::transport::Channel;
@@ -52,6 +51,8 @@ const TIMEOUTS_MAX: u32 = 6;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 type AppendResponse = AppendEntriesResponse<NodeId>;
+/// The heartbeats in flight to a peer. Each returns the vote and `prev_log_id` of its request, and the response.
+type Heartbeats = JoinSet<((Vote<NodeId>, Option<LogId>), Result<AppendResponse, Unreachable>)>;
 
 /// The factory for openraft's connections to other cluster members; [`Peers`] resolves the members' addresses.
 #[derive(Clone)]
@@ -72,7 +73,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             retry: self.retry,
             inflight: None,
             heartbeats: JoinSet::new(),
-            encoding: watch::Sender::default(),
+            encoding: Arc::default(),
         }
     }
 }
@@ -85,9 +86,9 @@ pub(crate) struct PeerConnection {
     address: String,
     retry: Duration,
     inflight: Option<InflightAppend>,
-    heartbeats: JoinSet<()>,
+    heartbeats: Heartbeats,
     /// The form of entries that the peer accepted in its last response.
-    encoding: watch::Sender<Encoding>,
+    encoding: Arc<Mutex<Encoding>>,
 }
 
 /// A Raft AppendEntries request that is being sent to a peer in the background. Dropping it cancels the request.
@@ -122,17 +123,12 @@ impl PeerConnection {
         Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
     }
 
-    /// Sends `rpc` without its entries. Dropping the future does not cancel the call.
-    fn send_heartbeat(
-        &mut self,
-        rpc: &AppendRequest,
-        time_limit: Duration,
-    ) -> impl Future<Output = Result<AppendResponse, Unreachable>> + use<> {
+    /// Sends `rpc` without its entries, for [`heartbeat_response`].
+    fn send_heartbeat(&mut self, rpc: &AppendRequest, time_limit: Duration) -> task::Id {
         while self.heartbeats.try_join_next().is_some() {}
         let call = self.send(self.peers.append_request(self.target, rpc, None), time_limit);
-        let (sender, response) = oneshot::channel();
-        self.heartbeats.spawn(async move { drop(sender.send(call.await)) });
-        async move { response.await.map_err(|ended| Unreachable::new(&ended))? }
+        let key = (rpc.vote, rpc.prev_log_id);
+        self.heartbeats.spawn(async move { (key, call.await) }).id()
     }
 
     fn send(
@@ -151,9 +147,8 @@ impl PeerConnection {
             )
             .await;
             // A member may fail because it has been downgraded.
-            encoding.send_replace(
-                response.as_ref().map_or(Encoding::Plain, |response| Encoding::accepted(response.metadata())),
-            );
+            *encoding.lock().unwrap_or_else(PoisonError::into_inner) =
+                response.as_ref().map_or(Encoding::Plain, |response| Encoding::accepted(response.metadata()));
             let reply = response?.into_inner();
             metrics::record_peer_rtt(target, started.elapsed());
             convert::append_reply(reply).map_err(|err| Unreachable::new(&err))
@@ -162,11 +157,13 @@ impl PeerConnection {
 
     async fn append(&mut self, rpc: AppendRequest, time_limit: Duration) -> Result<AppendResponse, RpcError> {
         let Some(last_log_id) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return Ok(self.send_heartbeat(&rpc, time_limit).await?);
+            let sent = self.send_heartbeat(&rpc, time_limit);
+            return Ok(heartbeat_response(&mut self.heartbeats, sent, &rpc).await?);
         };
         self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
         if self.inflight.is_none() {
-            let request = self.peers.append_request(self.target, &rpc, Some(*self.encoding.borrow()));
+            let encoding = *self.encoding.lock().unwrap_or_else(PoisonError::into_inner);
+            let request = self.peers.append_request(self.target, &rpc, Some(encoding));
             // Decoding and storing the entries takes as long as without compression.
             let is_large =
                 PeerChannel::for_bytes(entries::plain_bytes(&request.entries)) == PeerChannel::Bulk;
@@ -200,9 +197,9 @@ impl PeerConnection {
         rpc: &AppendRequest,
         time_limit: Duration,
     ) -> Result<AppendResponse, Unreachable> {
-        let (heartbeat, pause) = (self.send_heartbeat(rpc, time_limit), tokio::time::sleep(time_limit / 2));
+        let (sent, pause) = (self.send_heartbeat(rpc, time_limit), tokio::time::sleep(time_limit / 2));
         let heartbeat = async {
-            match heartbeat.await? {
+            match heartbeat_response(&mut self.heartbeats, sent, rpc).await? {
                 AppendResponse::Success => pause.await,
                 rejection => return Ok(rejection),
             }
@@ -224,6 +221,26 @@ impl PeerConnection {
             AppendResponse::PartialSuccess(_) | AppendResponse::Conflict | AppendResponse::HigherVote(_) => {
                 heartbeat.await
             }
+        }
+    }
+}
+
+/// Waits for the response to the heartbeat `sent`, or for the success of an earlier one that asked the same. Otherwise
+/// openraft would see no response from a peer that always takes longer than a heartbeat interval, and the leader would
+/// lose its quorum. Cancel-safe.
+async fn heartbeat_response(
+    heartbeats: &mut Heartbeats,
+    sent: task::Id,
+    rpc: &AppendRequest,
+) -> Result<AppendResponse, Unreachable> {
+    loop {
+        let ended =
+            heartbeats.join_next_with_id().await.expect("the heartbeat is in the set until it has ended");
+        let (id, (key, response)) = ended.map_err(|panic| Unreachable::new(&panic))?;
+        if id == sent
+            || (key == (rpc.vote, rpc.prev_log_id) && matches!(response, Ok(AppendResponse::Success)))
+        {
+            return response;
         }
     }
 }
@@ -321,5 +338,43 @@ async fn call<T>(
         Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => Err(Unreachable::new(&status)),
         Err(elapsed) => Err(Unreachable::new(&elapsed)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_success_answers_only_a_heartbeat_that_asks_the_same() {
+        let key = |term, index| {
+            (
+                Vote::new_committed(term, NodeId(1)),
+                Some(LogId::new(CommittedLeaderId::new(1, NodeId(1)), index)),
+            )
+        };
+        let (vote, prev_log_id) = key(2, 7);
+        let rpc = AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        for (earlier, response, expected_ms) in [
+            (key(2, 7), AppendResponse::Success, 100),
+            (key(2, 7), AppendResponse::Conflict, 600),
+            (key(2, 6), AppendResponse::Success, 600),
+            (key(1, 7), AppendResponse::Success, 600),
+        ] {
+            let (mut heartbeats, start) = (Heartbeats::new(), Instant::now());
+            let mut respond_after = |ms, key, response| {
+                let delay = tokio::time::sleep(Duration::from_millis(ms));
+                heartbeats.spawn(async move {
+                    delay.await;
+                    (key, Ok(response))
+                })
+            };
+            respond_after(100, earlier, response);
+            let sent = respond_after(600, key(2, 7), AppendResponse::Success).id();
+            assert!(heartbeat_response(&mut heartbeats, sent, &rpc).await.unwrap().is_success());
+            assert_eq!(start.elapsed().as_millis(), expected_ms, "{earlier:?}");
+        }
     }
 }
