@@ -349,7 +349,7 @@ impl Member {
 
     /// Handles the leader's response to this simulated member's status report.
     pub fn handle_report_ack(&self, progress: Vec<Reached>) {
-        self.replica.record_report_ack();
+        self.replica.record_report_ack(Instant::now());
         self.replica.progress.merge(progress);
     }
 

@@ -30,6 +30,9 @@ use crate::{
 
 /// How often a node measures the size of its store on disk, which takes a walk through the directory.
 const STORE_SIZE_INTERVAL: Duration = Duration::from_secs(10);
+/// How many heartbeat intervals the leader may take to respond. A report that times out is followed by a full one, so a
+/// short timeout would give a busy leader more work.
+const TIMEOUT_HEARTBEATS: u32 = 6;
 
 /// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
 pub async fn report(
@@ -241,14 +244,14 @@ async fn send(
     let Ok(mut client) = replica.peers.client_on(leader, PeerChannel::for_bytes(bytes)) else {
         return Ok(None);
     };
-    // The timeout grows with the size, because a timed-out report is followed by a full one, which is no smaller.
-    let time_limit = replica.heartbeat * 2 + transfer_time(bytes as u64);
+    let time_limit = replica.heartbeat * TIMEOUT_HEARTBEATS + transfer_time(bytes as u64);
+    let sent_at = Instant::now();
     Ok(match tokio::time::timeout(time_limit, client.report(request)).await {
         Ok(Ok(reply)) => {
             let reply = reply.into_inner();
             anyhow::ensure!(!reply.is_double, replica.duplicate_identity_error());
             if !reply.lacks_quorum {
-                replica.record_report_ack();
+                replica.record_report_ack(sent_at);
             }
             balancers.drained.send_replace(reply.let_go);
             let is_decided = wants_to_stop && reply.accepted && reply.leader == 0;

@@ -246,8 +246,9 @@ impl Replica {
         })
     }
 
-    pub fn record_report_ack(&self) {
-        *self.last_report_ack.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    /// A late response shows only that there was a leader at some time after `sent_at`.
+    pub fn record_report_ack(&self, sent_at: Instant) {
+        *self.last_report_ack.lock().unwrap_or_else(PoisonError::into_inner) = Some(sent_at);
     }
 
     /// Whether there is a leader that acknowledges this node's periodic status reports, or this node is the leader and
