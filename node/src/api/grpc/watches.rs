@@ -17,6 +17,7 @@ use crate::{
         desired::{Endpoint, EndpointState, Services},
         export::{self, Export, Program},
     },
+    coordinator::plan::WaitStatus,
     error::{ApiError, rejected},
     raft::replica::Replica,
     security::teams::Visibility,
@@ -25,7 +26,7 @@ use crate::{
 /// How often a streaming API response is refreshed even if nothing has changed, because its status text contains
 /// elapsed waiting times.
 const WATCH_REFRESH: Duration = Duration::from_secs(1);
-/// Minimum time between two checks of an unchanged rollout status while it is streamed to an API client. Without it,
+/// Minimum time between two checks of a rollout status while it is streamed to an API client. Without it,
 /// progress in any other app's rollout would trigger a check immediately.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two checks of a streamed rollout status, for each node of each rollout that is being watched. This
@@ -153,59 +154,66 @@ pub(super) fn rollout(
     app: AppName,
     generation: GenerationId,
 ) -> impl Stream<Item = Result<v1::Rollout, Status>> + Send {
-    struct Watcher {
-        control: Arc<ControlPlane>,
-        last: Option<v1::Rollout>,
-        done: bool,
-    }
-    let watcher = Watcher { control, last: None, done: false };
-    futures_util::stream::unfold(watcher, move |mut watcher| {
-        let app = app.clone();
-        async move {
-            if watcher.done {
-                return None;
+    let watch = RolloutWatch {
+        fleet: control.replica.fleet.clone(),
+        reports: control.reports.changes(),
+        waiting: control.coordinator.waiting.subscribe(),
+        control,
+        app,
+        generation,
+        last: None,
+    };
+    futures_util::stream::unfold(Some(watch), RolloutWatch::next)
+}
+
+struct RolloutWatch {
+    control: Arc<ControlPlane>,
+    fleet: watch::Receiver<Arc<Fleet>>,
+    reports: watch::Receiver<()>,
+    waiting: watch::Receiver<Arc<Vec<WaitStatus>>>,
+    app: AppName,
+    generation: GenerationId,
+    last: Option<v1::Rollout>,
+}
+
+impl RolloutWatch {
+    async fn next(this: Option<Self>) -> Option<(Result<v1::Rollout, Status>, Option<Self>)> {
+        let mut this = this?;
+        loop {
+            this.wait_for_change().await;
+            let control = &this.control;
+            if control.replica.leader_term().is_none() {
+                return Some((Err(ApiError::NoLeader.into()), None));
             }
-            let control = watcher.control.clone();
-            let replica = &control.replica;
-            let mut fleet = replica.fleet.clone();
-            let mut reports = control.reports.changes();
-            let mut waiting = control.coordinator.waiting.subscribe();
-            loop {
-                if replica.leader_term().is_none() {
-                    watcher.done = true;
-                    return Some((Err(ApiError::NoLeader.into()), watcher));
-                }
-                let current = {
-                    let fleet = fleet.borrow_and_update().clone();
-                    convert::rollout_to_pb(
-                        &fleet,
-                        &app,
-                        generation,
-                        &control.reports,
-                        current_waits(&control).as_deref().map(Vec::as_slice),
-                    )
-                };
-                let Some(current) = current else {
-                    watcher.done = true;
-                    let rejection = Rejection::NoSuchApp { app };
-                    return Some((Err(rejected(&rejection)), watcher));
-                };
-                if watcher.last.as_ref() != Some(&current) {
-                    watcher.done = current.finished;
-                    watcher.last = Some(current.clone());
-                    return Some((Ok(current), watcher));
-                }
-                let steps = control.coordinator.waiting.receiver_count() * current.steps.len();
-                let pause = POLL_INTERVAL_PER_STEP * u32::try_from(steps).unwrap_or(u32::MAX);
-                tokio::time::sleep(pause.clamp(MIN_POLL_INTERVAL, WATCH_REFRESH)).await;
-                // Cancel-safe: a watch channel keeps its changed flag. If it is closed, the node is shutting down anyway.
-                tokio::select! {
-                    _ = fleet.changed() => {}
-                    _ = reports.changed() => {}
-                    _ = waiting.changed() => {}
-                    () = tokio::time::sleep(WATCH_REFRESH) => {}
-                }
+            this.reports.mark_unchanged();
+            this.waiting.mark_unchanged();
+            let (fleet, waits) = (this.fleet.borrow_and_update().clone(), current_waits(control));
+            let waits = waits.as_deref().map(Vec::as_slice);
+            let Some(current) =
+                convert::rollout_to_pb(&fleet, &this.app, this.generation, &control.reports, waits)
+            else {
+                return Some((Err(rejected(&Rejection::NoSuchApp { app: this.app })), None));
+            };
+            if this.last.as_ref() != Some(&current) {
+                this.last = Some(current.clone());
+                let again = !current.finished;
+                return Some((Ok(current), again.then_some(this)));
             }
         }
-    })
+    }
+
+    /// Waits until the status may differ from the one that was last sent.
+    async fn wait_for_change(&mut self) {
+        let Some(last) = &self.last else { return };
+        let steps = self.control.coordinator.waiting.receiver_count() * last.steps.len();
+        let pause = POLL_INTERVAL_PER_STEP * u32::try_from(steps).unwrap_or(u32::MAX);
+        tokio::time::sleep(pause.clamp(MIN_POLL_INTERVAL, WATCH_REFRESH)).await;
+        // Cancel-safe: a watch channel keeps its changed flag. If it is closed, the node is shutting down anyway.
+        tokio::select! {
+            _ = self.fleet.changed() => {}
+            _ = self.reports.changed() => {}
+            _ = self.waiting.changed() => {}
+            () = tokio::time::sleep(WATCH_REFRESH) => {}
+        }
+    }
 }
