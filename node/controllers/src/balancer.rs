@@ -29,6 +29,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     cluster::observed::Route,
+    host::blocking,
     raft::replica::{self, Replica},
     telemetry::metrics,
 };
@@ -72,11 +73,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const REMOTE_SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for confirming this node's leadership with a quorum.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// An update of the services visits every app on every node. One that takes this long is followed by a pause of a
-/// multiple of its time, so that it cannot occupy a control thread.
-const SLOW_UPDATE: Duration = Duration::from_millis(10);
-const UPDATE_PAUSE_FACTOR: u32 = 4;
-const UPDATE_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A balancer that had to be repaired this often within `REPAIRS_PERIOD` has another writer.
 const REPAIRS_MAX: usize = 3;
 const REPAIRS_PERIOD: Duration = Duration::from_secs(30);
@@ -119,8 +115,8 @@ pub async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
             leading.update(&state, &current, is_dirty);
         }
         publish(&state, &current, leading.is_some());
-        if started.elapsed() >= SLOW_UPDATE {
-            tokio::time::sleep(UPDATE_PAUSE_MAX.min(started.elapsed() * UPDATE_PAUSE_FACTOR)).await;
+        if let Some(paused_until) = blocking::pause_after(started) {
+            tokio::time::sleep_until(paused_until).await;
         }
         // Cancel-safe: watch channels, notifications and intervals keep their state.
         is_dirty = tokio::select! {
@@ -194,9 +190,8 @@ impl SyncController {
             // The services are no longer kept up to date, so the next export must wait for new ones.
             state.services.send_if_modified(|services| std::mem::take(services).index > 0);
         } else if self.refresh_liveness(state, fleet) || is_dirty {
-            let wanted = crate::host::blocking::in_place(|| {
-                desired::desired(fleet, &state.reports.observed(self.since.elapsed()))
-            });
+            let wanted =
+                blocking::in_place(|| desired::desired(fleet, &state.reports.observed(self.since.elapsed())));
             state.services.send_if_modified(|services| {
                 let first = services.index == 0;
                 let changed =

@@ -46,12 +46,6 @@ use traffic_window::BakeWindows;
 /// How often the rollout coordinator replans while it has work in progress. This is needed because rollout observation
 /// periods and deadlines expire without a notification.
 const TICK: Duration = Duration::from_millis(100);
-/// A round of rollout planning that takes at least this long is followed by a pause. In a large cluster, reports arrive
-/// faster than the leader can plan, and the pause lets their commands share Raft log entries.
-const SLOW_PLAN: Duration = Duration::from_millis(1);
-/// The pause after a slow round of rollout planning, as a multiple of the time that the planning took.
-const PLAN_PAUSE_FACTOR: u32 = 4;
-const PLAN_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How long the rollout coordinator waits after a Raft proposal with an unknown outcome. The cluster state is read
 /// again before the next proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -112,12 +106,9 @@ pub async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
     let mut metrics = replica.raft.metrics();
     let mut coordinator: Option<Coordinator> = None;
     let mut last_leader = None;
-    let mut awaited_index = 0;
     loop {
-        // A node that is slow or cut off delays only the first round after a change.
-        let index = replica.fleet().index;
-        if coordinator.is_some() && std::mem::replace(&mut awaited_index, index) != index {
-            replica.liveness.wait_until_applied(index).await;
+        if coordinator.is_some() {
+            replica.liveness.wait_until_applied(replica.fleet().index).await;
         }
         let leadership @ replica::Leadership { leader, own_term: term } =
             replica::Leadership::of(&metrics.borrow_and_update());
@@ -250,9 +241,7 @@ impl Coordinator {
         observed.lost_after = Some(context.lost_after);
         let now = replica.now();
         let mut plan = self.plan(&fleet, &mut observed, now);
-        let planning = started.elapsed();
-        self.paused_until = (planning >= SLOW_PLAN)
-            .then(|| Instant::now() + PLAN_PAUSE_MAX.min(planning * PLAN_PAUSE_FACTOR));
+        self.paused_until = blocking::pause_after(started);
         if self.sampled_at.elapsed() >= SAMPLE_INTERVAL {
             self.sampled_at = Instant::now();
             self.demands.sample(&fleet, &observed, now);

@@ -1,6 +1,16 @@
 //! Long computations on a control thread.
 
-use tokio::runtime::{Handle, RuntimeFlavor};
+use std::time::Duration;
+
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    time::Instant,
+};
+
+/// Work that takes less needs no pause.
+const SLOW: Duration = Duration::from_millis(1);
+const PAUSE_FACTOR: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Runs `work`, which may take long and borrows its inputs. Another thread takes over the other tasks meanwhile, which
 /// include Raft's heartbeats: a second runtime thread is not enough, because it may sleep without polling the sockets.
@@ -10,4 +20,11 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),
     }
+}
+
+/// Returns when a loop may repeat the work that it began at `started` and has just finished; `None` if at once. In a large
+/// cluster, changes arrive faster than the work is done, and the pause lets one pass handle many of them.
+pub fn pause_after(started: Instant) -> Option<Instant> {
+    let took = started.elapsed();
+    (took >= SLOW).then(|| Instant::now() + PAUSE_MAX.min(took * PAUSE_FACTOR))
 }

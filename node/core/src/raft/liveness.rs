@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -34,6 +37,8 @@ pub struct Liveness {
     /// The latest Raft term in which this node has been the leader, and when that was first observed.
     leader_since: Mutex<Option<(u64, Instant)>>,
     changed: watch::Sender<()>,
+    /// The last log index that some node did not report in time.
+    given_up: AtomicU64,
 }
 
 impl Liveness {
@@ -43,6 +48,7 @@ impl Liveness {
             last: Mutex::default(),
             leader_since: Mutex::default(),
             changed: watch::Sender::new(()),
+            given_up: AtomicU64::new(0),
         }
     }
 
@@ -63,11 +69,14 @@ impl Liveness {
     }
 
     /// Waits until all live nodes have reported the log index `index`, but at most a heartbeat interval, and less in a
-    /// small cluster.
+    /// small cluster. A node that is slow or cut off delays only the first call for an index.
     ///
     /// Every node reports every change. A task that visits all nodes, or proposes an entry, for each of those reports
     /// would cost the square of their number.
     pub async fn wait_until_applied(&self, index: u64) {
+        if self.given_up.load(Relaxed) == index {
+            return;
+        }
         let mut changes = self.changes();
         let (mut behind, nodes) = {
             let last = self.lock();
@@ -80,7 +89,7 @@ impl Liveness {
             if self.current(node).is_none_or(|last| last.applied >= index) {
                 behind.pop();
             } else if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                return;
+                return self.given_up.store(index, Relaxed);
             }
         }
     }
@@ -177,8 +186,9 @@ mod tests {
         };
         assert_eq!(tokio::join!(waited_ms(3), report).0, 7);
         assert_eq!(waited_ms(4).await, 100);
+        assert_eq!(waited_ms(4).await, 0, "the leader has already waited for this index");
         (1..300).for_each(|node| record(node, 3));
-        assert_eq!(waited_ms(4).await, 500);
+        assert_eq!(waited_ms(5).await, 500);
     }
 
     #[tokio::test(start_paused = true)]
