@@ -67,8 +67,9 @@ pub(crate) mod upgrade;
 use restart::StoreOpenResult;
 use upgrade::{UpgradeState, new_process::OldProcess, supervisor};
 
-/// Number of control plane threads. The control plane mostly waits for disks and peers, so few are enough.
-const CONTROL_THREADS: usize = 2;
+/// Number of control plane threads. Most of them sleep, except on the leader of a large cluster during a large change.
+/// With fewer, its heartbeats would then queue for seconds behind reports, watches and its own agent.
+const CONTROL_THREADS: usize = 8;
 /// Number of file descriptors that client connections cannot use up, reserved for the Raft store, connections to other
 /// nodes, health checks and the CLI.
 const RESERVED_FDS: u64 = 256;
