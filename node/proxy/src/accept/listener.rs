@@ -348,9 +348,7 @@ async fn accept_until_error(
                 Ok(acceptable) => acceptable,
                 Err(error) => return Poll::Ready(error),
             };
-            match acceptable.try_io(|listener| {
-                accept_one(listener.get_ref()).inspect(|(stream, _)| sockets.prepare_accepted(stream))
-            }) {
+            match acceptable.try_io(|listener| accept_prepared(listener.get_ref(), sockets)) {
                 Ok(Ok((stream, peer))) => match other_worker(worker, &port.listener) {
                     None => spawn_connection(worker, port, stream, peer),
                     Some(queue) => {
@@ -381,12 +379,19 @@ fn drain_backlog(worker: &Rc<HttpWorker>, port: &Rc<LocalPort>, sockets: &PortSo
     // Call accept directly, because the runtime may not have seen the latest readiness event yet.
     let listener = listener.into_inner();
     loop {
-        match accept_one(&listener).inspect(|(stream, _)| sockets.prepare_accepted(stream)) {
+        match accept_prepared(&listener, sockets) {
             Ok((stream, peer)) => spawn_connection(worker, port, stream, peer),
             Err(error) if is_connection_error(&error) => {}
             Err(_) => return,
         }
     }
+}
+
+fn accept_prepared(
+    listener: &std::net::TcpListener,
+    sockets: &PortSockets,
+) -> io::Result<(std::net::TcpStream, SocketAddr)> {
+    accept_one(listener).inspect(|(stream, _)| sockets.prepare_accepted(stream))
 }
 
 /// Accepts one connection, in non-blocking mode.
