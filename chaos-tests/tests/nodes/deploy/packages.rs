@@ -101,6 +101,22 @@ fn the_ansible_role_forms_a_fleet_is_idempotent_and_upgrades_one_node_at_a_time(
     run_on_machines("ansible.sh", &["ansible-playbook", "dpkg-deb", "rpm", "rpmbuild", "jq"]);
 }
 
+#[test]
+#[ignore = "long scenario"]
+fn every_request_of_the_training_for_profile_guided_optimisation_succeeds() {
+    if peers::program("h2load").is_none() || peers::program("openssl").is_none() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    assert_succeeds(
+        Command::new(deploy_path("optimize"))
+            .args(["train", PROGRAM])
+            .env("CARGO_TARGET_DIR", dir.path())
+            .env("TRAINING_PERCENT", "1")
+            .stdin(Stdio::null()),
+    );
+}
+
 /// A guard that removes the test's Podman container when the test ends, whether it passes or fails.
 struct Container(Vec<String>);
 
