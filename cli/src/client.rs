@@ -597,7 +597,9 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
         return status.into();
     }
     let addresses: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
-    let mut message = format!("failed to connect to {}", addresses.join(", "));
+    let timed_out = errors.iter().any(|(_, error)| matches!(error, Unavailable::Transient(status) if status.code() == Code::DeadlineExceeded));
+    let problem = if timed_out { "no response from" } else { "failed to connect to" };
+    let mut message = format!("{problem} {}", addresses.join(", "));
     let mut admin = None;
     for (address, error) in errors {
         let service = match error {
@@ -611,6 +613,7 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
     }
     let help = match admin.and_then(|address| address.rsplit_once(':')) {
         Some((host, _)) => format!("use the port of [cluster] listen instead: --addr {host}:7400"),
+        None if timed_out => "the node may be waiting for a quorum, overloaded or frozen: run `flotilla cluster status`, or raise --timeout".to_owned(),
         None if addresses == [DEFAULT_ADDRESS] && Contexts::load().all.iter().any(|(_, known)| known.addresses != addresses) => {
             "choose a cluster with --context NAME or `flotilla context use NAME`; `flotilla context list` shows the names".to_owned()
         }

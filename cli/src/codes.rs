@@ -226,9 +226,10 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0400",
         "failed to connect",
-        "None of the addresses in --addr (or FLOTILLA_ADDR) could be reached. Traffic does not depend on this: nodes \
-         keep serving their last applied state. Is the address the gRPC port (7400, not 7401)? Is the node running \
-         (`systemctl status flotilla`)? Does it listen on an address that is reachable from here ([cluster] listen)?",
+        "None of the addresses in --addr (or FLOTILLA_ADDR) could be reached, or responded in time. Traffic does not depend \
+         on this: nodes keep serving their last applied state. Is the address the gRPC port (7400, not 7401)? Is the \
+         node running (`systemctl status flotilla`)? Does it listen on an address that is reachable from here \
+         ([cluster] listen)?",
     ),
     explanation(
         "E0401",

@@ -93,6 +93,17 @@ fn an_unreachable_fleet_is_exit_3_with_the_address_and_a_hint() {
 }
 
 #[test]
+fn a_node_that_accepts_a_write_but_does_not_respond_is_not_called_unreachable() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    let output = run(&["app", "rollback", "web", "--timeout", "1s", "--addr", &address]);
+    let message = stderr(&output);
+    assert_eq!(output.status.code(), Some(3), "{message}");
+    assert!(message.starts_with(&format!("error[E0400]: no response from {address}\n")), "{message}");
+    assert!(message.contains("quorum") && !message.contains("flotilla dev"), "{message}");
+}
+
+#[test]
 fn with_json_an_error_is_one_line_of_json_on_stderr() {
     let output = run(&["app", "list", "--addr", "127.0.0.1:1", "-o", "json"]);
     let message: Value = serde_json::from_str(stderr(&output).trim()).unwrap();
