@@ -613,16 +613,16 @@ impl Fleet {
         for (listen, port) in spec.listen.iter().zip(ports) {
             let key = (node, PortId::of(listen, *port));
             let hosts = flotilla_spec::claims(spec, listen);
-            match self.ports.get(&key) {
-                None => {
-                    self.ports.insert(key, self.shared_with_previous_node(key, PortOwners::sole(app, hosts)));
-                    continue;
-                }
-                // Most changes keep an app's hosts, and need no copy of what all apps on the port own.
-                Some(owners) if owners.are_settled(app, &hosts) => continue,
-                Some(_) => {}
+            let Some(owners) = self.ports.get_mut(&key) else {
+                let owners = self.shared_with_previous_node(&self.ports, key, PortOwners::sole(app, hosts));
+                self.ports.insert(key, owners);
+                continue;
+            };
+            // Most changes keep an app's hosts, and need no copy of what all apps on the port own.
+            if owners.are_settled(app, &hosts) {
+                continue;
             }
-            let owners = Arc::make_mut(self.ports.entry(key).or_default());
+            let owners = Arc::make_mut(owners);
             owners.apps.insert(app.clone());
             let mut moving = BTreeSet::new();
             for host in hosts {
@@ -638,9 +638,14 @@ impl Fleet {
     }
 
     /// A port usually has the same owners on all nodes. A copy for each would be most of the state of a large cluster.
-    fn shared_with_previous_node(&self, (node, port): PortKey, owners: PortOwners) -> Arc<PortOwners> {
+    fn shared_with_previous_node(
+        &self,
+        ports: &OrdMap<PortKey, Arc<PortOwners>>,
+        (node, port): PortKey,
+        owners: PortOwners,
+    ) -> Arc<PortOwners> {
         let previous = node.0.checked_sub(1).and_then(|id| self.assignments.get_prev(&NodeId(id)));
-        let there = previous.and_then(|(previous, _)| self.ports.get(&(*previous, port)));
+        let there = previous.and_then(|(previous, _)| ports.get(&(*previous, port)));
         there.filter(|there| ***there == owners).cloned().unwrap_or_else(|| Arc::new(owners))
     }
 
@@ -739,7 +744,7 @@ impl Fleet {
                 }
                 owners.assign_host(&host, claims);
             }
-            ports.insert((node, port), Arc::new(owners));
+            ports.insert((node, port), self.shared_with_previous_node(&ports, (node, port), owners));
         }
         Ok(ports)
     }

@@ -393,6 +393,8 @@ fn nodes_and_generations_share_one_record_of_a_port_until_its_owners_differ() {
     });
     scenario.coordinate(Transition::Forget { node, app, generation: old });
     assert!([N1, N2].iter().all(|node| Arc::ptr_eq(&owners(&scenario, *node), &first)));
+    let loaded = codec::decode_fleet(&codec::encode_fleet(&scenario.fleet)).unwrap().ports;
+    assert!(Arc::ptr_eq(&loaded[&(N1, PortId::tcp(80))], &loaded[&(N2, PortId::tcp(80))]));
 
     scenario.apply(Change::ApplyApps { apps: vec![app_for_hosts(2, &["a.test"], &[N3])] });
     assert_eq!(owners(&scenario, N3).apps, [name(2)].into());
