@@ -23,16 +23,13 @@ use crate::{
         reports::{GenerationReports, Report, Reports},
     },
     raft::{
-        peer::channel::{PeerChannel, transfer_time},
+        peer::channel::{PeerChannel, response_timeout},
         replica::Replica,
     },
 };
 
 /// How often a node measures the size of its store on disk, which takes a walk through the directory.
 const STORE_SIZE_INTERVAL: Duration = Duration::from_secs(10);
-/// How many heartbeat intervals the leader may take to respond. A report that times out is followed by a full one, so a
-/// short timeout would give a busy leader more work.
-const TIMEOUT_HEARTBEATS: u32 = 6;
 
 /// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
 pub async fn report(
@@ -244,7 +241,7 @@ async fn send(
     let Ok(mut client) = replica.peers.client_on(leader, PeerChannel::for_bytes(bytes)) else {
         return Ok(None);
     };
-    let time_limit = replica.heartbeat * TIMEOUT_HEARTBEATS + transfer_time(bytes as u64);
+    let time_limit = response_timeout(replica.heartbeat, bytes);
     let sent_at = Instant::now();
     Ok(match tokio::time::timeout(time_limit, client.report(request)).await {
         Ok(Ok(reply)) => {

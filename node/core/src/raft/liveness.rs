@@ -37,8 +37,8 @@ pub struct Liveness {
     /// The latest Raft term in which this node has been the leader, and when that was first observed.
     leader_since: Mutex<Option<(u64, Instant)>>,
     changed: watch::Sender<()>,
-    /// The last log index that some node did not report in time.
-    given_up: AtomicU64,
+    /// The last log index for which [`Liveness::wait_until_applied`] has returned.
+    waited_for: AtomicU64,
 }
 
 impl Liveness {
@@ -48,7 +48,7 @@ impl Liveness {
             last: Mutex::default(),
             leader_since: Mutex::default(),
             changed: watch::Sender::new(()),
-            given_up: AtomicU64::new(0),
+            waited_for: AtomicU64::new(0),
         }
     }
 
@@ -74,7 +74,7 @@ impl Liveness {
     /// Every node reports every change. A task that visits all nodes, or proposes an entry, for each of those reports
     /// would cost the square of their number.
     pub async fn wait_until_applied(&self, index: u64) {
-        if self.given_up.load(Relaxed) == index {
+        if self.waited_for.load(Relaxed) == index {
             return;
         }
         let mut changes = self.changes();
@@ -89,9 +89,10 @@ impl Liveness {
             if self.current(node).is_none_or(|last| last.applied >= index) {
                 behind.pop();
             } else if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
-                return self.given_up.store(index, Relaxed);
+                break;
             }
         }
+        self.waited_for.store(index, Relaxed);
     }
 
     /// The last heartbeat of `node`, however old it is.

@@ -8,6 +8,7 @@ use std::time::Duration;
 /// Maximum size of a node-to-node message that is sent on the same connection as Raft heartbeats: about TCP's initial
 /// congestion window (RFC 6928).
 const SMALL_BYTES_MAX: usize = 16 << 10;
+const RESPONSE_HEARTBEATS_MAX: u32 = 6;
 /// Minimum supported bandwidth between cluster members, in bytes per second. A slower transfer times out and is
 /// restarted.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
@@ -45,4 +46,10 @@ impl PeerChannel {
 /// response.
 pub fn transfer_time(bytes: u64) -> Duration {
     Duration::from_millis(bytes.saturating_mul(1_000) / BYTES_PER_SECOND_MIN)
+}
+
+/// Returns how long a peer may take to respond to a message of `bytes` bytes: as long as the longest election timeout,
+/// plus the transfer. A message that times out is sent again, so a shorter limit would give a busy peer more work.
+pub fn response_timeout(heartbeat: Duration, bytes: usize) -> Duration {
+    heartbeat * RESPONSE_HEARTBEATS_MAX + transfer_time(bytes as u64)
 }

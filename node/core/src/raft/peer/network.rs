@@ -36,7 +36,7 @@ use tonic::transport::Channel;
 
 use super::{
     Peers,
-    channel::{PeerChannel, transfer_time},
+    channel::{PeerChannel, response_timeout, transfer_time},
     entries::{self, Encoding},
     peer_client,
 };
@@ -46,8 +46,6 @@ use crate::{
 };
 
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
-/// How many of openraft's timeouts a call may take: as long as the longest election timeout.
-const TIMEOUTS_MAX: u32 = 6;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 type AppendResponse = AppendEntriesResponse<NodeId>;
@@ -141,11 +139,7 @@ impl PeerConnection {
         let encoding = self.encoding.clone();
         async move {
             let started = Instant::now();
-            let response = call(
-                time_limit * TIMEOUTS_MAX + transfer_time(bytes as u64),
-                client?.append_entries(request),
-            )
-            .await;
+            let response = call(response_timeout(time_limit, bytes), client?.append_entries(request)).await;
             // A member may fail because it has been downgraded.
             *encoding.lock().unwrap_or_else(PoisonError::into_inner) =
                 response.as_ref().map_or(Encoding::Plain, |response| Encoding::accepted(response.metadata()));
