@@ -29,6 +29,7 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child, ChildStdin, ChildStdout, Command},
     sync::Mutex,
+    task::JoinSet,
     time::timeout,
 };
 
@@ -42,6 +43,7 @@ pub(crate) struct Provider {
     pub(crate) issuer: String,
     pipes: Mutex<(ChildStdin, Lines<BufReader<ChildStdout>>)>,
     _process: Child,
+    _forwarding: JoinSet<()>,
 }
 
 /// The registration of a confidential client at the test's OpenID provider.
@@ -191,7 +193,15 @@ impl Provider {
         let (node, package) = peers::node_with("oidc-provider")?;
         let mut command = Command::new(node);
         command.arg(SCRIPT).arg(package).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-        let mut process = command.spawn().unwrap();
+        // Node.js makes an inherited pipe non-blocking for all who share it, and their output would then be cut off.
+        let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
+        let mut errors = BufReader::new(process.stderr.take().unwrap()).lines();
+        let mut forwarding = JoinSet::new();
+        forwarding.spawn(async move {
+            while let Ok(Some(line)) = errors.next_line().await {
+                eprintln!("{line}");
+            }
+        });
         let pipes = (process.stdin.take().unwrap(), BufReader::new(process.stdout.take().unwrap()).lines());
         let settings = json!({
             "issuer": issuer,
@@ -200,7 +210,7 @@ impl Provider {
             "pem": pem,
             "clients": clients.iter().map(Client::metadata).collect::<Vec<_>>(),
         });
-        let provider = Self { issuer, pipes: pipes.into(), _process: process };
+        let provider = Self { issuer, pipes: pipes.into(), _process: process, _forwarding: forwarding };
         provider.call(json!(["start", settings])).await;
         for (name, groups) in [("ann", &["staff", "admins"][..]), ("bob", &["staff"]), ("eve", &[])] {
             provider.set_account(name, groups).await;
