@@ -28,6 +28,14 @@ use crate::{
 pub(super) const HOST: &str = "shop.test";
 pub(super) const OTHER_HOST: &str = "blog.test";
 const PORTS: std::ops::Range<u16> = 8000..18_000;
+/// Replaces the apps of a fleet that a case does not use. Their health checks would otherwise cost more than the case.
+const IDLE_APP: &str = r#"
+[[app]]
+name = "idle"
+listen = ["http:7999"]
+route = [{ respond.status = 200 }]
+rollout = { strategy = "all_at_once", min_healthy = "0s", drain = "1ms" }
+"#;
 
 pub(super) struct Lab {
     budget: Budget,
@@ -161,6 +169,9 @@ impl Lab {
                 app.other = Some(Box::new(other));
             }
             apps.push(app);
+        }
+        for (kind, _) in self.fleets.iter().filter(|(_, site)| !site.targets.is_empty()) {
+            specs.entry(kind.clone()).or_insert_with(|| IDLE_APP.to_owned());
         }
         for (kind, spec) in specs {
             let site = self.fleets.get_mut(&kind).unwrap();

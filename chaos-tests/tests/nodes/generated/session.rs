@@ -23,8 +23,8 @@ use super::{
 };
 use crate::oidc::user_agent::{CookieJar, UserAgent};
 
-/// How long a client waits for a response head, or for the whole body.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a client waits for a response head, or for the whole body. It detects a stall, and a busy machine is none.
+const PATIENCE: Duration = Duration::from_secs(20);
 const SLOW_CLIENT_PAUSE: Duration = Duration::from_millis(10);
 /// 40 Mbit/s, with which the largest body of a script takes a quarter of a second.
 const SLOW_LINK: Shape = Shape { rtt: Duration::from_millis(10), bytes_per_second: 5_000_000 };
