@@ -183,7 +183,7 @@ impl Site {
         self.traffic.check("the balancer was reloaded").await;
         // Clients have nothing to connect to meanwhile, but the first ones that can must be served.
         let paused = self.traffic.pause().await;
-        self.front.restart().await;
+        self.front.restart(self.traffic.ports()).await;
         drop(paused);
         self.traffic.check("the balancer was restarted").await;
     }

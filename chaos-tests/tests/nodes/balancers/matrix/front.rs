@@ -49,7 +49,7 @@ impl Front {
         let (address, directory) = (fleet.spare_address(9), fleet.directory().to_owned());
         let mut front = Self { kind, address, program, directory, process: None, epoch: 0 };
         front.export(fleet).await;
-        front.restart().await;
+        front.restart([8080, 8081, 8082]).await;
         if kind == Kind::ManagedHaproxy {
             let socket = format!("{address}:9999");
             fleet.cli(["balancer", "add", "haproxy", "edge", "--address", &socket]).await.assert_exit(0);
@@ -97,12 +97,12 @@ impl Front {
         .await;
     }
 
-    /// Returns as soon as the new process accepts connections.
-    pub(super) async fn restart(&mut self) {
+    /// Returns as soon as the new process accepts connections on all of `ports`, which it opens one by one.
+    pub(super) async fn restart(&mut self, ports: impl IntoIterator<Item = u16>) {
         drop(self.process.take());
         self.epoch = 0;
         self.process = Some(self.spawn());
-        for port in [8080, 8081, 8082] {
+        for port in ports {
             eventually("the balancer listens", SOON, async || TcpStream::connect((self.address, port)).await)
                 .await;
         }

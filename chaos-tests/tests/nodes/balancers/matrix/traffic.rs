@@ -36,7 +36,7 @@ pub(super) struct Traffic {
     gate: Arc<RwLock<()>>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Results {
     sent: BTreeMap<Route, usize>,
     failures: Vec<String>,
@@ -79,6 +79,10 @@ impl Traffic {
         self.clients.remove(&route).unwrap().abort();
     }
 
+    pub(super) fn ports(&self) -> impl Iterator<Item = u16> {
+        self.clients.keys().map(|route| route.port)
+    }
+
     /// Waits for the requests in flight, and starts no others until the result is dropped.
     pub(super) async fn pause(&self) -> OwnedRwLockWriteGuard<()> {
         self.gate.clone().write_owned().await
@@ -88,7 +92,8 @@ impl Traffic {
     pub(super) async fn check(&self, step: &str) {
         self.results.lock().unwrap().sent.clear();
         eventually("the clients continue", SOON, async || {
-            let Results { sent, failures } = &*self.results.lock().unwrap();
+            // A panic with the lock held would also panic the clients, and so fail other tests.
+            let Results { sent, failures } = self.results.lock().unwrap().clone();
             assert!(failures.is_empty(), "when {step}:\n{}", failures.join("\n"));
             let is_done = |route| sent.get(route).is_some_and(|sent| *sent >= REQUESTS_PER_CHECK);
             self.clients.keys().all(is_done).then_some(()).ok_or(format!("{sent:?}"))
