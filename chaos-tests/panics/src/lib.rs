@@ -95,13 +95,16 @@ impl Drop for Guard {
             running.find(&self.0).map(|at| running.0.remove(at))
         };
         let panics = test.map(|test| test.panics).unwrap_or_default().join("\n");
-        if !panics.is_empty() && thread::panicking() {
-            #[expect(clippy::print_stderr, reason = "it may explain why the test has failed")]
-            {
-                eprintln!("unexpected panics during this test:\n{panics}");
-            }
-        } else {
-            assert!(panics.is_empty(), "unexpected panics during this test:\n{panics}");
+        if panics.is_empty() {
+            return;
+        }
+        #[expect(clippy::print_stderr, reason = "the harness shows it, because the test fails")]
+        {
+            eprintln!("unexpected panics during this test:\n{panics}");
+        }
+        if !thread::panicking() {
+            // This skips the hook, which would blame the other running tests, and each of those the next ones.
+            panic::resume_unwind(Box::new(panics));
         }
     }
 }

@@ -5,7 +5,7 @@
 #[macro_use(test)]
 extern crate flotilla_panics as tokio;
 
-use std::{process::Command, thread};
+use std::{process::Command, sync::Barrier, thread};
 
 fn command(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
@@ -31,8 +31,39 @@ fn a_panic_anywhere_fails_the_test_unless_it_is_declared() {
     }
 }
 
+#[test]
+fn a_test_that_fails_by_its_guard_fails_no_other() {
+    let output = command("culprit").args(["samples::bystander", "--test-threads=2"]).output().unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    assert!(output.contains("culprit ... FAILED") && output.contains("bystander ... ok"), "{output}");
+}
+
 mod samples {
     use super::*;
+
+    /// Passed when `culprit` has started, and again when its thread ends.
+    static BOTH: Barrier = Barrier::new(2);
+
+    #[test]
+    #[ignore = "run by the test above"]
+    fn culprit() {
+        struct End;
+        impl Drop for End {
+            fn drop(&mut self) {
+                BOTH.wait();
+            }
+        }
+        thread_local!(static END: End = const { End });
+        END.with(|_| BOTH.wait());
+        flotilla_panics::check_output("ERROR thread panicked");
+    }
+
+    #[test]
+    #[ignore = "run by the test above"]
+    fn bystander() {
+        BOTH.wait();
+        BOTH.wait();
+    }
 
     fn panic_in_a_thread() {
         thread::spawn(|| panic!("on purpose")).join().unwrap_err();
