@@ -6,7 +6,8 @@ use flotilla_chaos_tests::{
     load::Load,
     origin::{Echo, Http},
     peers,
-    process::{Output, TestFleet},
+    poll::eventually,
+    process::{Output, SOON, TestFleet},
     spec,
 };
 use futures_util::future::join_all;
@@ -17,7 +18,7 @@ use crate::PROGRAM;
 
 /// A server that takes its time over each request, and fails all of them during its first second.
 const BACKEND: &str = r#"
-import http.server, sys, time
+import http.server, socketserver, sys, time
 ready = time.time() + 1
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
@@ -31,7 +32,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def log_message(*_): pass
 server = http.server.ThreadingHTTPServer((sys.argv[1], 3000), Handler, False)
 server.request_queue_size = 128
-server.server_bind(), server.server_activate(), server.serve_forever()
+# HTTPServer would look up the name of the address, and wait for a resolver.
+socketserver.TCPServer.server_bind(server), server.server_activate(), server.serve_forever()
 "#;
 
 /// Stands in for `ssh HOST systemctl ACTION web`, and stops a server without any grace.
@@ -90,6 +92,9 @@ async fn the_recipes_restart_and_replace_all_backends_without_a_failed_request()
     let backends = Backends { directory: fleet.directory(), hosts };
     let addresses: Vec<_> = backends.hosts.iter().map(|host| format!("{host}:3000")).collect();
     backends.hosts[..2].iter().for_each(|host| backends.control(host, "start"));
+    for address in &addresses[..2] {
+        eventually("the backend listens", SOON, async || TcpStream::connect(address).await).await;
+    }
     let settings = "check = { path = '/healthz', interval = '1s' }\nbalance = 'round_robin'";
     fleet.apply(&spec::app("web", r#""http:8080""#, &addresses[..2], settings)).await.assert_exit(0);
     for address in &addresses[..2] {
