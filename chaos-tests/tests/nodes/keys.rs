@@ -435,6 +435,9 @@ async fn a_fleet_neither_stores_nor_outputs_secrets() {
     all_output += &get(fleet.node(0).admin_address(), "/metrics").await.unwrap().1;
     secrets.assert_not_in("command output and metrics", all_output.as_bytes());
     fleet.node_mut(0).stop().await;
+    // sled's `trace` events can abort the process when a thread ends.
+    let log = fleet.node(0).log();
+    assert!(log.contains("DEBUG sled") && log.contains("TRACE ") && !log.contains("TRACE sled"));
     let mut scanned = 0;
     let found = files(&fleet.node(0).data_dir()).into_iter().chain(files(&fleet.directory().join("n1")));
     // Skip sockets, which have no content.

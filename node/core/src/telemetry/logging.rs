@@ -6,7 +6,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
+use tracing::{Level, Metadata};
+use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
 use crate::config::{Config, LogFormat};
 
@@ -28,6 +29,12 @@ fn for_all_node_crates(filter: &str) -> String {
     modules.fold(filter.to_owned(), |filter, module| {
         format!("{filter},flotilla_node_core::{module},flotilla_node_controllers::{module}")
     })
+}
+
+/// sled logs at `trace` from the destructor of a thread-local. Formatting needs another one, which may be gone by then,
+/// and the process would abort.
+fn is_safe_to_log(event: &Metadata<'_>) -> bool {
+    *event.level() != Level::TRACE || !event.target().starts_with("sled")
 }
 
 /// Maximum total size of the log lines that are kept for bug reports, in bytes.
@@ -74,9 +81,10 @@ pub fn init(config: &Config) -> anyhow::Result<()> {
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr.and(|| RecentLinesWriter));
     // A failed write would be reported with `eprintln!`, which panics if the standard error is a file on a full disk.
     let builder = builder.log_internal_errors(false);
+    let safe = filter_fn(is_safe_to_log);
     match config.log_format {
-        LogFormat::Text => builder.with_ansi(false).try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Text => builder.with_ansi(false).finish().with(safe).try_init(),
+        LogFormat::Json => builder.json().flatten_event(true).finish().with(safe).try_init(),
     }
     .map_err(|err| anyhow::anyhow!("failed to initialize logging: {err}"))
 }
