@@ -613,7 +613,7 @@ impl Fleet {
         for (listen, port) in spec.listen.iter().zip(ports) {
             let key = (node, PortId::of(listen, *port));
             let hosts = flotilla_spec::claims(spec, listen);
-            let Some(owners) = self.ports.get_mut(&key) else {
+            let Some(owners) = self.ports.get(&key) else {
                 let owners = self.shared_with_previous_node(&self.ports, key, PortOwners::sole(app, hosts));
                 self.ports.insert(key, owners);
                 continue;
@@ -622,7 +622,7 @@ impl Fleet {
             if owners.are_settled(app, &hosts) {
                 continue;
             }
-            let owners = Arc::make_mut(owners);
+            let owners = Arc::make_mut(&mut self.ports[&key]);
             owners.apps.insert(app.clone());
             let mut moving = BTreeSet::new();
             for host in hosts {
