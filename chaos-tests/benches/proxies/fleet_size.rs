@@ -4,6 +4,7 @@
 
 use std::{
     net::SocketAddr,
+    path::Path,
     process::{Command, ExitCode},
     time::Duration,
 };
@@ -42,7 +43,14 @@ pub(crate) async fn run(program: &str, nodes: usize, apps: usize) -> ExitCode {
         "| work | seconds | leader's CPU, ms | median node's CPU, ms | between nodes, KiB |\n|{}",
         "---|".repeat(5)
     );
-    let create = apply(&fleet, (0..apps).map(|app| spec(app, 0, target)));
+    let file = spec_file(&fleet, (0..apps).map(|app| spec(app, 0, target)));
+    // On a small machine, this takes longer than the tests allow a command.
+    let create = async {
+        let cli = fleet.cli_with_program(Path::new(program), &Vec::from_iter(0..nodes));
+        let (mut process, mut lines) = cli.spawn(&["app", "apply", "--quiet", "-f", &file]);
+        while lines.next_line().await.unwrap().is_some() {}
+        assert!(process.wait().await.unwrap().success());
+    };
     report("create all apps", &fleet, 1.0, create).await;
     sleep(SETTLE).await;
     // A bare `sleep` would fix its deadline now, before the measurement starts.
@@ -60,7 +68,7 @@ pub(crate) async fn run(program: &str, nodes: usize, apps: usize) -> ExitCode {
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let killed_at = Instant::now();
-    let file = fleet.file("one.json", &json!({ "app": [spec(0, 1 + CHANGES, target)] }).to_string());
+    let file = spec_file(&fleet, [spec(0, 1 + CHANGES, target)]);
     fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
     let committed = killed_at.elapsed();
     apply(&fleet, [spec(0, 1 + CHANGES, target)]).await;
@@ -126,9 +134,12 @@ fn spec(app: usize, version: usize, target: SocketAddr) -> Value {
     })
 }
 
+fn spec_file(fleet: &TestFleet, specs: impl IntoIterator<Item = Value>) -> String {
+    fleet.file("apps.json", &json!({ "app": Vec::from_iter(specs) }).to_string())
+}
+
 async fn apply(fleet: &TestFleet, specs: impl IntoIterator<Item = Value>) {
-    let file = fleet.file("apps.json", &json!({ "app": Vec::from_iter(specs) }).to_string());
-    fleet.cli(["app", "apply", "-f", &file]).await.assert_exit(0);
+    fleet.cli(["app", "apply", "-f", &spec_file(fleet, specs)]).await.assert_exit(0);
 }
 
 /// Runs `work`, and prints its time, CPU time and traffic between nodes as a table row, each divided by `count`.
