@@ -30,9 +30,6 @@ mod tail;
 /// Maximum number of bytes that one read for replication returns, except for a single larger entry. Otherwise 64 large
 /// entries could exceed the 4 MiB gRPC message limit, and that append would fail forever.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// Maximum encoded size of the cached entries that a read copies on an async thread. The leader copies an entry for every
-/// member, which for an apply of a thousand apps would keep it from sending heartbeats for seconds.
-const INLINE_COPY_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Clone, Debug)]
 pub struct LogStore {
@@ -55,6 +52,18 @@ impl LogStore {
         LogEnd::new(move || state.view().end())
     }
 
+    /// Takes back the result of a read for replication by the leader with this `vote`, for the next such read to reuse.
+    ///
+    /// openraft reads the entries again for every member, and for every retry to a slow one. Copying an apply of a
+    /// thousand apps each time would leave the leader no time for heartbeats.
+    pub fn recycle(&self, vote: &Vote, entries: Vec<Entry>) {
+        let mut tail = self.tail();
+        // Another leader may have replaced the entries.
+        if self.view().vote.is_some_and(|current| current.leader_id == vote.leader_id) {
+            tail.put_spare(entries);
+        }
+    }
+
     async fn read(&self, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         let first_retained = self.view().purged.map_or(0, |purged| purged.index + 1);
         let indexes = indexes.start.max(first_retained)..indexes.end;
@@ -63,17 +72,12 @@ impl LogStore {
         }
         let is_durable = self.view().last.is_some_and(|last| indexes.end <= last.index + 1);
         let cached = self.tail().get(&indexes, bytes_max).filter(|_| is_durable);
-        let copy = |entries: Vec<Arc<Entry>>| entries.into_iter().map(Arc::unwrap_or_clone).collect();
+        if let Some(entries) = cached {
+            return Ok(entries.into_iter().map(Arc::unwrap_or_clone).collect());
+        }
         let (start, subject) = (indexes.start, ErrorSubject::LogIndex(indexes.start));
-        let entries = match cached {
-            Some((entries, ..=INLINE_COPY_BYTES_MAX)) => return Ok(copy(entries)),
-            Some((entries, _)) => tokio::task::spawn_blocking(move || Ok(copy(entries))).await,
-            None => {
-                let engine = self.engine.clone();
-                tokio::task::spawn_blocking(move || read(&engine, indexes, bytes_max)).await
-            }
-        };
-        match entries {
+        let engine = self.engine.clone();
+        match tokio::task::spawn_blocking(move || read(&engine, indexes, bytes_max)).await {
             Ok(Ok(entries)) => Ok(entries),
             Ok(Err(err)) => {
                 let poisoned =
@@ -147,6 +151,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+        if let Some(entries) = self.tail().take_spare(start..end) {
+            return Ok(entries);
+        }
         self.read(start..end, READ_BYTES_MAX).await
     }
 }

@@ -1,7 +1,11 @@
 //! A cache of the newest log entries. openraft reads every entry once to apply it, and on the leader once more for each
 //! other member. Without the cache, each of these reads would take a blocking thread, and parse the entry again.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
 
 use crate::{codec, types::Entry};
 
@@ -9,12 +13,16 @@ use crate::{codec, types::Entry};
 const ENTRIES_MAX: usize = 128;
 /// Maximum encoded size of all cached Raft log entries, in bytes. Older ones are read from disk.
 const BYTES_MAX: usize = 1 << 20;
+/// Maximum number of earlier reads that are kept for reuse. Those of the oldest entries are dropped first.
+const SPARES_MAX: usize = 8;
 
 /// Consecutive entries at the end of the Raft log, each with its encoded size in bytes.
 #[derive(Debug, Default)]
 pub(super) struct LogTail {
     entries: VecDeque<(Arc<Entry>, usize)>,
     bytes: usize,
+    /// The results of earlier reads, by their first and last index. They are kept until the log changes.
+    spares: BTreeMap<(u64, u64), Vec<Entry>>,
 }
 
 impl LogTail {
@@ -27,6 +35,7 @@ impl LogTail {
         if self.indexes().end != entry.log_id.index {
             self.clear();
         }
+        self.spares.clear();
         self.bytes += encoded.len();
         self.entries.push_back((Arc::new(entry), encoded.len()));
         while (self.bytes > BYTES_MAX || self.entries.len() > ENTRIES_MAX)
@@ -40,14 +49,28 @@ impl LogTail {
         *self = Self::default();
     }
 
-    /// Returns the Raft log entries with the given indexes, and their encoded size; `None` unless all of them are cached, and their encoded size
+    pub(super) fn put_spare(&mut self, entries: Vec<Entry>) {
+        let Some((first, last)) = entries.first().zip(entries.last()) else { return };
+        self.spares.insert((first.log_id.index, last.log_id.index), entries);
+        if self.spares.len() > SPARES_MAX {
+            self.spares.pop_first();
+        }
+    }
+
+    /// Takes the longest spare that is a prefix of `indexes`.
+    pub(super) fn take_spare(&mut self, Range { start, end }: Range<u64>) -> Option<Vec<Entry>> {
+        let longest = *self.spares.range((start, 0)..(start, end)).next_back()?.0;
+        self.spares.remove(&longest)
+    }
+
+    /// Returns the Raft log entries with the given indexes; `None` unless all of them are cached, and their encoded size
     /// is at most `bytes_max`.
-    pub(super) fn get(&self, indexes: &Range<u64>, bytes_max: usize) -> Option<(Vec<Arc<Entry>>, usize)> {
+    pub(super) fn get(&self, indexes: &Range<u64>, bytes_max: usize) -> Option<Vec<Arc<Entry>>> {
         let cached = self.indexes();
         let wanted = self.entries.iter().filter(|(entry, _)| indexes.contains(&entry.log_id.index));
-        let bytes = wanted.clone().map(|(_, bytes)| bytes).sum();
+        let bytes: usize = wanted.clone().map(|(_, bytes)| bytes).sum();
         (bytes <= bytes_max && cached.start <= indexes.start && indexes.end <= cached.end)
-            .then(|| (wanted.map(|(entry, _)| Arc::clone(entry)).collect(), bytes))
+            .then(|| wanted.map(|(entry, _)| Arc::clone(entry)).collect())
     }
 
     fn indexes(&self) -> Range<u64> {
@@ -75,7 +98,7 @@ mod tests {
         let mut tail = LogTail::default();
         push(&mut tail, 0..200);
         let first_and_count = |indexes, bytes_max| {
-            tail.get(&indexes, bytes_max).map(|(entries, _)| (entries[0].log_id.index, entries.len()))
+            tail.get(&indexes, bytes_max).map(|entries| (entries[0].log_id.index, entries.len()))
         };
         assert_eq!(first_and_count(72..200, usize::MAX), Some((72, ENTRIES_MAX)));
         assert_eq!(first_and_count(100..102, usize::MAX), Some((100, 2)));

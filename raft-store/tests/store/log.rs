@@ -125,6 +125,39 @@ async fn a_read_for_replication_is_bounded_in_bytes_and_never_empty() {
 }
 
 #[tokio::test]
+async fn a_recycled_read_is_reused_for_a_range_that_begins_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut opened = create(dir.path()).await;
+    let log = &mut opened.log;
+    log.save_vote(&vote(1)).await.unwrap();
+    append(log, 0..10).await;
+    let entries = log.limited_get_log_entries(3, 6).await.unwrap();
+    let allocation = entries.as_ptr();
+    log.recycle(&vote(1), entries);
+    for (start, end, expected) in [(3, 5, 3..5), (2, 6, 2..6), (4, 6, 4..6), (3, 10, 3..6), (3, 10, 3..10)] {
+        let entries = log.limited_get_log_entries(start, end).await.unwrap();
+        assert!(expected != (3..6) || entries.as_ptr() == allocation);
+        assert_eq!(entries, Vec::from_iter(expected.map(entry)), "{start}..{end}");
+    }
+}
+
+#[tokio::test]
+async fn entries_that_another_leader_has_replaced_are_not_reused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut opened = create(dir.path()).await;
+    let log = &mut opened.log;
+    log.save_vote(&vote(1)).await.unwrap();
+    append(log, 0..5).await;
+    log.recycle(&vote(1), vec![entry(4)]);
+    log.save_vote(&vote(2)).await.unwrap();
+    log.truncate(log_id(4)).await.unwrap();
+    log.blocking_append([entry_with_size(4, 1)]).await.unwrap();
+    // The former leader's replication may end late.
+    log.recycle(&vote(1), vec![entry(4)]);
+    assert_eq!(log.limited_get_log_entries(4, 5).await.unwrap(), [entry_with_size(4, 1)]);
+}
+
+#[tokio::test]
 async fn a_non_contiguous_entry_is_rejected_and_stops_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;

@@ -94,7 +94,8 @@ impl Replica {
         let OpenedStore { identity, log, state_machine, fleet, status, reached: _, has_led: was_leader } =
             opened;
         let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone(), connector);
-        let network = Network { peers: peers.clone(), retry: config.raft.heartbeat / 4 };
+        let network =
+            Network { peers: peers.clone(), retry: config.raft.heartbeat / 4, log: Some(log.clone()) };
         let log_end = Some(log.end());
         let raft = Raft::new(identity.node, raft_config(config)?, network, log, state_machine)
             .await
@@ -133,7 +134,7 @@ impl Replica {
         let LastKnownGood { identity, fleet } = served;
         let (state_machine, fleet) = NullStateMachine::new(fleet);
         let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone(), connector);
-        let network = Network { peers: peers.clone(), retry: config.raft.heartbeat };
+        let network = Network { peers: peers.clone(), retry: config.raft.heartbeat, log: None };
         let raft =
             Raft::new(identity.node, raft_config(config)?, network, NullLogStore::default(), state_machine)
                 .await?;

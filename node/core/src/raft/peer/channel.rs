@@ -48,8 +48,8 @@ pub fn transfer_time(bytes: u64) -> Duration {
     Duration::from_millis(bytes.saturating_mul(1_000) / BYTES_PER_SECOND_MIN)
 }
 
-/// Returns how long a peer may take to respond to a message of `bytes` bytes: as long as the longest election timeout,
-/// plus the transfer. A message that times out is sent again, so a shorter limit would give a busy peer more work.
+/// Returns how long a peer may take to respond to a message of `bytes` bytes: a few heartbeat intervals, plus the
+/// transfer. A message that times out is sent again, so a shorter limit would give a busy peer more work.
 pub fn response_timeout(heartbeat: Duration, bytes: usize) -> Duration {
     heartbeat * RESPONSE_HEARTBEATS_MAX + transfer_time(bytes as u64)
 }

@@ -12,7 +12,7 @@ use std::{
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
 use flotilla_raft_store::{
-    NodeId,
+    LogStore, NodeId,
     codec::raft::encode_snapshot_meta,
     types::{LogId, TypeConfig},
 };
@@ -58,6 +58,8 @@ pub(crate) struct Network {
     pub peers: Arc<Peers>,
     /// The initial backoff before an unreachable peer is retried. It doubles up to eight times this value.
     pub retry: Duration,
+    /// `None` if the store is not open, in which case this node never leads.
+    pub log: Option<LogStore>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -69,6 +71,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             target,
             address: node.addr.clone(),
             retry: self.retry,
+            log: self.log.clone(),
             inflight: None,
             heartbeats: JoinSet::new(),
             encoding: Arc::default(),
@@ -83,6 +86,7 @@ pub(crate) struct PeerConnection {
     /// log to find the address in the cluster state.
     address: String,
     retry: Duration,
+    log: Option<LogStore>,
     inflight: Option<InflightAppend>,
     heartbeats: Heartbeats,
     /// The form of entries that the peer accepted in its last response.
@@ -149,7 +153,11 @@ impl PeerConnection {
         }
     }
 
-    async fn append(&mut self, rpc: AppendRequest, time_limit: Duration) -> Result<AppendResponse, RpcError> {
+    async fn append(
+        &mut self,
+        mut rpc: AppendRequest,
+        time_limit: Duration,
+    ) -> Result<AppendResponse, RpcError> {
         let Some(last_log_id) = rpc.entries.last().map(|entry| entry.log_id) else {
             let sent = self.send_heartbeat(&rpc, time_limit);
             return Ok(heartbeat_response(&mut self.heartbeats, sent, &rpc).await?);
@@ -179,6 +187,9 @@ impl PeerConnection {
                 self.inflight = None;
                 return Ok(response?);
             }
+        }
+        if let Some(log) = &self.log {
+            log.recycle(&rpc.vote, std::mem::take(&mut rpc.entries));
         }
         Ok(self.wait_for_inflight(&rpc, time_limit).await?)
     }
