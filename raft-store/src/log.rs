@@ -36,6 +36,9 @@ pub struct LogStore {
     engine: Engine,
     writer: Writer,
     tail: Arc<Mutex<LogTail>>,
+    /// Held while entries are read from disk for replication. After an election, all members need the same ones, and
+    /// those that wait can reuse the first one's.
+    disk_turn: Arc<tokio::sync::Mutex<()>>,
     /// The lock on the data directory. It is the last field, so that the directory is unlocked only after the sled
     /// database is dropped.
     _lock: Arc<DirLock>,
@@ -43,7 +46,7 @@ pub struct LogStore {
 
 impl LogStore {
     pub(crate) fn new(engine: Engine, writer: Writer, lock: Arc<DirLock>) -> Self {
-        Self { engine, writer, tail: Arc::default(), _lock: lock }
+        Self { engine, writer, tail: Arc::default(), disk_turn: Arc::default(), _lock: lock }
     }
 
     /// Returns a handle for reading the id of the last Raft log entry. The handle may outlive the Raft store.
@@ -151,6 +154,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+        let is_cached = self.tail().get(&(start..end), READ_BYTES_MAX).is_some();
+        let _turn = if is_cached { None } else { Some(self.disk_turn.lock().await) };
         if let Some(entries) = self.tail().take_spare(start..end) {
             return Ok(entries);
         }

@@ -28,15 +28,35 @@ fn shape(node: usize, token_bucket: &str) {
     assert!(Command::new("tc").args(args.split(' ')).status().unwrap().success());
 }
 
+/// Returns how many bytes a node's machine has received since it was throttled.
+fn received_bytes(node: usize) -> u64 {
+    let args = format!("-s -j qdisc show dev port{}", node + 1);
+    let output = Command::new("tc").args(args.split(' ')).output().unwrap();
+    serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()[0]["bytes"].as_u64().unwrap()
+}
+
+/// Makes the log of an insecure cluster longer with changes that are rejected, each of which still takes an entry.
+async fn append_entries(fleet: &TestFleet, count: usize) {
+    let mut client = fleet.node(0).client().await.unwrap();
+    for _ in 0..count {
+        let request = RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
+        assert_eq!(client.remove_balancer(request).await.unwrap_err().code(), tonic::Code::NotFound);
+    }
+}
+
 async fn three_voters() -> TestFleet {
     let fleet = start_nodes(3).await;
     fleet.init(0).await;
+    wait_for_three_voters(&fleet).await;
+    fleet
+}
+
+async fn wait_for_three_voters(fleet: &TestFleet) {
     eventually("all three voters are live", SOON, async || {
         let output = fleet.cli(["cluster", "status", "-o", "json"]).await;
         if output.code == Some(0) && output.json()["votersLive"] == 3 { Ok(()) } else { Err(output) }
     })
     .await;
-    fleet
 }
 
 async fn add_member(fleet: &mut TestFleet, machine: u8) {
@@ -116,6 +136,38 @@ async fn a_new_leader_behind_a_slow_link_receives_reports_on_thousands_of_target
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn a_new_leader_does_not_resend_a_large_entry_that_the_members_have() {
+    if !setup_machines() {
+        return;
+    }
+    let mut fleet = start_nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--insecure"]).await.assert_exit(0);
+    wait_for_three_voters(&fleet).await;
+    let echo = origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap();
+    // openraft replicates from the middle of the log, 300 entries at a time. The large entry is in the first batch.
+    append_entries(&fleet, 400).await;
+    fleet.apply(&large_app(&echo)).await.assert_exit(0);
+    append_entries(&fleet, 300).await;
+    assert!(fleet.node_mut(0).stop().await.success());
+    let small_app = |port| spec::app("small", port, &[echo.address()], "");
+    fleet.apply(&small_app("9001")).await.assert_exit(0);
+
+    // One member has all entries of earlier terms, and the other returns without the last ones.
+    let leader = fleet.leader().await;
+    let next = 3 - leader;
+    (0..3).for_each(|node| throttle(node, "100mbit"));
+    fleet.cli(["cluster", "transfer-leader", fleet.node(next).name()]).await.assert_exit(0);
+    fleet.node_mut(0).start().await;
+    fleet.apply(&small_app("9002")).await.assert_exit(0);
+    eventually("n1 catches up", SOON, async || whoami(fleet.node(0).port(9002)).await).await;
+    for node in [0, leader] {
+        let bytes = received_bytes(node);
+        assert!(bytes < 500_000, "{} received {bytes} bytes", fleet.node(node).name());
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
     if !setup_machines() {
         return;
@@ -124,12 +176,8 @@ async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
     fleet.cli(["cluster", "init", "--insecure"]).await.assert_exit(0);
     let echo = origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap();
     fleet.apply(&large_app(&echo)).await.assert_exit(0);
-    // The log is compacted into a snapshot after 4,096 entries, and a rejected change also adds an entry.
-    let mut client = fleet.node(0).client().await.unwrap();
-    for _ in 0..4_200 {
-        let request = RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
-        client.remove_balancer(request).await.unwrap_err();
-    }
+    // The log is compacted into a snapshot after 4,096 entries.
+    append_entries(&fleet, 4_200).await;
     throttle(1, "600kbit");
     add_member(&mut fleet, 2).await;
     wait_until_serving(&fleet, 1).await;

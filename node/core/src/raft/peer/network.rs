@@ -18,7 +18,7 @@ use flotilla_raft_store::{
 };
 use futures_util::StreamExt as _;
 use openraft::{
-    BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot, Vote,
+    AnyError, BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot, Vote,
     error::{
         Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError,
         Unreachable,
@@ -74,6 +74,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             log: self.log.clone(),
             inflight: None,
             heartbeats: JoinSet::new(),
+            is_behind: false,
             encoding: Arc::default(),
         }
     }
@@ -89,6 +90,8 @@ pub(crate) struct PeerConnection {
     log: Option<LogStore>,
     inflight: Option<InflightAppend>,
     heartbeats: Heartbeats,
+    /// Whether the peer was found to lack entries of earlier terms.
+    is_behind: bool,
     /// The form of entries that the peer accepted in its last response.
     encoding: Arc<Mutex<Encoding>>,
 }
@@ -160,8 +163,13 @@ impl PeerConnection {
     ) -> Result<AppendResponse, RpcError> {
         let Some(last_log_id) = rpc.entries.last().map(|entry| entry.log_id) else {
             let sent = self.send_heartbeat(&rpc, time_limit);
-            return Ok(heartbeat_response(&mut self.heartbeats, sent, &rpc).await?);
+            return Ok(heartbeat_response(&mut self.heartbeats, sent, &rpc, Late::Success).await?);
         };
+        let term = rpc.vote.leader_id.term;
+        let inherited = rpc.entries.iter().map(|entry| entry.log_id).rfind(|id| id.leader_id.term < term);
+        if let Some(last) = inherited.filter(|_| !self.is_behind) {
+            return self.probe(rpc, last, time_limit).await;
+        }
         self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
         if self.inflight.is_none() {
             let encoding = *self.encoding.lock().unwrap_or_else(PoisonError::into_inner);
@@ -188,10 +196,36 @@ impl PeerConnection {
                 return Ok(response?);
             }
         }
+        self.recycle_entries(&mut rpc);
+        Ok(self.wait_for_inflight(&rpc, time_limit).await?)
+    }
+
+    fn recycle_entries(&self, rpc: &mut AppendRequest) {
         if let Some(log) = &self.log {
             log.recycle(&rpc.vote, std::mem::take(&mut rpc.entries));
         }
-        Ok(self.wait_for_inflight(&rpc, time_limit).await?)
+    }
+
+    /// Asks whether the peer already has the entries of `rpc` up to `last`, instead of sending them. After an election,
+    /// openraft sends every member the second half of the log, which nearly all of them have.
+    async fn probe(
+        &mut self,
+        mut rpc: AppendRequest,
+        last: LogId,
+        time_limit: Duration,
+    ) -> Result<AppendResponse, RpcError> {
+        self.recycle_entries(&mut rpc);
+        rpc.prev_log_id = Some(last);
+        let sent = self.send_heartbeat(&rpc, time_limit);
+        match heartbeat_response(&mut self.heartbeats, sent, &rpc, Late::Any).await? {
+            AppendResponse::Success => Ok(AppendResponse::PartialSuccess(Some(last))),
+            rejection @ AppendResponse::HigherVote(_) => Ok(rejection),
+            // This says nothing about the entry before those of `rpc`. After this error, openraft retries at once.
+            AppendResponse::Conflict | AppendResponse::PartialSuccess(_) => {
+                self.is_behind = true;
+                Err(NetworkError::new(&AnyError::error("the member lacks entries of earlier terms")).into())
+            }
+        }
     }
 
     /// Waits for the response to an earlier AppendEntries request that is still in flight to the peer, and sends a Raft
@@ -204,7 +238,7 @@ impl PeerConnection {
     ) -> Result<AppendResponse, Unreachable> {
         let (sent, pause) = (self.send_heartbeat(rpc, time_limit), tokio::time::sleep(time_limit / 2));
         let heartbeat = async {
-            match heartbeat_response(&mut self.heartbeats, sent, rpc).await? {
+            match heartbeat_response(&mut self.heartbeats, sent, rpc, Late::Success).await? {
                 AppendResponse::Success => pause.await,
                 rejection => return Ok(rejection),
             }
@@ -230,21 +264,27 @@ impl PeerConnection {
     }
 }
 
-/// Waits for the response to the heartbeat `sent`, or for the success of an earlier one that asked the same. Otherwise
-/// openraft would see no response from a peer that always takes longer than a heartbeat interval, and the leader would
-/// lose its quorum. Cancel-safe.
+/// Which responses to an earlier heartbeat also answer a new one that asks the same. A conflict may be stale by then.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Late {
+    Success,
+    Any,
+}
+
+/// Waits for the response to the heartbeat `sent`, or for a `late` one. Otherwise openraft would see no response from a
+/// peer that always takes longer than a heartbeat interval, and the leader would lose its quorum. Cancel-safe.
 async fn heartbeat_response(
     heartbeats: &mut Heartbeats,
     sent: task::Id,
     rpc: &AppendRequest,
+    late: Late,
 ) -> Result<AppendResponse, Unreachable> {
     loop {
         let ended =
             heartbeats.join_next_with_id().await.expect("the heartbeat is in the set until it has ended");
         let (id, (key, response)) = ended.map_err(|panic| Unreachable::new(&panic))?;
-        if id == sent
-            || (key == (rpc.vote, rpc.prev_log_id) && matches!(response, Ok(AppendResponse::Success)))
-        {
+        let is_usable = response.as_ref().is_ok_and(|response| late == Late::Any || response.is_success());
+        if id == sent || (key == (rpc.vote, rpc.prev_log_id) && is_usable) {
             return response;
         }
     }
@@ -353,7 +393,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_success_answers_only_a_heartbeat_that_asks_the_same() {
+    async fn a_late_response_answers_only_a_heartbeat_that_asks_the_same() {
         let key = |term, index| {
             (
                 Vote::new_committed(term, NodeId(1)),
@@ -362,11 +402,12 @@ mod tests {
         };
         let (vote, prev_log_id) = key(2, 7);
         let rpc = AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
-        for (earlier, response, expected_ms) in [
-            (key(2, 7), AppendResponse::Success, 100),
-            (key(2, 7), AppendResponse::Conflict, 600),
-            (key(2, 6), AppendResponse::Success, 600),
-            (key(1, 7), AppendResponse::Success, 600),
+        for (earlier, response, late, expected_ms) in [
+            (key(2, 7), AppendResponse::Success, Late::Success, 100),
+            (key(2, 7), AppendResponse::Conflict, Late::Success, 600),
+            (key(2, 7), AppendResponse::Conflict, Late::Any, 100),
+            (key(2, 6), AppendResponse::Success, Late::Any, 600),
+            (key(1, 7), AppendResponse::Success, Late::Any, 600),
         ] {
             let (mut heartbeats, start) = (Heartbeats::new(), Instant::now());
             let mut respond_after = |ms, key, response| {
@@ -378,7 +419,7 @@ mod tests {
             };
             respond_after(100, earlier, response);
             let sent = respond_after(600, key(2, 7), AppendResponse::Success).id();
-            assert!(heartbeat_response(&mut heartbeats, sent, &rpc).await.unwrap().is_success());
+            heartbeat_response(&mut heartbeats, sent, &rpc, late).await.unwrap();
             assert_eq!(start.elapsed().as_millis(), expected_ms, "{earlier:?}");
         }
     }
