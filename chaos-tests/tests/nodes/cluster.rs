@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use flotilla_api::v1::RemoveBalancerRequest;
 use flotilla_chaos_tests::{
     origin::Http,
     poll::eventually,
@@ -138,6 +139,30 @@ async fn operators_can_change_the_voters_and_transfer_leadership() {
     fleet.cli(["cluster", "promote", "n2"]).await.assert_exit(0);
     wait_for_voters(["n1", "n2", "n3"]).await;
     fleet.cli(["cluster", "transfer-leader"]).await.assert_exit(0);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn leadership_is_transferred_while_changes_are_in_progress() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    // A rejected change also takes a log entry.
+    let write = async |node: usize| {
+        let mut client = fleet.node(node).client().await.unwrap();
+        loop {
+            let request =
+                RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
+            client.remove_balancer(request).await.unwrap_err();
+        }
+    };
+    let transfer = async {
+        for node in ["n2", "n3", "n1"].into_iter().cycle().take(12) {
+            fleet.cli(["cluster", "transfer-leader", node]).await.assert_exit(0);
+        }
+    };
+    tokio::select! {
+        _never = futures_util::future::join_all((0..3).map(write)) => {}
+        () = transfer => {}
+    }
 }
 
 #[tokio::test]

@@ -32,7 +32,10 @@ use openraft::{
     error::RaftError,
     raft::{AppendEntriesRequest, VoteRequest, VoteResponse},
 };
-use tokio::time::Instant;
+use tokio::{
+    sync::{RwLock, RwLockReadGuard},
+    time::Instant,
+};
 use tonic::Code;
 use tracing::{debug, info, warn};
 
@@ -44,6 +47,8 @@ const BACKOFF_EXPONENT_MAX: u32 = 5;
 const PRE_VOTE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// Timeout for a leadership transfer: the target must catch up on the log and win the election within it.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a leadership transfer waits for the proposals that are in progress.
+const PROPOSALS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// This node's election state: its last contact with a leader, its last vote, and any leadership transfer in progress.
@@ -54,9 +59,9 @@ pub struct LeadershipState {
     last_leader_contact: Mutex<Option<Instant>>,
     /// The candidate that this node last voted for in a Raft election, which may be itself, and the time of that vote.
     last_vote: Mutex<Option<(NodeId, Instant)>>,
-    /// Lock that is held during a Raft leadership transfer, and that blocks new proposals. The log must not grow
-    /// meanwhile, because the next leader has to catch up with all of it.
-    transfer_lock: tokio::sync::Mutex<()>,
+    /// Held exclusively during a Raft leadership transfer, and shared by proposals. The log must not grow during a
+    /// transfer, because a node that lacks an entry loses the election.
+    transfer_lock: RwLock<()>,
 }
 
 impl LeadershipState {
@@ -66,7 +71,7 @@ impl LeadershipState {
             started: Instant::now(),
             last_leader_contact: Mutex::default(),
             last_vote: Mutex::default(),
-            transfer_lock: tokio::sync::Mutex::default(),
+            transfer_lock: RwLock::default(),
         }
     }
 
@@ -89,9 +94,9 @@ impl LeadershipState {
             .is_some_and(|(other, at)| other != candidate && at.elapsed() < self.timings.election_min / 2)
     }
 
-    /// Waits until no leadership transfer is in progress.
-    pub(crate) async fn wait_for_transfer(&self) {
-        drop(self.transfer_lock.lock().await);
+    /// Waits until no leadership transfer is in progress, and delays the next one until the guard is dropped.
+    pub(crate) async fn defer_transfer(&self) -> RwLockReadGuard<'_, ()> {
+        self.transfer_lock.read().await
     }
 
     /// Whether this node's last contact with the Raft leader is recent enough to report it to others as the current
@@ -363,7 +368,9 @@ pub async fn send_pre_vote(
 
 /// Transfers leadership to the voter `to` once it has the whole log. Returns when `to` is the leader.
 pub async fn transfer_leadership(replica: &Replica, to: NodeId) -> anyhow::Result<()> {
-    let _guard = replica.leadership.transfer_lock.lock().await;
+    let _guard = tokio::time::timeout(PROPOSALS_TIMEOUT, replica.leadership.transfer_lock.write())
+        .await
+        .with_context(|| format!("changes in progress did not commit within {PROPOSALS_TIMEOUT:?}"))?;
     let term = replica.leader_term().context("this node is not the leader")?;
     let fleet = replica.fleet();
     if let Some(old) = fleet.members.get(&to).filter(|member| !supports_transfer(member)) {

@@ -248,9 +248,11 @@ async fn apply_change(replica: &Replica, change: &MembershipChange) -> anyhow::R
     let raft: &Raft<TypeConfig> = &replica.raft;
     match change {
         MembershipChange::AddLearner { node, address } => {
+            let _guard = replica.leadership.defer_transfer().await;
             raft.add_learner(*node, BasicNode::new(address), false).await?;
         }
         MembershipChange::SetVoters(voters) => {
+            let _guard = replica.leadership.defer_transfer().await;
             raft.change_membership(voters.clone(), true).await?;
         }
         MembershipChange::MarkLeft(node) => {
@@ -259,6 +261,7 @@ async fn apply_change(replica: &Replica, change: &MembershipChange) -> anyhow::R
             result??;
         }
         MembershipChange::RemoveLearner(node) => {
+            let _guard = replica.leadership.defer_transfer().await;
             raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([*node])), false).await?;
         }
     }

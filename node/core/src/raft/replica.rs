@@ -321,7 +321,7 @@ impl Replica {
         if !self.store.has_free_space() {
             return Err(ApiError::DiskFull { free_bytes: self.store.free_bytes().unwrap_or(0) });
         }
-        self.leadership.wait_for_transfer().await;
+        let _guard = self.leadership.defer_transfer().await;
         let (fleet, time) = (self.fleet(), self.now());
         fleet.check_supported(&change)?;
         self.consistency.check_writable(&change)?;
