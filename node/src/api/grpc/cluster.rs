@@ -45,17 +45,20 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Returns this node's identity if another member of its cluster has one of `addresses`.
-    async fn identity_in_cluster_of(&self, addresses: &[String]) -> Option<Identity> {
-        let replica = self.shared.replica().ok()?;
+    /// Returns this node's identity if another member of its cluster has one of `addresses`. Fails if the node has not
+    /// caught up far enough to know.
+    async fn identity_in_cluster_of(&self, addresses: &[String]) -> Result<Option<Identity>, ApiError> {
+        let Ok(replica) = self.shared.replica() else { return Ok(None) };
         let (own, mut fleet) = (replica.identity.node, replica.fleet.clone());
         let has_joined = fleet.wait_for(|fleet| fleet.members.contains_key(&own));
-        let fleet = tokio::time::timeout(CATCH_UP_TIMEOUT, has_joined).await.ok()?.ok()?;
+        let Ok(Ok(fleet)) = tokio::time::timeout(CATCH_UP_TIMEOUT, has_joined).await else {
+            return Err(ApiError::Starting);
+        };
         let is_same_cluster = fleet.current_members().any(|(id, _)| id == own)
             && fleet
                 .current_members()
                 .any(|(id, member)| id != own && addresses.contains(&member.cluster_address));
-        is_same_cluster.then(|| replica.identity.clone())
+        Ok(is_same_cluster.then(|| replica.identity.clone()))
     }
 }
 
@@ -113,7 +116,7 @@ impl Cluster for Service {
         let identity = match self.shared.membership.request(join).await {
             // A node with `join` addresses in its configuration joins by itself as soon as the CLI has invited it.
             Err(error @ ApiError::AlreadyInCluster { .. }) => {
-                self.identity_in_cluster_of(&addresses).await.ok_or(error)?
+                self.identity_in_cluster_of(&addresses).await?.ok_or(error)?
             }
             result => result?,
         };
