@@ -260,8 +260,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0405",
         "the change is too large",
-        "A change must fit into one Raft log entry. Apply fewer apps at a time, or remove large inline texts from \
-         their specs.",
+        "A change must fit into one Raft log entry of 3 MiB. Apply fewer apps at a time, or remove large inline texts \
+         from their specs.",
     ),
     explanation(
         "E0406",
@@ -349,8 +349,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "E0523",
         "the leadership transfer failed",
         "Only a voter that is reachable, has the complete log and has free disk space can become the leader, and it \
-         must do so within two seconds. The previous leader stays the leader, so changes are not blocked. \
-         `flotilla cluster promote` makes a node a voter.",
+         must do so within two seconds. Changes wait meanwhile, and continue afterwards, if necessary after an \
+         election. `flotilla cluster promote` makes a node a voter.",
     ),
     explanation(
         "E0524",
