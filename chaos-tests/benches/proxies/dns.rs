@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::proxy::{cpu_seconds, is_installed, program, with_children};
+use crate::proxy::{cpu_seconds, is_installed, nginx_stream_module, program, with_children};
 
 /// Number of `dnsperf` clients, each with its own source port.
 const CLIENTS: &str = "50";
@@ -138,8 +138,7 @@ fn flotilla(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec
 
 fn nginx(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec<String>) {
     let dir = directory.display();
-    let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
-    let module = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
+    let module = nginx_stream_module();
     let config = format!(
         "daemon off; user root; pid {dir}/pid; error_log {dir}/error.log error; {module}
         worker_processes 1; worker_rlimit_nofile 20000;
