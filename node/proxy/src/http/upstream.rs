@@ -204,7 +204,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
                         state.require_protocol(UpstreamProtocol::Http1);
                     }
                     let can_resend = req.can_resend() || is_kept;
-                    let may_be_stale = is_reused && !state.is_retry;
+                    let may_be_stale = is_reused && !(state.is_retry && conn.is_http2());
                     if can_resend
                         && failure.allows_transparent_retry(
                             req.is_idempotent,

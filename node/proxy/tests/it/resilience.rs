@@ -362,3 +362,25 @@ async fn the_retry_budget_also_limits_hedges() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_closed_pooled_connection_does_not_use_up_the_last_attempt() {
+    let (busy, _) = origin(&Arc::new(AtomicUsize::new(503)), "busy").await;
+    // It reads the second request on each connection, and closes without responding.
+    let closing = Origin::new(|mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await;
+            let _second = read_head(&mut stream).await;
+        })
+    })
+    .await;
+    let (_proxy, mut client) = serve_and_connect(&[&busy, &closing], |app| {
+        app.retry =
+            retry(&[RetryOn::GatewayError], |retry| (retry.attempts, retry.budget_percent) = (2, 100));
+    })
+    .await;
+    for _ in 0..8 {
+        assert_eq!(request_status(&mut client, "GET").await, 200);
+    }
+}

@@ -54,7 +54,7 @@ pub(super) enum AttemptError {
 impl AttemptError {
     /// Whether the request may be retried transparently after this error, that is, resent on another connection even if
     /// no retries are configured. `retries` is the number of such retries so far. `may_be_stale` is true if the failure
-    /// happened on the request's first attempt, on a connection reused from the pool.
+    /// happened on a connection reused from the pool; with HTTP/2 only in the first attempt, since a resend reuses one too.
     pub(super) fn allows_transparent_retry(
         &self,
         is_idempotent: bool,
