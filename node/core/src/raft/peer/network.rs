@@ -417,9 +417,11 @@ mod tests {
                     (key, Ok(response))
                 })
             };
+            let expects_success = response.is_success() || late == Late::Success;
             respond_after(100, earlier, response);
             let sent = respond_after(600, key(2, 7), AppendResponse::Success).id();
-            heartbeat_response(&mut heartbeats, sent, &rpc, late).await.unwrap();
+            let response = heartbeat_response(&mut heartbeats, sent, &rpc, late).await.unwrap();
+            assert_eq!(response.is_success(), expects_success, "{earlier:?}");
             assert_eq!(start.elapsed().as_millis(), expected_ms, "{earlier:?}");
         }
     }
