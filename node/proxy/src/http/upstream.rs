@@ -204,7 +204,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
                         state.require_protocol(UpstreamProtocol::Http1);
                     }
                     let can_resend = req.can_resend() || is_kept;
-                    let may_be_stale = is_reused && !(state.is_retry && conn.is_http2());
+                    let may_be_stale = is_reused && !state.has_met_stale;
                     if can_resend
                         && failure.allows_transparent_retry(
                             req.is_idempotent,
@@ -212,6 +212,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
                             state.transparent_retries,
                         )
                     {
+                        state.has_met_stale |= matches!(failure, AttemptError::Stale { .. });
                         let was_multiplexed = req.rewind(conn, is_recorded);
                         state.retry_now(deadline, was_multiplexed).await;
                         continue;
@@ -242,7 +243,9 @@ struct RetryState<'a> {
     required_protocol: UpstreamProtocol,
     /// The number of the current attempt to send the request upstream, starting at 1.
     attempt_number: u32,
-    is_retry: bool,
+    /// Whether the current attempt has been resent after its pooled connection closed. That happens once, because the
+    /// request itself may be what makes the endpoint close connections.
+    has_met_stale: bool,
     /// Number of transparent retries of the request: immediate resends that were known to be safe and do not count
     /// towards the configured retries.
     transparent_retries: u32,
@@ -316,9 +319,13 @@ impl<'a> RetryState<'a> {
             lease,
             required_protocol,
             attempt_number,
-            is_retry: false,
+            has_met_stale: false,
             transparent_retries: 0,
         })
+    }
+
+    fn is_retry(&self) -> bool {
+        self.attempt_number > 1 || self.transparent_retries > 0
     }
 
     fn require_protocol(&mut self, required_protocol: UpstreamProtocol) {
@@ -387,7 +394,7 @@ impl<'a> RetryState<'a> {
     /// Waits for the backoff delay, then picks the endpoint for the next attempt.
     async fn retry_after_backoff(&mut self, deadline: &mut Deadline) -> Result<(), ProxyError> {
         self.retries.backoff(self.worker, deadline, self.attempt_number).await?;
-        (self.attempt_number, self.is_retry) = (self.attempt_number + 1, true);
+        (self.attempt_number, self.has_met_stale) = (self.attempt_number + 1, false);
         let until = self.start_connect_timeout(deadline);
         self.picked =
             self.attempts.pick_for_retry(self.worker, &self.picked, until).ok_or(ProxyError::NoTarget)?;
@@ -399,7 +406,7 @@ impl<'a> RetryState<'a> {
     /// Prepares an automatic retry of a request to the same upstream endpoint, over another connection and without
     /// backoff.
     async fn retry_now(&mut self, deadline: &mut Deadline, was_multiplexed: bool) {
-        (self.is_retry, self.transparent_retries) = (true, self.transparent_retries + 1);
+        self.transparent_retries += 1;
         let until = self.start_connect_timeout(deadline);
         self.attempts.set_deadline(until);
         // Other idle connections may have been closed along with this one. Multiplexed ones are known to be open.
@@ -438,7 +445,7 @@ impl<'a> RetryState<'a> {
         if self.retries.try_retry(self.worker, req, can_resend, self.attempt_number, failure.retry_reason()) {
             return Ok(());
         }
-        if self.is_retry {
+        if self.is_retry() {
             self.worker_config.local.metrics.retries_failed.inc();
         }
         if matches!(failure, AttemptError::Body(BodyError::TooLarge)) {
@@ -448,7 +455,7 @@ impl<'a> RetryState<'a> {
     }
 
     fn finish(self, req: &UpstreamRequest<'_>, conn: UpstreamConn, upload: UploadState) -> UpstreamResponse {
-        if self.is_retry {
+        if self.is_retry() {
             self.worker_config.local.metrics.retries_ok.inc();
         }
         self.attempts.report_response(self.worker, &self.picked, req.response.status());

@@ -191,15 +191,7 @@ async fn a_truncated_response_causes_a_reset_and_never_a_clean_close() {
 
 #[tokio::test]
 async fn an_idempotent_request_is_retried_when_its_pooled_connection_closes() {
-    // The origin reads the second request on each connection and closes without responding.
-    let origin = Origin::new(|mut stream| {
-        Box::pin(async move {
-            read_head(&mut stream).await.unwrap();
-            send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await;
-            let _second = read_head(&mut stream).await;
-        })
-    })
-    .await;
+    let origin = Origin::close_at_second_request().await;
     let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     for n in 1..10 {

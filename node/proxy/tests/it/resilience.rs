@@ -366,15 +366,7 @@ async fn the_retry_budget_also_limits_hedges() {
 #[tokio::test]
 async fn a_closed_pooled_connection_does_not_use_up_the_last_attempt() {
     let (busy, _) = origin(&Arc::new(AtomicUsize::new(503)), "busy").await;
-    // It reads the second request on each connection, and closes without responding.
-    let closing = Origin::new(|mut stream| {
-        Box::pin(async move {
-            read_head(&mut stream).await.unwrap();
-            send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await;
-            let _second = read_head(&mut stream).await;
-        })
-    })
-    .await;
+    let closing = Origin::close_at_second_request().await;
     let (_proxy, mut client) = serve_and_connect(&[&busy, &closing], |app| {
         app.retry =
             retry(&[RetryOn::GatewayError], |retry| (retry.attempts, retry.budget_percent) = (2, 100));
@@ -382,5 +374,48 @@ async fn a_closed_pooled_connection_does_not_use_up_the_last_attempt() {
     .await;
     for _ in 0..8 {
         assert_eq!(request_status(&mut client, "GET").await, 200);
+    }
+}
+
+#[tokio::test]
+async fn each_attempt_is_resent_once_after_a_pooled_http2_connection_fails() {
+    #[derive(Clone, Copy, Debug)]
+    enum Reply {
+        Status(u16),
+        CloseConnection,
+        ResetStream,
+    }
+    use Reply::{CloseConnection, ResetStream, Status};
+
+    for (replies, expected) in [
+        (&[Status(503), CloseConnection, Status(200)][..], (200, 3)),
+        (&[Status(503), ResetStream, ResetStream, Status(200)], (502, 3)),
+    ] {
+        let requests = Arc::<AtomicUsize>::default();
+        let count = Arc::clone(&requests);
+        let origin = Origin::new(move |stream| {
+            let (count, replies) = (Arc::clone(&count), replies.to_vec());
+            Box::pin(async move {
+                let mut connection = h2::server::handshake(stream).await.unwrap();
+                while let Some(Ok((_, mut respond))) = connection.accept().await {
+                    match replies[count.fetch_add(1, SeqCst)] {
+                        Status(status) => {
+                            let head = http::Response::builder().status(status).header("content-length", "0");
+                            let _gone = respond.send_response(head.body(()).unwrap(), true);
+                        }
+                        CloseConnection => return,
+                        ResetStream => respond.send_reset(h2::Reason::INTERNAL_ERROR),
+                    }
+                }
+            })
+        })
+        .await;
+        let (_proxy, mut client) = serve_and_connect(&[&origin], |app| {
+            app.retry = retry(&[RetryOn::GatewayError], |retry| retry.attempts = 2);
+            app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+        })
+        .await;
+        let status = request_status(&mut client, "GET").await;
+        assert_eq!((status, requests.load(SeqCst)), expected, "{replies:?}");
     }
 }

@@ -213,6 +213,18 @@ impl Origin {
         .await
     }
 
+    /// A test origin that responds to the first request of each connection, reads the second, and closes.
+    pub(crate) async fn close_at_second_request() -> Origin {
+        Origin::new(|mut stream| {
+            Box::pin(async move {
+                read_head(&mut stream).await.unwrap();
+                send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await;
+                let _second = read_head(&mut stream).await;
+            })
+        })
+        .await
+    }
+
     /// A test origin that responds to the first request of each connection with the given bytes. `after` selects what
     /// it then does with the connection.
     pub(crate) async fn respond_once(response: impl Into<Vec<u8>>, after: AfterResponse) -> Origin {

@@ -54,7 +54,7 @@ pub(super) enum AttemptError {
 impl AttemptError {
     /// Whether the request may be retried transparently after this error, that is, resent on another connection even if
     /// no retries are configured. `retries` is the number of such retries so far. `may_be_stale` is true if the failure
-    /// happened on a connection reused from the pool; with HTTP/2 only in the first attempt, since a resend reuses one too.
+    /// happened on a connection reused from the pool, and the attempt has not met a closed one before.
     pub(super) fn allows_transparent_retry(
         &self,
         is_idempotent: bool,
@@ -65,8 +65,8 @@ impl AttemptError {
             // The endpoint closed an idle connection while the request was being written.
             AttemptError::Stale { is_unsent } => may_be_stale && (*is_unsent || is_idempotent),
             AttemptError::Unprocessed | AttemptError::TooManyStreams => retries < TRANSPARENT_RETRIES_MAX,
-            // Another connection may have capacity for the request.
-            AttemptError::Refused => may_be_stale,
+            // Another connection may have capacity for the request. Asking more often would add to an overload.
+            AttemptError::Refused => may_be_stale && retries == 0,
             AttemptError::Http1Required { is_unprocessed } => {
                 (*is_unprocessed || is_idempotent) && retries < TRANSPARENT_RETRIES_MAX
             }
@@ -198,5 +198,6 @@ mod tests {
             let is_retried = failure.allows_transparent_retry(true, false, TRANSPARENT_RETRIES_MAX);
             assert!(!is_retried, "transparent retries must be limited");
         }
+        assert!(!AttemptError::Refused.allows_transparent_retry(true, true, 1));
     }
 }
