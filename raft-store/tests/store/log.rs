@@ -142,6 +142,24 @@ async fn a_recycled_read_is_reused_for_a_range_that_begins_with_it() {
 }
 
 #[tokio::test]
+async fn members_that_need_the_same_entries_from_disk_share_one_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut opened = create(dir.path()).await;
+    opened.log.save_vote(&vote(1)).await.unwrap();
+    append(&mut opened.log, 0..200).await;
+    let replicate = async || {
+        let mut log = opened.log.clone();
+        let entries = log.limited_get_log_entries(3, 6).await.unwrap();
+        assert_eq!(entries, Vec::from_iter((3..6).map(entry)));
+        let allocation = entries.as_ptr().addr();
+        log.recycle(&vote(1), entries);
+        allocation
+    };
+    let (first, second) = tokio::join!(replicate(), replicate());
+    assert_eq!(first, second);
+}
+
+#[tokio::test]
 async fn entries_that_another_leader_has_replaced_are_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
