@@ -349,8 +349,9 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "E0523",
         "the leadership transfer failed",
         "Only a voter that is reachable, has the complete log and has free disk space can become the leader, and it \
-         must do so within two seconds. Changes wait meanwhile, and continue afterwards, if necessary after an \
-         election. `flotilla cluster promote` makes a node a voter.",
+         must do so within two seconds. Before that, changes in progress have five seconds to commit. New changes \
+         wait, and continue afterwards, if necessary after an election. `flotilla cluster promote` makes a node a \
+         voter.",
     ),
     explanation(
         "E0524",
