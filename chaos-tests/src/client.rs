@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
+use flotilla_api::v1::{RemoveBalancerRequest, fleet_client::FleetClient};
 use flotilla_node::proxy::upstream::one_shot;
 use http::{Request, StatusCode, header::HOST};
 use http_body_util::Empty;
@@ -11,6 +12,7 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
+use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,4 +50,10 @@ pub async fn whoami(address: SocketAddr) -> io::Result<String> {
         Ok(name.trim_end().to_owned())
     };
     timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// Proposes a change that the cluster rejects, and returns the error's code. It changes nothing, but takes a log entry.
+pub async fn propose_rejected_change(client: &mut FleetClient<Channel>) -> tonic::Code {
+    let request = RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
+    client.remove_balancer(request).await.unwrap_err().code()
 }

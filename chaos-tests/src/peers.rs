@@ -40,6 +40,18 @@ pub fn node_with(name: &str) -> Option<(PathBuf, PathBuf)> {
     None
 }
 
+/// Returns the line that loads nginx's stream module, or nothing if it is built in. Distributions ship it apart.
+pub fn nginx_stream_module() -> String {
+    let Some(nginx) = program("nginx") else { return String::new() };
+    let options = String::from_utf8(Command::new(nginx).arg("-V").output().unwrap().stderr).unwrap();
+    let modules = options.split_whitespace().find_map(|option| option.strip_prefix("--modules-path="));
+    modules
+        .filter(|_| options.contains("--with-stream=dynamic"))
+        .map(|modules| format!("{modules}/ngx_stream_module.so"))
+        .filter(|module| fs::exists(module).unwrap_or(false))
+        .map_or_else(String::new, |module| format!("load_module {module};\n"))
+}
+
 /// Whether the test runs as root. If not, the test is reported as skipped, as [`program`] does when an external program
 /// is missing.
 pub fn is_root() -> bool {

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::proxy::{cpu_seconds, is_installed, nginx_stream_module, program, with_children};
+use crate::proxy::{cpu_seconds, is_installed, program, with_children};
 
 /// Number of `dnsperf` clients, each with its own source port.
 const CLIENTS: &str = "50";
@@ -138,7 +138,7 @@ fn flotilla(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec
 
 fn nginx(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec<String>) {
     let dir = directory.display();
-    let module = nginx_stream_module();
+    let module = flotilla_chaos_tests::peers::nginx_stream_module();
     let config = format!(
         "daemon off; user root; pid {dir}/pid; error_log {dir}/error.log error; {module}
         worker_processes 1; worker_rlimit_nofile 20000;

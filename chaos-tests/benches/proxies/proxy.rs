@@ -468,7 +468,8 @@ pub(crate) fn nginx_with(
     let (dir, http) = (directory.display(), nginx_servers(targets));
     let temporary =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {dir};"));
-    let module = if more.is_empty() { String::new() } else { nginx_stream_module() };
+    let module =
+        if more.is_empty() { String::new() } else { flotilla_chaos_tests::peers::nginx_stream_module() };
     let config = format!(
         "daemon off; user root; pid {dir}/pid; error_log {dir}/error.log error; {module}
         worker_processes {workers}; worker_rlimit_nofile 20000;
@@ -490,16 +491,6 @@ pub(crate) fn nginx_with(
     let mut command = Command::new("nginx");
     command.arg("-e").arg(directory.join("early.log")).arg("-c").arg(file);
     command
-}
-
-/// Returns the directive that loads nginx's stream module, or nothing if it is built in. Distributions ship it apart.
-pub(crate) fn nginx_stream_module() -> String {
-    let options = String::from_utf8(Command::new("nginx").arg("-V").output().unwrap().stderr).unwrap();
-    let modules = options.split_whitespace().find_map(|option| option.strip_prefix("--modules-path="));
-    match modules.filter(|_| options.contains("--with-stream=dynamic")) {
-        Some(modules) => format!("load_module {modules}/ngx_stream_module.so;"),
-        None => String::new(),
-    }
 }
 
 fn haproxy(settings: &ProxySettings<'_>) -> Command {

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use flotilla_api::v1::RemoveBalancerRequest;
 use flotilla_chaos_tests::{
+    client::propose_rejected_change,
     origin::Http,
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
@@ -145,13 +145,10 @@ async fn operators_can_change_the_voters_and_transfer_leadership() {
 #[ignore = "long scenario"]
 async fn leadership_is_transferred_while_changes_are_in_progress() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    // A rejected change also takes a log entry.
     let write = async |node: usize| {
         let mut client = fleet.node(node).client().await.unwrap();
         loop {
-            let request =
-                RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
-            client.remove_balancer(request).await.unwrap_err();
+            propose_rejected_change(&mut client).await;
         }
     };
     let transfer = async {

@@ -18,7 +18,7 @@ use flotilla_chaos_tests::{
     spec,
 };
 
-use crate::{PROGRAM, balancers::support::nginx_module};
+use crate::PROGRAM;
 
 const DRAIN_ARGS: [&str; 4] = ["--deadline", "20s", "--quiet-for", "2s"];
 
@@ -93,7 +93,7 @@ fn nginx_config(fleet: &TestFleet, without: Option<&str>) -> String {
             format!("    server {}{down};", node.port(8080))
         })
         .collect();
-    let load = nginx_module();
+    let load = peers::nginx_stream_module();
     format!(
         "{load}daemon off;\npid {};\nerror_log stderr;\nevents {{}}\nstream {{\n  upstream web {{\n{}\n  }}\n  \
          server {{ listen {}; proxy_pass web; }}\n}}\n",

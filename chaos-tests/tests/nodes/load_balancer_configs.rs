@@ -21,7 +21,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{PROGRAM, balancers::support::nginx_module};
+use crate::PROGRAM;
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
 const BALANCER: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9)), 8080);
@@ -150,7 +150,7 @@ async fn the_target_receives_the_client_address_behind_each_shipped_balancer() {
     };
     let with_module = |file: &str| {
         let text = fs::read_to_string(file).unwrap();
-        fs::write(file, nginx_module() + &text).unwrap();
+        fs::write(file, peers::nginx_stream_module() + &text).unwrap();
     };
     let exported = [
         export("haproxy", "exported.cfg").await,

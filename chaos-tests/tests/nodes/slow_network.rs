@@ -3,9 +3,9 @@
 
 use std::process::Command;
 
-use flotilla_api::v1::{RemoveBalancerRequest, WatchEventsRequest};
+use flotilla_api::v1::WatchEventsRequest;
 use flotilla_chaos_tests::{
-    client::whoami,
+    client::{propose_rejected_change, whoami},
     origin,
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
@@ -35,12 +35,11 @@ fn received_bytes(node: usize) -> u64 {
     serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()[0]["bytes"].as_u64().unwrap()
 }
 
-/// Makes the log of an insecure cluster longer with changes that are rejected, each of which still takes an entry.
+/// Makes the log of an insecure cluster longer.
 async fn append_entries(fleet: &TestFleet, count: usize) {
     let mut client = fleet.node(0).client().await.unwrap();
     for _ in 0..count {
-        let request = RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
-        assert_eq!(client.remove_balancer(request).await.unwrap_err().code(), tonic::Code::NotFound);
+        assert_eq!(propose_rejected_change(&mut client).await, tonic::Code::NotFound);
     }
 }
 

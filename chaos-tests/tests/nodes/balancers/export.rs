@@ -16,7 +16,7 @@ use flotilla_chaos_tests::{
     spec,
 };
 
-use super::support::{Process, fleet_with_web, nginx_module};
+use super::support::{Process, fleet_with_web};
 use crate::PROGRAM;
 
 /// Runs a load balancer's own check of a configuration, if the program is installed.
@@ -34,7 +34,7 @@ fn assert_accepted(fleet: &TestFleet, format: &str, text: &str) {
                 "-g",
                 &settings,
                 "-c",
-                &fleet.file("checked.conf", &(nginx_module() + &text)),
+                &fleet.file("checked.conf", &(peers::nginx_stream_module() + &text)),
             ])
         }
         _ => command.args(["--mode", "validate", "-c", &fleet.file("checked.json", text)]),
@@ -175,7 +175,7 @@ async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
     };
     if let Some(nginx) = peers::program("nginx") {
         let file = export("nginx", "exported.conf").await;
-        fs::write(&file, nginx_module() + &fs::read_to_string(&file).unwrap()).unwrap();
+        fs::write(&file, peers::nginx_stream_module() + &fs::read_to_string(&file).unwrap()).unwrap();
         let pid = fleet.directory().join("pid");
         let settings = format!("daemon off; pid {}; error_log stderr;", pid.display());
         let _nginx =

@@ -16,7 +16,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::support::{Process, nginx_module, wait_for_balancer, wait_until_forwarding};
+use super::support::{Process, wait_for_balancer, wait_until_forwarding};
 use crate::PROGRAM;
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn nginx_tracks_the_nodes_through_verified_reloads() {
     fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
 
     let frontend = std::net::SocketAddr::from((fleet.spare_address(9), 8080));
-    let module = nginx_module();
+    let module = peers::nginx_stream_module();
     fleet.file("upstreams.conf", "upstream web { server 127.0.0.1:1 down; }\n");
     let config = format!(
         "{module}pid {};\nerror_log stderr;\ndaemon off;\nworker_processes 1;\nevents {{}}\nstream {{\n    include \

@@ -62,12 +62,6 @@ impl Drop for Process {
     }
 }
 
-/// Returns the line that loads nginx's stream module, unless it is built in.
-pub(crate) fn nginx_module() -> String {
-    let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
-    if module.exists() { format!("load_module {};\n", module.display()) } else { String::new() }
-}
-
 /// Starts three nodes that serve the test app `web` on port 8080.
 pub(crate) async fn fleet_with_web() -> (TestFleet, origin::Echo) {
     let fleet = TestFleet::start(PROGRAM, 3).await;

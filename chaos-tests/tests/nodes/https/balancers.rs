@@ -15,10 +15,7 @@ use super::{
     acme_server::{AcmeServer, HTTP_PORT, TLS_PORT},
     orders::wait_for_https,
 };
-use crate::{
-    PROGRAM,
-    balancers::support::{Process, nginx_module},
-};
+use crate::{PROGRAM, balancers::support::Process};
 
 fn balancer_ip(fleet: &TestFleet) -> Ipv4Addr {
     fleet.spare_address(8)
@@ -100,7 +97,7 @@ async fn a_managed_nginx_forwards_the_first_tls_challenge() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let upstreams = fleet.file("upstreams.conf", "upstream web { server 127.0.0.1:1 down; }\n");
     let pid = fleet.directory().join("nginx.pid").display().to_string();
-    let module = nginx_module();
+    let module = peers::nginx_stream_module();
     let config = format!(
         "{module}pid {pid};\nerror_log stderr;\ndaemon off;\nevents {{}}\nstream {{\n include {upstreams};\n \
          server {{ listen {}:{TLS_PORT}; proxy_pass web; proxy_protocol on; }}\n}}\n",

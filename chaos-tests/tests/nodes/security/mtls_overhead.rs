@@ -1,7 +1,9 @@
 //! Measures the overhead of mTLS between nodes.
 
-use flotilla_api::v1::RemoveBalancerRequest;
-use flotilla_chaos_tests::process::{NodeSettings, TestFleet};
+use flotilla_chaos_tests::{
+    client::propose_rejected_change,
+    process::{NodeSettings, TestFleet},
+};
 
 use crate::PROGRAM;
 
@@ -14,9 +16,7 @@ async fn changes_per_second(fleet: &TestFleet, callers: usize) -> f64 {
     let call = async || {
         let mut client = fleet.node(leader).client().await.unwrap();
         for _ in 0..CHANGES_PER_CALLER {
-            let request =
-                RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
-            client.remove_balancer(request).await.unwrap_err();
+            propose_rejected_change(&mut client).await;
         }
     };
     futures_util::future::join_all((0..callers).map(|_| call())).await;

@@ -10,7 +10,7 @@ use flotilla_chaos_tests::{
 use nix::sys::signal::Signal;
 use tokio::net::TcpStream;
 
-use crate::balancers::support::{Process, nginx_module};
+use crate::balancers::support::Process;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -69,7 +69,9 @@ impl Front {
                     "\nglobal\n",
                     &format!("\nglobal\n    maxconn 200\n    stats socket ipv4@{address}:9999 level admin\n"),
                 ),
-            Kind::Nginx => nginx_module() + &text.replace("listen ", &format!("listen {address}:")),
+            Kind::Nginx => {
+                peers::nginx_stream_module() + &text.replace("listen ", &format!("listen {address}:"))
+            }
             Kind::Envoy => text.replace("\"0.0.0.0\"", &format!("\"{address}\"")),
         };
         fs::write(self.file(), text).unwrap();
