@@ -189,11 +189,9 @@ pub(crate) fn send_upstream<F: RequestSource>(
                 // use HTTP/2.
                 state.require_protocol(UpstreamProtocol::Http1);
             }
-            let is_kept = is_recorded && source.can_replay();
+            let can_resend = req.can_resend() || is_recorded && source.can_replay();
             match sent {
-                Ok(upload)
-                    if !state.should_retry_status(&req, req.can_resend() || is_kept && req.is_idempotent) =>
-                {
+                Ok(upload) if !state.should_retry_status(&req, can_resend) => {
                     break (conn, upload);
                 }
                 // No part of this response has reached the client. It is dropped along with its connection.
@@ -203,7 +201,6 @@ pub(crate) fn send_upstream<F: RequestSource>(
                         state.picked.in_flight.0.mark_http1_required(worker.clock.now());
                         state.require_protocol(UpstreamProtocol::Http1);
                     }
-                    let can_resend = req.can_resend() || is_kept;
                     let may_be_stale = is_reused && !state.has_met_stale;
                     if can_resend
                         && failure.allows_transparent_retry(
@@ -568,7 +565,12 @@ impl RetryPolicy<'_> {
         reason: Option<RetryReason>,
     ) -> bool {
         let Some(reason) = reason.filter(|_| !self.is_disabled()) else { return false };
-        let request = retry::RetryContext { is_idempotent: req.is_idempotent, is_replayable, attempts };
+        let request = retry::RetryContext {
+            is_idempotent: req.is_idempotent,
+            is_replayable,
+            has_sent_body: !req.can_resend(),
+            attempts,
+        };
         if !retry::may_retry(self.config, reason, request) {
             return false;
         }

@@ -28,6 +28,8 @@ pub(crate) struct RetryContext {
     pub(crate) is_idempotent: bool,
     /// Whether the whole request, including its body, is still available to be sent again.
     pub(crate) is_replayable: bool,
+    /// Whether the request has a body, and this attempt has begun to send it.
+    pub(crate) has_sent_body: bool,
     /// Number of attempts to forward the request so far, including the current one.
     pub(crate) attempts: u32,
 }
@@ -59,7 +61,8 @@ pub(crate) fn may_retry(config: &RetryConfig, reason: RetryReason, request: Retr
     });
     let is_safe = match (reason, config.methods) {
         // No endpoint has received the request, or the one that did has not processed it.
-        (RetryReason::Connect | RetryReason::RefusedStream, _) | (_, RetryMethods::All) => true,
+        (RetryReason::Connect | RetryReason::RefusedStream, _) => true,
+        (_, RetryMethods::All) => request.is_idempotent || !request.has_sent_body,
         (_, RetryMethods::Idempotent) => request.is_idempotent,
     };
     is_listed && is_safe
@@ -131,11 +134,12 @@ impl RetryBudget {
 mod tests {
     use super::*;
 
-    const GET: RetryContext = RetryContext { is_idempotent: true, is_replayable: true, attempts: 1 };
-    const POST: RetryContext = RetryContext { is_idempotent: false, is_replayable: true, attempts: 1 };
-    const NOT_REPLAYABLE: RetryContext =
-        RetryContext { is_idempotent: true, is_replayable: false, attempts: 1 };
-    const LAST_ATTEMPT: RetryContext = RetryContext { is_idempotent: true, is_replayable: true, attempts: 3 };
+    const GET: RetryContext =
+        RetryContext { is_idempotent: true, is_replayable: true, has_sent_body: false, attempts: 1 };
+    const POST: RetryContext = RetryContext { is_idempotent: false, ..GET };
+    const POST_WITH_BODY: RetryContext = RetryContext { has_sent_body: true, ..POST };
+    const NOT_REPLAYABLE: RetryContext = RetryContext { is_replayable: false, ..GET };
+    const LAST_ATTEMPT: RetryContext = RetryContext { attempts: 3, ..GET };
 
     #[test]
     fn retries_depend_on_the_reason_method_body_and_attempt_count() {
@@ -165,6 +169,7 @@ mod tests {
             assert!(!may_retry(&config, reason, LAST_ATTEMPT), "{what}: the attempt limit is reached");
             let all = RetryConfig { methods: RetryMethods::All, ..config };
             assert_eq!(may_retry(&all, reason, POST), get, "{what} POST, when allowed");
+            assert_eq!(may_retry(&all, reason, POST_WITH_BODY), post, "{what} POST with a body");
         }
         assert!(!may_retry(&RetryConfig::default(), RetryReason::Connect, GET), "one attempt is the default");
     }

@@ -229,6 +229,37 @@ async fn a_body_is_retried_only_if_its_method_is_idempotent() {
     }
 }
 
+#[tokio::test]
+async fn a_body_that_an_http2_target_has_read_is_retried_only_if_its_method_is_idempotent() {
+    let requests = Arc::<AtomicUsize>::default();
+    let count = Arc::clone(&requests);
+    // It closes the connection once it has a request.
+    let origin = Origin::new(move |stream| {
+        let count = Arc::clone(&count);
+        Box::pin(async move {
+            let mut connection = h2::server::handshake(stream).await.unwrap();
+            let (request, _respond) = connection.accept().await.unwrap().unwrap();
+            let mut body = request.into_body();
+            tokio::select! {
+                _data = body.data() => count.fetch_add(1, SeqCst),
+                _ = connection.accept() => panic!("the request has no end"),
+            };
+        })
+    })
+    .await;
+    let (_proxy, mut client) = serve_and_connect(&[&origin], |app| {
+        app.retry = retry(&[RetryOn::Reset], |retry| retry.methods = RetryMethods::All);
+        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+    })
+    .await;
+    for (method, body, attempts) in [("POST", "", 3), ("PUT", "abc", 3), ("POST", "abc", 1)] {
+        let head = format!("{method} / HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len());
+        send(&mut client, head + body).await;
+        assert_eq!(status(&read_response(&mut client).await.0), 502);
+        assert_eq!(requests.swap(0, SeqCst), attempts, "{method} {body:?}");
+    }
+}
+
 /// Checks that a request that fails on a reused upstream connection is retried only if that is safe. An idle connection
 /// may be closed just as it is reused, and the endpoint may or may not have processed the request.
 #[tokio::test]
