@@ -143,7 +143,9 @@ impl ApiError {
                 "create one with `flotilla cluster init`, or join one with `flotilla cluster join ADDRESS`"
             }
             Self::Removed(_) => "give the address of a member in --addr or FLOTILLA_ADDR",
-            Self::AlreadyInCluster { .. } => "a node needs an empty data directory to change clusters",
+            Self::AlreadyInCluster { .. } => {
+                "if that is the right cluster, nothing needs to be done; `flotilla explain E0501` says how to move the node to another"
+            }
             Self::SeedInOtherCluster { .. } => {
                 "this node is configured to join it ([join] addresses): use `flotilla cluster join`, or remove the addresses"
             }
@@ -306,7 +308,7 @@ pub fn rejected(rejection: &Rejection) -> Status {
         Rejection::Untrusted { .. } => (
             Code::FailedPrecondition,
             "E0607",
-            "`flotilla cluster user list` and `flotilla cluster token list` show the users and join tokens",
+            "`flotilla cluster user list`, `flotilla cluster token list` and `flotilla secret list` show what the cluster holds",
         ),
         Rejection::Team { .. } => {
             (Code::FailedPrecondition, "E0622", "`flotilla team describe TEAM` shows a team and what it owns")
