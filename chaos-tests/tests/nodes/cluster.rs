@@ -143,6 +143,21 @@ async fn operators_can_change_the_voters_and_transfer_leadership() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn leadership_is_not_transferred_to_a_voter_that_is_down() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let follower = (fleet.leader().await + 1) % 3;
+    let name = fleet.node(follower).name().to_owned();
+    fleet.node_mut(follower).kill();
+    eventually("the transfer is refused without an attempt", SOON, async || {
+        let output = fleet.cli_at((follower + 1) % 3, ["cluster", "transfer-leader", &name]).await;
+        let output = output.assert_exit(1).assert_contains(&format!("node {name} "));
+        if output.stderr.contains("is down") { Ok(()) } else { Err(output.stderr) }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn leadership_is_transferred_while_changes_are_in_progress() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let write = async |node: usize| {

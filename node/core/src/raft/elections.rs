@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use flotilla_api::v1;
 use flotilla_raft_store::{
     Availability, LogEnd, Member, NodeId, SchemaVersion,
@@ -370,7 +370,9 @@ pub async fn send_pre_vote(
 pub async fn transfer_leadership(replica: &Replica, to: NodeId) -> anyhow::Result<()> {
     let _guard = tokio::time::timeout(PROPOSALS_TIMEOUT, replica.leadership.transfer_lock.write())
         .await
-        .with_context(|| format!("changes in progress did not commit within {PROPOSALS_TIMEOUT:?}"))?;
+        .map_err(|_elapsed| {
+            anyhow!("changes or another transfer were still in progress after {PROPOSALS_TIMEOUT:?}")
+        })?;
     let term = replica.leader_term().context("this node is not the leader")?;
     let fleet = replica.fleet();
     if let Some(old) = fleet.members.get(&to).filter(|member| !supports_transfer(member)) {
@@ -381,7 +383,10 @@ pub async fn transfer_leadership(replica: &Replica, to: NodeId) -> anyhow::Resul
         );
     }
     let result = tokio::time::timeout(TRANSFER_TIMEOUT, run_transfer(replica, term, to)).await;
-    result.with_context(|| format!("node {to} did not become leader within {TRANSFER_TIMEOUT:?}"))??;
+    let name = fleet.members.get(&to).map_or_else(|| to.to_string(), |member| member.name.to_string());
+    result
+        .map_err(|_elapsed| anyhow!("node {name} did not become leader within {TRANSFER_TIMEOUT:?}"))?
+        .with_context(|| format!("node {name} did not become leader"))?;
     info!(%to, "leadership transferred");
     Ok(())
 }
@@ -397,7 +402,8 @@ async fn run_transfer(replica: &Replica, term: u64, to: NodeId) -> anyhow::Resul
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut client = replica.peers.client(to)?;
-    client.take_over(v1::TakeOverRequest { envelope: replica.peers.envelope(to), term }).await?;
+    let request = v1::TakeOverRequest { envelope: replica.peers.envelope(to), term };
+    client.take_over(request).await.map_err(|status| anyhow!("{}", status.message()))?;
     let mut metrics = replica.raft.metrics();
     metrics.wait_for(|metrics| metrics.current_leader == Some(to)).await?;
     Ok(())
@@ -405,6 +411,12 @@ async fn run_transfer(replica: &Replica, term: u64, to: NodeId) -> anyhow::Resul
 
 pub fn is_voter(replica: &Replica, node: NodeId) -> bool {
     replica.raft.metrics().borrow().membership_config.membership().voter_ids().any(|voter| voter == node)
+}
+
+/// Whether this leader has not heard from `node` for so long that a transfer to it would only hold up changes.
+pub fn is_down(replica: &Replica, node: NodeId) -> bool {
+    let is_silent = |term| replica.liveness.is_unavailable(node, term, TRANSFER_TIMEOUT);
+    node != replica.me() && !replica.liveness.is_live(node) && replica.leader_term().is_some_and(is_silent)
 }
 
 /// Whether `member` can be the target of a leadership transfer. Nodes of version 0.1 cannot.

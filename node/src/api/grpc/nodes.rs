@@ -61,6 +61,9 @@ pub(super) async fn transfer_leadership(replica: &Replica, target: &str) -> Resu
             if !elections::is_voter(replica, node) {
                 return Err(refuse(format!("node {} is not a voter", member.name)).into());
             }
+            if elections::is_down(replica, node) {
+                return Err(refuse(format!("node {} is down", member.name)).into());
+            }
             node
         }
     };
