@@ -383,7 +383,7 @@ pub async fn transfer_leadership(replica: &Replica, to: NodeId) -> anyhow::Resul
         );
     }
     let result = tokio::time::timeout(TRANSFER_TIMEOUT, run_transfer(replica, term, to)).await;
-    let name = fleet.members.get(&to).map_or_else(|| to.to_string(), |member| member.name.to_string());
+    let name = fleet.node_name(to);
     result
         .map_err(|_elapsed| anyhow!("node {name} did not become leader within {TRANSFER_TIMEOUT:?}"))?
         .with_context(|| format!("node {name} did not become leader"))?;
