@@ -304,6 +304,8 @@ async fn a_node_that_was_recovered_during_a_partition_yields_to_the_quorum() {
     recover(&fleet, 2).await;
     apply_at(&fleet, 2, "alone", "9001", &origin).await;
     apply_at(&fleet, 0, "quorum", "9002", &origin).await;
+    // A crash during the rollout would count against the app, and roll it back.
+    fleet.cli_at(0, ["rollout", "status", "quorum", "--watch"]).await.assert_exit(0);
     // A restart does not make the quorum forget that it has acknowledged a write.
     fleet.node_mut(1).kill();
     fleet.node_mut(1).start().await;
