@@ -151,7 +151,8 @@ impl SharedCheck {
         let _permit = self.registry.permits.acquire().await.expect("the semaphore is never closed");
         let started_at = Instant::now();
         metrics::health_check_sent();
-        let result = health_check::run(probe).await;
+        // Boxed, because each of a pool's sets of checks holds space for one of these futures even while it is empty.
+        let result = Box::pin(health_check::run(probe)).await;
         let next_at = match &*latest {
             // An unscheduled check does not move the schedule that the other pools follow.
             Some(latest) if started_at < latest.next_at => latest.next_at,
@@ -216,5 +217,19 @@ impl CheckKey {
             send_proxy: *send_proxy,
             tls,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SharedCheck;
+
+    #[test]
+    fn a_check_that_is_not_running_takes_little_memory() {
+        fn size_of_future<A, B, C, F>(_: impl Fn(A, B, C) -> F) -> usize {
+            size_of::<F>()
+        }
+        let size = size_of_future(SharedCheck::first_outcome);
+        assert!(size < 1024, "{size} bytes");
     }
 }
