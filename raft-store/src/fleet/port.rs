@@ -265,10 +265,16 @@ impl Fleet {
         else {
             return Ok(());
         };
-        let reason = format!(
-            "it takes the host `{host}` from there, and hosts go back there in the same apply: \
-             move those in another one, before or after"
-        );
+        let reason = if host == ANY_HOST {
+            "it takes the port from that app, which takes over another port or host in the same apply: \
+             move one of them in another apply"
+                .to_owned()
+        } else {
+            format!(
+                "it takes the host `{host}` from there, and hosts go back there in the same apply: \
+                 move those in another one, before or after"
+            )
+        };
         let (app, owner) = (next_owner.clone(), previous_owner.clone());
         Err(Rejection::CannotShare { port: *port, node: self.node_name(*node), app, owner, why: reason })
     }

@@ -619,6 +619,31 @@ fn hosts_cannot_be_swapped_in_one_change() {
 }
 
 #[test]
+fn ports_cannot_be_swapped_in_one_change() {
+    let mut scenario = Scenario::new();
+    let change = |ports: [u16; 2]| {
+        let apps = (1..).zip(ports).map(|(app, port)| {
+            let mut change = app_for_hosts(app, &[], &[N1]);
+            change.spec.listen[0].port = port;
+            change
+        });
+        Change::ApplyApps { apps: apps.collect() }
+    };
+    scenario.apply(change([80, 81]));
+    for app in 1..=2 {
+        let generation = scenario.fleet.apps[&name(app)].wanted;
+        let steps = vec![(N1, Step::Done)];
+        scenario.coordinate(Transition::Advance { app: name(app), generation, steps, why: String::new() });
+        scenario.coordinate(Transition::Complete { app: name(app), generation });
+    }
+    scenario.assert_rejects(
+        change([81, 80]),
+        "port 81 on node n1: app `app-1` cannot share it with app `app-2`: it takes the port from that app, which takes \
+         over another port or host in the same apply: move one of them in another apply",
+    );
+}
+
+#[test]
 fn port_zero_keeps_its_allocated_port_or_gets_the_lowest_free_one() {
     let mut scenario = Scenario::new();
     scenario.roll_out(&[0, 0], &[N1]);
