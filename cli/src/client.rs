@@ -287,13 +287,15 @@ impl Client {
         let node = self.nodes.first().ok_or_else(no_address_failure)?;
         let deadline = Instant::now() + limit;
         let error = loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
+            let started = Instant::now();
+            let remaining = deadline.saturating_duration_since(started);
             match node.send(remaining, remaining, call).await {
                 Err(reason) => break Unavailable::ConnectFailed(reason),
                 Ok(Ok(())) => return Ok(()),
+                // A retry needs time for its response, or a timeout would hide this error.
                 Ok(Err(status))
                     if exit::server_code(&status) == Some(STARTING)
-                        && Instant::now() + RETRY_FIRST < deadline =>
+                        && Instant::now() + RETRY_FIRST + 2 * started.elapsed() < deadline =>
                 {
                     sleep(RETRY_FIRST).await;
                 }

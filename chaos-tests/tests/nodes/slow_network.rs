@@ -179,9 +179,9 @@ async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
     append_entries(&fleet, 4_200).await;
     throttle(1, "600kbit");
     add_member(&mut fleet, 2).await;
-    // The node cannot tell yet who the other members are, and must not advise an empty data directory.
-    let again = fleet.cli_at(1, ["cluster", "join", &fleet.node(0).cluster_address().to_string()]).await;
-    assert!(!again.stderr.contains("E0501"), "{again}");
+    // The command can be repeated although the node does not have the list of members yet.
+    let member = fleet.node(0).cluster_address().to_string();
+    fleet.cli_at(1, ["cluster", "join", &member]).await.assert_exit(0);
     wait_until_serving(&fleet, 1).await;
     assert!(fleet.node(1).log().contains("snapshot received"));
 }

@@ -24,6 +24,7 @@ use crate::{
         bootstrap::{self, BootstrapTicket, InitOutcome},
         enable_mtls,
         handle::MembershipRequest,
+        rejoin::has_live_cluster,
         users,
     },
     error::{ApiError, rejected},
@@ -45,20 +46,21 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Returns this node's identity if another member of its cluster has one of `addresses`. Fails if the node has not
-    /// caught up far enough to know.
+    /// Returns this node's identity if another member of its cluster has one of `addresses`. Fails if that is unknown:
+    /// the node has not caught up, and none of them confirms it.
     async fn identity_in_cluster_of(&self, addresses: &[String]) -> Result<Option<Identity>, ApiError> {
         let Ok(replica) = self.shared.replica() else { return Ok(None) };
-        let (own, mut fleet) = (replica.identity.node, replica.fleet.clone());
-        let has_joined = fleet.wait_for(|fleet| fleet.members.contains_key(&own));
-        let Ok(Ok(fleet)) = tokio::time::timeout(CATCH_UP_TIMEOUT, has_joined).await else {
-            return Err(ApiError::Starting);
-        };
-        let is_same_cluster = fleet.current_members().any(|(id, _)| id == own)
+        let (identity, fleet) = (replica.identity.clone(), replica.fleet());
+        if !fleet.members.contains_key(&identity.node) {
+            let is_confirmed =
+                has_live_cluster(&self.shared.membership.connector, &identity, addresses).await;
+            return if is_confirmed { Ok(Some(identity)) } else { Err(ApiError::Starting) };
+        }
+        let is_same_cluster = fleet.current_members().any(|(id, _)| id == identity.node)
             && fleet
                 .current_members()
-                .any(|(id, member)| id != own && addresses.contains(&member.cluster_address));
-        Ok(is_same_cluster.then(|| replica.identity.clone()))
+                .any(|(id, member)| id != identity.node && addresses.contains(&member.cluster_address));
+        Ok(is_same_cluster.then_some(identity))
     }
 }
 
