@@ -316,7 +316,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0507",
         "the node is starting or stopping",
-        "The node is still starting, or is draining its sessions before it stops, and does not accept requests. Try \
+        "The node is still starting, is catching up after it joined, or is draining its sessions before it stops. Try \
          again or use another node: --addr accepts several addresses.",
     ),
     explanation(

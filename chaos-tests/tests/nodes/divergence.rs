@@ -312,7 +312,11 @@ async fn a_node_that_was_recovered_during_a_partition_yields_to_the_quorum() {
     nft(2, "delete table ip cut");
 
     wait_for_alarms(&fleet, 1).await;
-    let listed = fleet.cli_at(2, ["app", "list"]).await.assert_exit(0).stdout;
+    let listed = eventually("the node has caught up", SOON, async || {
+        let output = fleet.cli_at(2, ["app", "list"]).await;
+        if output.code == Some(0) { Ok(output.stdout) } else { Err(output) }
+    })
+    .await;
     assert!(listed.contains("quorum") && !listed.contains("alone"), "{listed}");
     let diff = fleet.cli_at(0, ["node", "diff", "n3"]).await.assert_exit(0).stdout;
     assert!(diff.contains("\"alone\"") && !diff.contains("\"quorum\""), "{diff}");

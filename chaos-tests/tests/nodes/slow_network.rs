@@ -179,6 +179,11 @@ async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
     append_entries(&fleet, 4_200).await;
     throttle(1, "600kbit");
     add_member(&mut fleet, 2).await;
+    // The node does not pass off its empty state as the cluster's.
+    for (command, expected) in [("app list", "9000"), ("app ports", "9000"), ("node list", "n1")] {
+        let output = fleet.cli_at(1, command.split(' ')).await;
+        assert!(output.stdout.contains(expected) || output.stderr.contains("E0507"), "{output}");
+    }
     // The command can be repeated although the node does not have the list of members yet.
     let member = fleet.node(0).cluster_address().to_string();
     fleet.cli_at(1, ["cluster", "join", &member]).await.assert_exit(0);

@@ -50,12 +50,13 @@ impl Service {
     /// the node has not caught up, and none of them confirms it.
     async fn identity_in_cluster_of(&self, addresses: &[String]) -> Result<Option<Identity>, ApiError> {
         let Ok(replica) = self.shared.replica() else { return Ok(None) };
-        let (identity, fleet) = (replica.identity.clone(), replica.fleet());
-        if !fleet.members.contains_key(&identity.node) {
+        let identity = replica.identity.clone();
+        if forward::is_joining(&replica) {
             let is_confirmed =
                 has_live_cluster(&self.shared.membership.connector, &identity, addresses).await;
             return if is_confirmed { Ok(Some(identity)) } else { Err(ApiError::Starting) };
         }
+        let fleet = replica.fleet();
         let is_same_cluster = fleet.current_members().any(|(id, _)| id == identity.node)
             && fleet
                 .current_members()
@@ -191,6 +192,7 @@ impl Cluster for Service {
         if !is_leader && !allows_stale {
             return Err(ApiError::NoLeader.into());
         }
+        forward::check_joined(&replica)?;
         let file = restore::backup(replica, is_leader).await?;
         let parts = (0..file.len()).step_by(backup::PART_BYTES).map(move |begin| {
             let end = file.len().min(begin + backup::PART_BYTES);

@@ -572,6 +572,7 @@ impl fleet_server::Fleet for Service {
 
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesReply> {
         let (caller, _) = on_leader_or_here!(self, request, list_nodes);
+        forward::check_joined(&caller)?;
         let mut nodes = convert::nodes_to_pb(&caller.control);
         caller.visibility().filter_nodes(&caller.fleet(), &mut nodes);
         Ok(Response::new(v1::ListNodesReply { nodes }))

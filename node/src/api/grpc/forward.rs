@@ -36,21 +36,34 @@ pub(super) fn leader_for_stream<T>(replica: &Replica, request: &Request<T>) -> R
     leader_on(PeerChannel::for_watch(), replica, request)
 }
 
-/// If this node's disk has failed, returns a gRPC channel to the leader, for forwarding a read request that the node
-/// would normally serve itself: it applies no Raft log entries.
+/// Returns a gRPC channel to the leader for a read request that the node would normally serve itself, if its state is
+/// of no use: its disk has failed, so that it applies no Raft log entries, or it is still joining.
 pub(super) fn leader_for_stale_read<T>(
     replica: &Replica,
     request: &Request<T>,
 ) -> Result<Option<Channel>, Status> {
     match leader(replica, request) {
-        Ok(Leader::Other(channel)) if replica.disk().is_unwritable => Ok(Some(channel)),
+        Ok(Leader::Other(channel)) if replica.disk().is_unwritable || is_joining(replica) => {
+            Ok(Some(channel))
+        }
         Ok(Leader::Other(_) | Leader::Me) | Err(_) => check_whole_state(replica).map(|()| None),
     }
 }
 
-/// Fails on a node that has started without its store, and so knows only the apps that are assigned to it. The client
-/// then tries another node, instead of taking that part for the whole.
+/// Whether this node has been admitted, but has not applied the Raft log up to its admission.
+pub(super) fn is_joining(replica: &Replica) -> bool {
+    replica.store_error.is_none() && !replica.fleet().members.contains_key(&replica.me())
+}
+
+/// Fails on a node that is still joining, whose state is empty or as old as the start of the log.
+pub(super) fn check_joined(replica: &Replica) -> Result<(), Status> {
+    if is_joining(replica) { Err(ApiError::Starting.into()) } else { Ok(()) }
+}
+
+/// Fails on a node that is still joining, or has started without its store and so knows only the apps that are assigned
+/// to it. The client then tries another node, instead of taking that part for the whole.
 pub(super) fn check_whole_state(replica: &Replica) -> Result<(), Status> {
+    check_joined(replica)?;
     let is_partial = replica.store_error.is_some() && replica.fleet().members.len() > 1;
     if is_partial { Err(ApiError::NoLeader.into()) } else { Ok(()) }
 }
