@@ -107,6 +107,12 @@ impl Scenario {
         generation
     }
 
+    fn complete_on_first_node(&mut self, app: usize) {
+        let (generation, steps) = (self.fleet.apps[&name(app)].wanted, vec![(N1, Step::Done)]);
+        self.coordinate(Transition::Advance { app: name(app), generation, steps, why: String::new() });
+        self.coordinate(Transition::Complete { app: name(app), generation });
+    }
+
     fn assignments(&self, node: NodeId) -> String {
         let of_node = self.fleet.assignments_of(node, &name(APP));
         let assignment = of_node.map(|(generation, assignment)| {
@@ -588,12 +594,7 @@ fn hosts_cannot_be_swapped_in_one_change() {
         Change::ApplyApps { apps: apps.collect() }
     };
     scenario.apply(change([&["a.test", "x.test"], &["b.test", "y.test"], &["c.test", "z.test"]]));
-    for app in 1..=3 {
-        let generation = scenario.fleet.apps[&name(app)].wanted;
-        let steps = vec![(N1, Step::Done)];
-        scenario.coordinate(Transition::Advance { app: name(app), generation, steps, why: String::new() });
-        scenario.coordinate(Transition::Complete { app: name(app), generation });
-    }
+    (1..=3).for_each(|app| scenario.complete_on_first_node(app));
     let reason = |new_owner, old_owner, host| {
         format!(
             "port 80 on node n1: app `app-{new_owner}` cannot share it with app `app-{old_owner}`: it takes the host `{host}` from \
@@ -630,12 +631,7 @@ fn ports_cannot_be_swapped_in_one_change() {
         Change::ApplyApps { apps: apps.collect() }
     };
     scenario.apply(change([80, 81]));
-    for app in 1..=2 {
-        let generation = scenario.fleet.apps[&name(app)].wanted;
-        let steps = vec![(N1, Step::Done)];
-        scenario.coordinate(Transition::Advance { app: name(app), generation, steps, why: String::new() });
-        scenario.coordinate(Transition::Complete { app: name(app), generation });
-    }
+    (1..=2).for_each(|app| scenario.complete_on_first_node(app));
     scenario.assert_rejects(
         change([81, 80]),
         "port 81 on node n1: app `app-1` cannot share it with app `app-2`: it takes the port from that app, which takes \
