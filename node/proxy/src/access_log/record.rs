@@ -75,7 +75,8 @@ reasons! {
     Unverified "unverified",
     /// The client exceeded the rate limit (429).
     RateLimited "rate_limited",
-    /// A concurrency limit was reached, and the queue was full or the wait too long (503).
+    /// The request was rejected because a concurrency limit was reached and the queue was full or the wait too long,
+    /// or because the node had no memory or file descriptor left for the app (503).
     Busy "busy",
     /// A middleware layer of the program that embeds the proxy failed (500).
     LayerFailed "layer_failed",
