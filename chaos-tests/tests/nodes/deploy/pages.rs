@@ -1,4 +1,4 @@
-//! Tests the commands, specs, settings and links in the README, `docs/` and `deploy/`.
+//! Tests the commands, specs, settings, links and figures in the README, `docs/` and `deploy/`.
 
 use std::{
     fs,
@@ -257,6 +257,91 @@ fn the_readme_and_the_index_link_to_every_page() {
         }
         assert!(readme.contains(&format!("](docs/{name})")), "README.md lacks docs/{name}");
         assert!(name == "README.md" || index.contains(&format!("]({name})")), "docs/README.md lacks {name}");
+    }
+}
+
+/// Returns the numbers that directly follow `prefix` in `text`, such as `1.88` for the prefix `Rust `.
+fn versions_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
+    text.split(prefix)
+        .skip(1)
+        .filter_map(|rest| rest.split(|letter: char| !letter.is_ascii_digit() && letter != '.').next())
+        .map(|number| number.trim_end_matches('.'))
+        .filter(|number| !number.is_empty())
+        .collect()
+}
+
+#[test]
+fn the_readme_has_the_version_and_the_minimum_rust_version_of_the_workspace() {
+    let readme = fs::read_to_string(root().join("README.md")).unwrap();
+    // This crate inherits both versions from the workspace.
+    let release = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
+    for (prefix, expected) in [("version ", release), ("Rust ", env!("CARGO_PKG_RUST_VERSION"))] {
+        let found = versions_after(&readme, prefix);
+        assert!(
+            !found.is_empty() && found.iter().all(|version| *version == expected),
+            "README.md has {prefix}{found:?}, but Cargo.toml has {expected}"
+        );
+    }
+}
+
+/// Returns the cells of the first table below `heading`, row by row. The first row has the names of the columns.
+fn table_below<'a>(page: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
+    let rows: Vec<Vec<&str>> = page
+        .lines()
+        .skip_while(|line| *line != heading)
+        .skip_while(|line| !line.starts_with('|'))
+        .take_while(|line| line.starts_with('|'))
+        .filter(|line| !line.starts_with("|-"))
+        .map(|line| line.trim_matches('|').split('|').map(str::trim).collect())
+        .collect();
+    assert!(rows.len() > 1, "there is no table below `{heading}`");
+    rows
+}
+
+/// Returns the figure in one cell of a table of `docs/benchmarks.md`, without its confidence interval.
+fn benchmark_figure<'a>(table: &[Vec<&'a str>], row: &str, column: &str) -> &'a str {
+    let index = table[0].iter().position(|name| *name == column);
+    let cells = table.iter().find(|cells| cells[0] == row);
+    let (Some(index), Some(cells)) = (index, cells) else {
+        panic!("docs/benchmarks.md has no row `{row}` with a column `{column}`");
+    };
+    let cell: &'a str = cells[index];
+    cell.split(" (").next().unwrap()
+}
+
+#[test]
+fn the_readme_has_the_figures_of_the_benchmarks() {
+    let readme = fs::read_to_string(root().join("README.md")).unwrap();
+    let benchmarks = fs::read_to_string(root().join("docs/benchmarks.md")).unwrap();
+    let propagation = table_below(&benchmarks, "## Control plane");
+    let cpu = table_below(&benchmarks, "## CPU, latency and memory, against nginx and HAProxy");
+    let ratios = |row: &str| {
+        let nginx = benchmark_figure(&cpu, row, "Ratio to nginx");
+        let haproxy = benchmark_figure(&cpu, row, "Ratio to HAProxy");
+        format!("{nginx} / {haproxy}")
+    };
+    // The start of each row in the README, and the result that the row must have.
+    let sources = [
+        (
+            "From commit to serving on all three nodes, with one app",
+            format!("{} ms", benchmark_figure(&propagation, "1", "All three")),
+        ),
+        (
+            "CPU per HTTP/1.1 keep-alive request",
+            ratios("HTTP/1.1 keep-alive, 11 B, 64 connections, per 100,000"),
+        ),
+        (
+            "CPU per request of a browser (HTTP/2, TLS) to a site",
+            ratios("the site, a browser's HTTP/2 over TLS, per 100,000"),
+        ),
+        ("CPU per GiB of TCP over 16 connections", ratios("TCP, bulk over 16 connections, per GiB")),
+    ];
+    for row in table_below(&readme, "## Performance").into_iter().skip(1) {
+        let measurement = row[0];
+        let Some((_, expected)) = sources.iter().find(|(start, _)| measurement.starts_with(*start)) else {
+            panic!("`{measurement}` in README.md has no known source in docs/benchmarks.md");
+        };
+        assert_eq!(row[1..].join(" | "), *expected, "`{measurement}` differs from docs/benchmarks.md");
     }
 }
 
