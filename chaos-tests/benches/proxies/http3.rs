@@ -18,9 +18,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
+use flotilla_test_tls::http3;
 use futures_util::future::join_all;
-use quinn::{Connection, Endpoint, crypto::rustls::QuicClientConfig};
+use quinn::{Connection, Endpoint, TransportConfig};
 use rustls::{
     ClientConfig, DigitallySignedStruct, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -151,16 +151,13 @@ async fn request_load(endpoint: &Endpoint, address: SocketAddr, stop: &AtomicBoo
 
 /// An HTTP/3 client connection, driven until it is dropped.
 struct Client {
-    send: h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>,
+    send: http3::SendRequest,
     _driver: tokio::task::JoinSet<()>,
 }
 
 async fn open(connection: Connection) -> Client {
-    let (mut driver, send) = h3::client::new(h3_quinn::Connection::new(connection)).await.unwrap();
     let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(async move {
-        let _end = std::future::poll_fn(|cx| driver.poll_close(cx)).await;
-    });
+    let send = http3::handshake(connection, &mut tasks).await.unwrap();
     Client { send, _driver: tasks }
 }
 
@@ -185,20 +182,16 @@ async fn wait_until_ready(endpoint: &Endpoint, address: SocketAddr, name: &str) 
 }
 
 fn endpoint() -> Endpoint {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = flotilla_test_tls::provider();
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
     let mut config = builder
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
         .with_no_client_auth();
-    config.alpn_protocols = vec![b"h3".to_vec()];
     // Measure full handshakes.
     config.resumption = rustls::client::Resumption::disabled();
-    let mut endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
-    let config = QuicClientConfig::try_from(config).unwrap();
-    endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(config)));
-    endpoint
+    http3::endpoint(config, TransportConfig::default())
 }
 
 /// Accepts every certificate: the server is known, and the benchmark measures the proxy, not the client.

@@ -8,10 +8,11 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 15] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
+    ("flotilla-test-tls", &[]),
     ("flotilla-spec", &[]),
     ("flotilla-api", &[]),
     ("flotilla-filter", &[]),
@@ -65,8 +66,8 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Returns the workspace crates that each crate depends on, by any kind of dependency. A dev-dependency on the test
-/// crate that detects panics is ignored.
+/// Returns the workspace crates that each crate depends on, by any kind of dependency. Dev-dependencies on the panic
+/// guard and the TLS fixtures are ignored.
 fn imports() -> BTreeMap<String, BTreeSet<String>> {
     let metadata = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
@@ -78,15 +79,17 @@ fn imports() -> BTreeMap<String, BTreeSet<String>> {
     let name = |value: &serde_json::Value| value["name"].as_str().unwrap().to_owned();
     let packages = metadata["packages"].as_array().unwrap();
     let ours: BTreeSet<_> = packages.iter().map(name).collect();
-    let is_panic_guard =
-        |import: &&serde_json::Value| import["kind"] == "dev" && import["name"] == "flotilla-panics";
+    let is_test_support = |import: &&serde_json::Value| {
+        import["kind"] == "dev"
+            && matches!(import["name"].as_str(), Some("flotilla-panics" | "flotilla-test-tls"))
+    };
     let imports = |package: &serde_json::Value| {
         let is_other = |other: &String| *other != name(package);
         package["dependencies"]
             .as_array()
             .unwrap()
             .iter()
-            .filter(|import| !is_panic_guard(import))
+            .filter(|import| !is_test_support(import))
             .map(name)
             .filter(|name| ours.contains(name) && is_other(name))
             .collect()

@@ -10,6 +10,7 @@ use flotilla_chaos_tests::{
     spec,
     wasm::noop_filter,
 };
+use flotilla_test_tls::Cert;
 use serde_json::Value;
 
 use crate::{
@@ -66,8 +67,8 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
         .assert_contains("never overwritten");
 
     let (web, [shop, admin]) = (origin::Http::start("web"), ["shop", "admin"].map(origin::Echo::start));
-    let bought = rcgen::generate_simple_self_signed(["bought.example".to_owned()]).unwrap();
-    let (bought_pem, bought_key) = (bought.cert.pem(), bought.signing_key.serialize_pem());
+    let bought = Cert::self_signed(&["bought.example"]);
+    let (bought_pem, bought_key) = (bought.pem(), bought.key_pem());
     let bought_root = fleet.file("bought.pem", &bought_pem);
     fleet.file("bought.key", &bought_key);
     run(&fleet, "cert import bought --cert bought.pem --key bought.key").await;

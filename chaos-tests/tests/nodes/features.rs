@@ -24,6 +24,7 @@ use flotilla_chaos_tests::{
     process::{SOON, TestFleet},
     spec,
 };
+use flotilla_test_tls::{Cert, client_config, roots};
 use futures_util::{future::join_all, stream};
 use h2::{RecvStream, SendStream, client::SendRequest};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
@@ -31,11 +32,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody, combinators::BoxBody};
 use hyper::{body::Frame, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use jsonwebtoken::{EncodingKey, Header, encode};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, ServerName},
-};
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UnixListener},
@@ -56,16 +53,13 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A CA and the directory in which it stores the certificates that it issues.
 struct TestCa {
-    issuer: CertifiedIssuer<'static, KeyPair>,
+    issuer: Cert,
     directory: PathBuf,
 }
 
 impl TestCa {
     fn new(directory: &Path) -> TestCa {
-        let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        TestCa { issuer, directory: directory.to_owned() }
+        TestCa { issuer: Cert::ca("test CA"), directory: directory.to_owned() }
     }
 
     fn path(&self, file: &str) -> String {
@@ -74,23 +68,13 @@ impl TestCa {
 
     /// Issues a certificate for `host` and writes it to `FILE.pem` and `FILE.key`, replacing existing files.
     fn issue(&self, file: &str, host: &str) -> CertificateDer<'static> {
-        let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(vec![host.to_owned()]).unwrap();
-        let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        for (extension, content) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
-            let temp_path = self.path("fresh");
-            std::fs::write(&temp_path, content).unwrap();
-            std::fs::rename(&temp_path, self.path(&format!("{file}.{extension}"))).unwrap();
-        }
+        let certificate = self.issuer.issue(&[host]);
+        certificate.write_files(&self.directory, file);
         certificate.der().clone()
     }
 
     fn connector(&self, alpn: &str) -> TlsConnector {
-        let mut roots = RootCertStore::empty();
-        roots.add(self.issuer.der().clone()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let mut config = builder.unwrap().with_root_certificates(roots).with_no_client_auth();
+        let mut config = client_config(roots(&self.issuer.pem()), None);
         config.alpn_protocols = vec![alpn.into()];
         // A resumed session outlasts a change of certificate, and reports the one from its first handshake.
         config.resumption = rustls::client::Resumption::disabled();

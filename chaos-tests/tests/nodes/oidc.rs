@@ -8,7 +8,7 @@ use flotilla_chaos_tests::{
     process::{SOON, TestFleet},
     spec,
 };
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use flotilla_test_tls::Cert;
 
 use self::{
     provider::{CLIENT_SECRET, Client, Provider},
@@ -169,19 +169,6 @@ fn received<'a>(page: &'a Page, name: &str) -> Vec<&'a str> {
 
 /// Creates a CA. Returns its certificate, and a certificate for `host` followed by its key, both in PEM.
 fn issue_certificate(host: &str) -> (String, String) {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "test CA");
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
-    let certificate = CertificateParams::new([host.to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
-    (ca.pem(), certificate.pem() + &key.serialize_pem())
-}
-
-/// Returns a trust store with the one CA certificate in `pem`.
-fn trust(pem: &str) -> Option<std::sync::Arc<rustls::RootCertStore>> {
-    use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()).unwrap();
-    Some(roots.into())
+    let ca = Cert::ca("test CA");
+    (ca.pem(), ca.issue(&[host]).pem_with_key())
 }

@@ -13,7 +13,7 @@ mod dashboard;
 mod deployment;
 mod machine;
 mod oracle;
-pub(crate) mod pki;
+mod pki;
 mod schema;
 mod shell;
 mod site;

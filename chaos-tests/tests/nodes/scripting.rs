@@ -10,8 +10,8 @@ use flotilla_chaos_tests::{
     process::{Output, SOON, TestFleet},
     spec,
 };
+use flotilla_test_tls::Cert;
 use futures_util::future::join_all;
-use rcgen::generate_simple_self_signed;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use crate::PROGRAM;
@@ -196,9 +196,8 @@ async fn a_repeated_command_succeeds_and_says_that_it_changed_nothing() {
     let (leader, two) = (fleet.leader().await, two.address());
     let (follower, node) = ((leader + 1) % 3, fleet.node((leader + 2) % 3).name());
     let web = fleet.file("web.toml", &spec::app("web", r#""http:8080""#, &[one.address()], ""));
-    let issued = generate_simple_self_signed(["a.test".to_owned()]).unwrap();
-    let (cert, key) =
-        (fleet.file("cert", &issued.cert.pem()), fleet.file("key", &issued.signing_key.serialize_pem()));
+    let issued = Cert::self_signed(&["a.test"]);
+    let (cert, key) = (fleet.file("cert", &issued.pem()), fleet.file("key", &issued.key_pem()));
     let commands = format!(
         "app apply -f {web}
          app scale web 2

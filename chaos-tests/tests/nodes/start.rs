@@ -19,7 +19,7 @@ use flotilla_chaos_tests::{
     wasm::noop_filter,
 };
 use flotilla_raft_store::LastKnownGoodFile;
-use rcgen::{CertificateParams, KeyPair};
+use flotilla_test_tls::Params;
 use serde_json::json;
 use tokio::{net::UdpSocket, process::Command, task::JoinSet, time::timeout};
 
@@ -203,10 +203,8 @@ impl Deployment {
 
 /// Returns a self-signed certificate for `host` and its private key, both in PEM.
 fn self_signed(host: &str) -> (String, String) {
-    let key = KeyPair::generate().unwrap();
-    let mut params = CertificateParams::new([host.to_owned()]).unwrap();
-    params.distinguished_name.push(rcgen::DnType::CommonName, host);
-    (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
+    let cert = Params::leaf(&[host]).common_name(host).self_signed();
+    (cert.pem(), cert.key_pem())
 }
 
 fn users(name: &str) -> String {

@@ -155,20 +155,18 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair};
+    use flotilla_test_tls::{Cert, Params};
 
     use super::*;
 
     #[test]
     fn a_certificate_round_trips_and_a_mismatched_key_is_rejected() {
-        let key = KeyPair::generate().unwrap();
-        let names = ["Shop.example".to_owned(), "*.eu.example".to_owned()];
-        let certificate = CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
+        let certificate = Cert::self_signed(&["Shop.example", "*.eu.example"]);
         // As Windows saves it, with the key first and in the same file.
-        let both = format!("{}{}", key.serialize_pem(), certificate.pem()).replace('\n', "\r\n");
+        let both = format!("{}{}", certificate.key_pem(), certificate.pem()).replace('\n', "\r\n");
         let checked = check(both.clone().into(), both.into()).unwrap();
         assert_eq!(checked.chain, certificate.pem().replace("\r\n", "\n"));
-        assert_eq!(checked.key, key.serialize_pem().replace("\r\n", "\n"));
+        assert_eq!(checked.key, certificate.key_pem().replace("\r\n", "\n"));
         let info = CertificateInfo::of(&checked.chain).unwrap();
         assert_eq!(
             (&info, &info.hosts[..]),
@@ -183,7 +181,7 @@ mod tests {
         ] {
             assert_eq!(info.covers(host), is_covered, "{host}");
         }
-        let other = KeyPair::generate().unwrap().serialize_pem();
+        let other = Cert::self_signed(&[]).key_pem();
         let error = check(certificate.pem().into(), other.into()).err().unwrap();
         assert_eq!(error, "the key does not match the certificate");
     }
@@ -191,10 +189,9 @@ mod tests {
     #[test]
     fn info_reports_ip_addresses_and_a_missing_authority_key_identifier() {
         for has_key_id in [false, true] {
-            let mut params = CertificateParams::new(["2001:DB8:0::1".to_owned()]).unwrap();
-            params.use_authority_key_identifier_extension = has_key_id;
-            let info = CertificateInfo::of(&params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem())
-                .unwrap();
+            let params = Params::leaf(&["2001:DB8:0::1"])
+                .with(|params| params.use_authority_key_identifier_extension = has_key_id);
+            let info = CertificateInfo::of(&params.self_signed().pem()).unwrap();
             assert_eq!(info.lacks_authority_key_id, !has_key_id);
             assert!(info.covers("2001:db8::1") && !info.covers("2001:db8::2"));
         }

@@ -4,7 +4,7 @@ use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_chaos_tests::poll::eventually;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use flotilla_test_tls::{Cert, Params};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::Child;
@@ -28,16 +28,10 @@ impl ApiServer {
     pub(crate) async fn start(address: Ipv4Addr) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, text: String| fs::write(directory.path().join(name), text).unwrap();
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let ca = Cert::ca("test CA");
         write("ca.pem", ca.pem());
         for (file, name) in [("server", &*address.to_string()), ("client", "proxy")] {
-            let (mut params, key) =
-                (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
-            params.distinguished_name.push(DnType::CommonName, name);
-            write(&format!("{file}.pem"), params.signed_by(&key, &ca).unwrap().pem());
-            write(&format!("{file}.key"), key.serialize_pem());
+            Params::leaf(&[name]).common_name(name).signed_by(&ca).write_files(directory.path(), file);
         }
         write("tokens.csv", format!("{ADMIN_TOKEN},admin,admin,system:masters\n"));
         let etcd = spawn_server("etcd", "--data-dir etcd --unsafe-no-fsync", directory.path());

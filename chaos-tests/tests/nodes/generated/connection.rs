@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use bytes::{Buf as _, Bytes};
+use flotilla_test_tls::http3;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
@@ -21,7 +22,6 @@ use hyper::{
     client::conn::{http1, http2},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use quinn::crypto::rustls::QuicClientConfig;
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpSocket, TcpStream, UdpSocket},
@@ -74,7 +74,7 @@ pub(super) struct Connection {
 enum Sender {
     H1(Mutex<http1::SendRequest<Body>>),
     H2(http2::SendRequest<Body>),
-    H3(h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>, quinn::Endpoint),
+    H3(http3::SendRequest, quinn::Endpoint),
     Udp(UdpSocket),
 }
 
@@ -147,15 +147,11 @@ impl Dialer {
 
     async fn open_quic(&self, via: SocketAddr, drivers: &mut JoinSet<()>) -> anyhow::Result<Sender> {
         let endpoint = quinn::Endpoint::client((self.source, 0).into())?;
-        let tls = QuicClientConfig::try_from(self.tls_config("h3").context("HTTP/3 needs TLS")?)?;
         let mut transport = quinn::TransportConfig::default();
         transport.keep_alive_interval(Some(Duration::from_millis(500)));
-        let mut config = quinn::ClientConfig::new(Arc::new(tls));
-        config.transport_config(Arc::new(transport));
+        let config = http3::config(self.tls.clone().context("HTTP/3 needs TLS")?, transport);
         let connection = endpoint.connect_with(config, via, self.host)?.await?;
-        let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(connection)).await?;
-        drivers.spawn(async move { drop(driver.wait_idle().await) });
-        Ok(Sender::H3(sender, endpoint))
+        Ok(Sender::H3(http3::handshake(connection, drivers).await?, endpoint))
     }
 }
 
@@ -209,7 +205,7 @@ impl Connection {
 
     async fn send_h3(
         self: &Arc<Self>,
-        mut sender: h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>,
+        mut sender: http3::SendRequest,
         request: Request<Upload>,
     ) -> Result<Response<Download>, StreamError> {
         let (head, upload) = request.into_parts();

@@ -9,16 +9,14 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_chaos_tests::wasm::noop_filter;
+use flotilla_test_tls::{Cert, client_config, provider, roots, server_config};
 use jsonwebtoken::{EncodingKey, Header};
-use rustls::{ClientConfig, ServerConfig, server::WebPkiClientVerifier};
+use rustls::{ClientConfig, server::WebPkiClientVerifier};
 use serde_json::json;
 use tokio_rustls::TlsAcceptor;
 
 use super::lab::{HOST, OTHER_HOST};
-use crate::{
-    oidc::provider::CLIENT_SECRET,
-    production::pki::{self, Ca},
-};
+use crate::oidc::provider::CLIENT_SECRET;
 
 /// The files that `app apply` reads from the directory of a spec.
 pub(super) static BESIDE_SPEC: LazyLock<BTreeMap<&str, Vec<u8>>> = LazyLock::new(|| {
@@ -53,12 +51,12 @@ pub(super) struct Keys {
 
 pub(super) fn create(directory: &Path) -> Keys {
     let write = |name: &str, content: &str| fs::write(directory.join(name), content).unwrap();
-    let ca = Ca::new("generated tests");
+    let ca = Cert::ca("generated tests");
     let (server, client) = (ca.issue(&[HOST, OTHER_HOST, "localhost", "127.0.0.1"]), ca.issue(&["ann"]));
     let token_key = [7; 32];
     write("ca.pem", &ca.pem());
-    write("server.pem", &server.0);
-    write("client.pem", &client.0);
+    write("server.pem", &server.pem_with_key());
+    write("client.pem", &client.pem_with_key());
     write("users", &format!("ann:{}\n", bcrypt::hash("sesame", 4).unwrap()));
     write("keys", "sesame-0123456789abcdef\n");
     write("client-secret", CLIENT_SECRET);
@@ -67,27 +65,20 @@ pub(super) fn create(directory: &Path) -> Keys {
         &json!({ "keys": [{ "kty": "oct", "k": URL_SAFE_NO_PAD.encode(token_key) }] }).to_string(),
     );
 
-    let roots = pki::roots(&ca.pem());
+    let roots = roots(&ca.pem());
     let verifier =
-        WebPkiClientVerifier::builder_with_provider(roots.clone(), pki::provider()).allow_unauthenticated();
-    let target =
-        ServerConfig::builder_with_provider(pki::provider()).with_safe_default_protocol_versions().unwrap();
-    let target = target.with_client_cert_verifier(verifier.build().unwrap());
-    let mut target = target.with_single_cert(vec![server.certificate()], server.key()).unwrap();
+        WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).allow_unauthenticated();
+    let mut target = server_config(&server, verifier.build().unwrap());
     // HTTP/1.1 comes first, so that a feature decides whether the proxy uses HTTP/2.
     target.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
-    let builder = |versions| {
-        let builder = ClientConfig::builder_with_provider(pki::provider()).with_protocol_versions(versions);
-        builder.unwrap().with_root_certificates(roots.clone())
-    };
+    let old =
+        ClientConfig::builder_with_provider(provider()).with_protocol_versions(&rustls::ALL_VERSIONS[1..]);
     let claims = json!({ "sub": "ann", "exp": u32::MAX });
     Keys {
         acceptor: Arc::new(target).into(),
-        with_certificate: builder(rustls::ALL_VERSIONS)
-            .with_client_auth_cert(vec![client.certificate()], client.key())
-            .unwrap(),
-        without_certificate: builder(rustls::ALL_VERSIONS).with_no_client_auth(),
-        old_client: builder(&rustls::ALL_VERSIONS[1..]).with_no_client_auth(),
+        with_certificate: client_config(roots.clone(), Some(&client)),
+        without_certificate: client_config(roots.clone(), None),
+        old_client: old.unwrap().with_root_certificates(roots).with_no_client_auth(),
         token: jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(&token_key))
             .unwrap(),
     }

@@ -12,7 +12,7 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{SOON, TestFleet},
 };
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use flotilla_test_tls::Cert;
 use tokio::net::TcpStream;
 
 /// The ports on which the ACME server validates challenges. They replace 80 and 443, so that tests need no root.
@@ -180,16 +180,9 @@ impl Drop for AcmeServer {
 
 /// Writes a TLS certificate and key for the ACME server, and `ca.pem` to verify it with.
 fn write_server_certificate(address: Ipv4Addr, directory: &Path) {
-    let mut params = CertificateParams::new(Vec::new()).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    // Otherwise the certificate would have the same subject as its issuer, and look self-signed.
-    params.distinguished_name.push(DnType::CommonName, "authority of a test");
-    let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
-    let leaf = CertificateParams::new([address.to_string()]).unwrap().signed_by(&key, &issuer).unwrap();
-    for (file, content) in
-        [("ca.pem", issuer.pem()), ("cert.pem", leaf.pem()), ("key.pem", key.serialize_pem())]
-    {
+    let issuer = Cert::ca("authority of a test");
+    let leaf = issuer.issue(&[&address.to_string()]);
+    for (file, content) in [("ca.pem", issuer.pem()), ("cert.pem", leaf.pem()), ("key.pem", leaf.key_pem())] {
         fs::write(directory.join(file), content).unwrap();
     }
 }

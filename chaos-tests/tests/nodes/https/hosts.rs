@@ -10,7 +10,7 @@ use flotilla_chaos_tests::{
     process::{NodeSettings, SOON, TestFleet},
     spec,
 };
-use rcgen::{CertificateParams, KeyPair};
+use flotilla_test_tls::Cert;
 
 use super::{
     acme_server::AcmeServer,
@@ -24,11 +24,8 @@ async fn metrics(fleet: &TestFleet) -> String {
 }
 
 async fn import(fleet: &TestFleet, name: &str, host: &str) -> flotilla_chaos_tests::process::Output {
-    let key = KeyPair::generate().unwrap();
-    let pem = CertificateParams::new([host.to_owned()]).unwrap().self_signed(&key).unwrap().pem();
-    fleet
-        .cli(["cert", "import", name, "--cert", &fleet.file("both.pem", &(pem + &key.serialize_pem()))])
-        .await
+    let pem = Cert::self_signed(&[host]).pem_with_key();
+    fleet.cli(["cert", "import", name, "--cert", &fleet.file("both.pem", &pem)]).await
 }
 
 #[tokio::test]

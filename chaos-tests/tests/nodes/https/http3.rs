@@ -6,7 +6,6 @@ use std::{
     net::SocketAddr,
     path::Path,
     process::{Command, Stdio},
-    sync::Arc,
     time::Duration,
 };
 
@@ -15,33 +14,17 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{SOON, TestFleet},
 };
-use quinn::{Connection, ConnectionError, Endpoint, TransportConfig, crypto::rustls::QuicClientConfig};
-use rcgen::{CertificateParams, KeyPair};
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, pem::PemObject},
-};
+use flotilla_test_tls::{Cert, client_config, http3, roots};
+use quinn::{Connection, ConnectionError, Endpoint, TransportConfig};
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::PROGRAM;
 
 /// Creates a QUIC client that trusts the CA in the file `root`, sends frequent keep-alives and has no idle timeout.
 pub(crate) fn client(root: &Path) -> Endpoint {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(root).unwrap() {
-        roots.add(certificate.unwrap()).unwrap();
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let mut config = builder.unwrap().with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![b"h3".to_vec()];
-    let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
     let mut transport = TransportConfig::default();
     transport.keep_alive_interval(Some(Duration::from_millis(100))).max_idle_timeout(None);
-    config.transport_config(Arc::new(transport));
-    let mut endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
-    endpoint.set_default_client_config(config);
-    endpoint
+    http3::endpoint(client_config(roots(&fs::read_to_string(root).unwrap()), None), transport)
 }
 
 pub(crate) async fn connect(endpoint: &Endpoint, address: SocketAddr) -> Result<Connection, ConnectionError> {
@@ -73,9 +56,8 @@ async fn one_spec_setting_enables_http3_on_all_nodes() {
     let endpoint = client(&root);
     let fetch_alt_svc = async |address| {
         let connection = connect(&endpoint, address).await.unwrap();
-        let (mut driver, mut send) = h3::client::new(h3_quinn::Connection::new(connection)).await.unwrap();
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move { drop(driver.wait_idle().await) });
+        let mut send = http3::handshake(connection, &mut tasks).await.unwrap();
         let request = http::Request::get("https://shop.internal:9443/").body(()).unwrap();
         let mut stream = send.send_request(request).await.unwrap();
         stream.finish().await.unwrap();
@@ -98,10 +80,9 @@ async fn one_spec_setting_enables_http3_on_all_nodes() {
 async fn clients_of_a_killed_proxy_get_a_stateless_reset() {
     let directory = tempfile::tempdir().unwrap();
     let [certificate, key, file] = ["web.pem", "web.key", "web.toml"].map(|name| directory.path().join(name));
-    let pair = KeyPair::generate().unwrap();
-    let leaf = CertificateParams::new(["shop.internal".to_owned()]).unwrap().self_signed(&pair).unwrap();
+    let leaf = Cert::self_signed(&["shop.internal"]);
     fs::write(&certificate, leaf.pem()).unwrap();
-    fs::write(&key, pair.serialize_pem()).unwrap();
+    fs::write(&key, leaf.key_pem()).unwrap();
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let tls = format!("certificate = {{ cert = {certificate:?}, key = {key:?} }}");
     fs::write(&file, spec(&address.to_string(), &tls, ([127, 0, 0, 1], 1).into())).unwrap();

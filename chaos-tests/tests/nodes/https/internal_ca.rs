@@ -12,7 +12,7 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{SOON, TestFleet},
 };
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use flotilla_test_tls::Cert;
 use tokio::net::TcpStream;
 
 use super::orders::wait_for_https_on_all_nodes;
@@ -108,16 +108,11 @@ async fn the_proxy_presents_a_client_certificate_to_a_target() {
 
 /// Starts a TLS server that requires a client certificate issued by `root`, and returns its address.
 async fn start_mtls_server(fleet: &TestFleet, root: &Path) -> (String, Server) {
-    let mut params = CertificateParams::new(Vec::new()).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "authority of the target");
-    let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
-    let leaf =
-        CertificateParams::new(["target.internal".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
+    let issuer = Cert::ca("authority of the target");
+    let leaf = issuer.issue(&["target.internal"]);
     let file = |name: &str, content: String| fleet.file(name, &content);
     file("target-ca.pem", issuer.pem());
-    let (certificate, key) = (file("target.pem", leaf.pem()), file("target.key", key.serialize_pem()));
+    let (certificate, key) = (file("target.pem", leaf.pem()), file("target.key", leaf.key_pem()));
     let address = format!("{}:9444", fleet.spare_address(0));
     let child = Command::new("openssl")
         .args(["s_server", "-www", "-accept", &address, "-cert", &certificate, "-key", &key])

@@ -20,17 +20,16 @@ use flotilla_chaos_tests::{
     process::{Node, NodeSettings, SOON, TestFleet},
     spec,
 };
-use quinn::crypto::rustls::QuicClientConfig;
-use rcgen::{CertificateParams, DnType, KeyPair};
+use flotilla_test_tls::{Cert, Params, client_config, http3, provider, roots};
 use rustls::{
-    ClientConfig, RootCertStore, SignatureScheme,
+    SignatureScheme,
     client::ResolvesClientCert,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
 use tokio::{io::AsyncWriteExt as _, process::Command, task::JoinSet, time::timeout};
 
-use super::revocation::{Ca, put_secret, retry_command};
+use super::revocation::{put_secret, retry_command};
 use crate::PROGRAM;
 
 const VERSIONS: [&str; 2] = ["-tls1_2", "-tls1_3"];
@@ -42,7 +41,7 @@ const SUBJECT: &str = "x-client: CN=ann";
 struct Site {
     fleet: TestFleet,
     origin: origin::Http,
-    staff: Ca,
+    staff: Cert,
 }
 
 /// A TLS session that `openssl s_client` has saved.
@@ -67,20 +66,16 @@ impl Transcript {
 impl Site {
     fn new(fleet: TestFleet) -> Option<Self> {
         peers::program("openssl")?;
-        let staff = Ca::new("staff");
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
-        params.distinguished_name.push(DnType::CommonName, "ann");
-        fleet.file("ann.pem", &(params.signed_by(&key, &staff.0).unwrap().pem() + &key.serialize_pem()));
-        let (names, key) = (["admin.test", "open.test"].map(String::from), KeyPair::generate().unwrap());
-        let certificate = CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
-        fleet.file("server.pem", &(certificate.pem() + &key.serialize_pem()));
+        let staff = Cert::ca("staff");
+        fleet.file("ann.pem", &Params::leaf(&[]).common_name("ann").signed_by(&staff).pem_with_key());
+        fleet.file("server.pem", &Cert::self_signed(&["admin.test", "open.test"]).pem_with_key());
         Some(Self { fleet, origin: origin::Http::start("origin"), staff })
     }
 
     /// Starts three nodes with the app `admin`, which requires a client certificate.
     async fn start() -> Option<Self> {
         let site = Self::new(TestFleet::start(PROGRAM, 3).await)?;
-        put_secret(&site.fleet, "staff", &site.staff.0.pem()).await;
+        put_secret(&site.fleet, "staff", &site.staff.pem()).await;
         site.apply_admin(STAFF_ONLY, "").await;
         Some(site)
     }
@@ -262,7 +257,7 @@ async fn a_ticket_does_not_bypass_another_app_or_a_changed_client_policy() {
     }
 
     // The client's certificate stays valid throughout, so only the binding of the ticket can prevent a resumption.
-    put_secret(&site.fleet, "crl", &site.staff.crl(&[])).await;
+    put_secret(&site.fleet, "crl", &site.staff.crl(1, &[])).await;
     let with_crl = format!("{STAFF_ONLY}, client_crl = 'secret:crl'");
     let optional = format!("{with_crl}, client_auth = 'optional'");
     for change in 0..4 {
@@ -271,8 +266,8 @@ async fn a_ticket_does_not_bypass_another_app_or_a_changed_client_policy() {
         match change {
             0 => site.apply_admin(&with_crl, "").await,
             1 => site.apply_admin(&optional, "").await,
-            2 => put_secret(&site.fleet, "crl", &site.staff.crl(&[7])).await,
-            _ => put_secret(&site.fleet, "staff", &(site.staff.0.pem() + &Ca::new("guests").0.pem())).await,
+            2 => put_secret(&site.fleet, "crl", &site.staff.crl(1, &[7])).await,
+            _ => put_secret(&site.fleet, "staff", &(site.staff.pem() + &Cert::ca("guests").pem())).await,
         }
         for (node, session) in (0..3).flat_map(|node| sessions.iter().map(move |session| (node, session))) {
             site.wait_until_resumed(node, session, false).await;
@@ -381,29 +376,21 @@ impl ResolvesClientCert for CountedCertificate {
 }
 
 fn quic_client(server: &Path, client: &Path) -> (quinn::Endpoint, Arc<CountedCertificate>) {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let pem = fs::read(client).unwrap();
     let chain = vec![CertificateDer::from_pem_slice(&pem).unwrap()];
-    let key = CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(&pem).unwrap(), &provider).unwrap();
+    let key =
+        CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(&pem).unwrap(), &provider()).unwrap();
     let certificate = Arc::new(CountedCertificate { key: Arc::new(key), requests: AtomicUsize::new(0) });
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(server).unwrap()).unwrap();
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let mut config = builder.with_root_certificates(roots).with_client_cert_resolver(certificate.clone());
-    config.alpn_protocols = vec![b"h3".to_vec()];
-    let mut endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
-    let config = Arc::new(QuicClientConfig::try_from(config).unwrap());
-    endpoint.set_default_client_config(quinn::ClientConfig::new(config));
-    (endpoint, certificate)
+    let mut config = client_config(roots(&fs::read_to_string(server).unwrap()), None);
+    config.client_auth_cert_resolver = certificate.clone();
+    (http3::endpoint(config, quinn::TransportConfig::default()), certificate)
 }
 
 /// Sends one HTTP/3 request on a new connection, and returns the request headers that the target received.
 async fn get_over_http3(endpoint: &quinn::Endpoint, address: SocketAddr) -> String {
     let connection = endpoint.connect(address, "admin.test").unwrap().await.unwrap();
-    let (mut driver, mut send) = h3::client::new(h3_quinn::Connection::new(connection)).await.unwrap();
     let mut tasks = JoinSet::new();
-    tasks.spawn(async move { drop(driver.wait_idle().await) });
+    let mut send = http3::handshake(connection, &mut tasks).await.unwrap();
     let request = http::Request::get("https://admin.test/fields").body(()).unwrap();
     let mut stream = send.send_request(request).await.unwrap();
     stream.finish().await.unwrap();

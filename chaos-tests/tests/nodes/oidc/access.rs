@@ -4,11 +4,12 @@
 use std::net::SocketAddr;
 
 use flotilla_chaos_tests::{client::get, poll::eventually, process::SOON, spec};
+use flotilla_test_tls::roots;
 
 use super::{
     FIELDS, HOST, LONG_LIFETIME, SHORT_LIFETIME, Site, WIKI, issue_certificate, outlive_short_tokens,
     provider::{Client, Mode, Provider},
-    received, trust,
+    received,
     user_agent::NAVIGATION,
 };
 
@@ -304,7 +305,7 @@ async fn check_provider_settings(site: &Site) {
     let mut agent = site.visitor(2);
     assert_eq!(agent.log_in("http://wiki.example:8083/", "ann").await.status, 502);
     agent = site.visitor(2);
-    agent.roots = trust(&ca);
+    agent.roots = Some(roots(&ca));
     assert_eq!(agent.log_in("http://wiki.example:8084/", "ann").await.status, 200);
     for port in [8085, 8086] {
         assert_eq!(agent.open(&format!("http://wiki.example:{port}/")).await.status, 503, "{port}");

@@ -3,11 +3,12 @@
 use std::{net::Ipv4Addr, process::Command};
 
 use flotilla_chaos_tests::{peers, poll::eventually, process::SOON, spec};
+use flotilla_test_tls::roots;
 use serde_json::{Value, json};
 
 use super::{
     HOST, LONG_LIFETIME, SHORT_LIFETIME, Site, issue_certificate, outlive_short_tokens, provider::Client,
-    trust, user_agent::UserAgent,
+    user_agent::UserAgent,
 };
 use crate::{balancers::support::Process, dashboard::browser::Browser};
 
@@ -115,7 +116,7 @@ fn haproxy_config(site: &Site, address: Ipv4Addr) -> String {
 
 async fn wait_for_balancer(address: Ipv4Addr, ca: &str) {
     let hosts = [(HOST.to_owned(), address.into())].into();
-    let mut agent = UserAgent { hosts, roots: trust(ca), ..UserAgent::default() };
+    let mut agent = UserAgent { hosts, roots: Some(roots(ca)), ..UserAgent::default() };
     eventually("HAProxy forwards", SOON, async || agent.send("GET", &format!("{ORIGIN}/"), &[], "").await)
         .await;
 }

@@ -6,9 +6,10 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 use anyhow::Context as _;
 use flotilla_chaos_tests::process::SOON;
 use flotilla_node::proxy::upstream::one_shot;
+use flotilla_test_tls::client_config;
 use http::{HeaderMap, Request, Uri};
 use http_body_util::Full;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::RootCertStore;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
@@ -129,10 +130,7 @@ impl UserAgent {
     }
 
     pub(crate) fn tls_connector(&self) -> anyhow::Result<TlsConnector> {
-        let config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(self.roots.clone().context("the client trusts no CA")?)
-            .with_no_client_auth();
+        let config = client_config(self.roots.clone().context("the client trusts no CA")?, None);
         Ok(Arc::new(config).into())
     }
 }

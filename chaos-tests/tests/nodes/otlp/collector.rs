@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use flotilla_test_tls::{Cert, server_config};
 use http::{Request as HttpRequest, Response as HttpResponse};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
@@ -30,7 +31,7 @@ use opentelemetry_proto::tonic::{
     trace::v1::Span,
 };
 use prost::Message as _;
-use rustls::{ServerConfig, pki_types::PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
 use tokio::{net::TcpListener, task::JoinSet};
 use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status, transport::server::TcpIncoming};
@@ -116,16 +117,9 @@ impl Collector {
                 tasks.spawn(async move { server.await.unwrap() });
             }
             Transport::Https => {
-                let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-                fs::write(directory.path().join("ca.pem"), generated.cert.pem()).unwrap();
-                let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
-                let provider = Arc::new(rustls::crypto::ring::default_provider());
-                let config = ServerConfig::builder_with_provider(provider)
-                    .with_safe_default_protocol_versions()
-                    .unwrap()
-                    .with_no_client_auth()
-                    .with_single_cert(vec![generated.cert.der().clone()], key)
-                    .unwrap();
+                let cert = Cert::self_signed(&["localhost"]);
+                fs::write(directory.path().join("ca.pem"), cert.pem()).unwrap();
+                let config = server_config(&cert, WebPkiClientVerifier::no_client_auth());
                 tasks.spawn(serve(listener, TlsAcceptor::from(Arc::new(config)), store.clone()));
             }
         }

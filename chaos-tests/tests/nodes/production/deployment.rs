@@ -116,7 +116,7 @@ impl Deployment {
         }
 
         let internal_ca = fs::read_to_string(format!("{WORK}/internal-ca.pem")).unwrap();
-        let roots = pki::roots(
+        let roots = flotilla_test_tls::roots(
             &[pki.public.pem(), pki.backend.pem(), targets.acme_root().await, internal_ca].join("\n"),
         );
         let mut dashboard = Dashboard::new(dashboard, &roots);

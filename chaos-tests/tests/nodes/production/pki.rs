@@ -1,18 +1,12 @@
 //! Test CAs and keys that simulate an organization's existing PKI in the production deployment tests.
 
-use std::{fs, sync::Arc};
+use std::fs;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use flotilla_test_tls::Cert;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType, IsCa,
-    KeyIdMethod, KeyPair, RevokedCertParams,
-};
-use rustls::{
-    RootCertStore,
-    crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
-};
+use rcgen::KeyPair;
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;
 
 use super::{dashboard, site::WORK};
@@ -20,55 +14,19 @@ use super::{dashboard, site::WORK};
 /// A Basic auth user name and password that stay valid throughout the test, while it rotates other passwords.
 pub(super) const STEADY_LOGIN: (&str, &str) = ("ann", "steady");
 
-pub(crate) struct Ca(CertifiedIssuer<'static, KeyPair>);
-
-/// A certificate and its key, in PEM.
-#[derive(Clone)]
-pub(crate) struct Identity(pub(crate) String);
-
 pub(super) struct Pki {
     /// A test CA that stands in for the commercial CA that issues the imported certificates.
-    pub(super) public: Ca,
+    pub(super) public: Cert,
     /// The test CA that issues the TLS certificates of the upstream targets, the identity provider and the ACME server.
-    pub(super) backend: Ca,
-    pub(super) staff: Ca,
+    pub(super) backend: Cert,
+    pub(super) staff: Cert,
     token_key: KeyPair,
-}
-
-impl Ca {
-    pub(crate) fn new(name: &str) -> Self {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, name);
-        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
-    }
-
-    pub(crate) fn pem(&self) -> String {
-        self.0.pem()
-    }
-
-    pub(crate) fn issue(&self, hosts: &[&str]) -> Identity {
-        let key = KeyPair::generate().unwrap();
-        let hosts: Vec<String> = hosts.iter().map(|&host| host.to_owned()).collect();
-        let certificate = CertificateParams::new(hosts).unwrap().signed_by(&key, &self.0).unwrap();
-        Identity(certificate.pem() + &key.serialize_pem())
-    }
-}
-
-impl Identity {
-    pub(crate) fn certificate(&self) -> CertificateDer<'static> {
-        leaf(&self.0)
-    }
-
-    pub(crate) fn key(&self) -> PrivateKeyDer<'static> {
-        PrivateKeyDer::from_pem_slice(self.0.as_bytes()).unwrap()
-    }
 }
 
 impl Pki {
     /// Creates the CAs of the test deployment, and writes their certificates to `secrets/`.
     pub(super) fn create() -> Self {
-        let [public, backend, staff] = ["public CA", "backend CA", "staff CA"].map(Ca::new);
+        let [public, backend, staff] = ["public CA", "backend CA", "staff CA"].map(Cert::ca);
         write_secret("staff-ca.pem", &staff.pem());
         write_secret("backend-ca.pem", &backend.pem());
         write_secret("acme-ca.pem", &backend.pem());
@@ -79,22 +37,8 @@ impl Pki {
 
     /// Writes a version of `secrets/staff-crl.pem`. It revokes a client certificate that the test traffic does not use.
     pub(super) fn write_staff_crl(&self, version: u32) {
-        let (number, issued) = (u64::from(version), rcgen::date_time_ymd(2020, 1, 1));
-        let revoked = RevokedCertParams {
-            serial_number: number.into(),
-            revocation_time: issued,
-            reason_code: None,
-            invalidity_date: None,
-        };
-        let list = CertificateRevocationListParams {
-            this_update: issued,
-            next_update: rcgen::date_time_ymd(2120, 1, 1),
-            crl_number: number.into(),
-            issuing_distribution_point: None,
-            revoked_certs: vec![revoked],
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        write_secret("staff-crl.pem", &list.signed_by(&self.staff.0).unwrap().pem().unwrap());
+        let number = u64::from(version);
+        write_secret("staff-crl.pem", &self.staff.crl_until(2120, number, vec![number.into()]));
     }
 
     /// Issues a new certificate for the app `shop`, writes it to `secrets/shop.pem`, and returns it.
@@ -117,8 +61,8 @@ impl Pki {
 
     fn renew(&self, file: &str, hosts: &[&str]) -> CertificateDer<'static> {
         let identity = self.public.issue(hosts);
-        write_secret(file, &identity.0);
-        identity.certificate()
+        write_secret(file, &identity.pem_with_key());
+        identity.der().clone()
     }
 
     pub(super) fn jwks(&self) -> String {
@@ -164,16 +108,6 @@ pub(super) fn write_client_secrets() {
 /// The first certificate in a PEM text.
 pub(super) fn leaf(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
-}
-
-pub(crate) fn roots(pem: &str) -> Arc<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-    Arc::new(roots)
-}
-
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn write_secret(name: &str, content: &str) {

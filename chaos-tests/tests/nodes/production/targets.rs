@@ -154,7 +154,7 @@ async fn openid_provider(pki: &Pki) -> Provider {
     let callback = format!("{}/oauth2/callback", super::dashboard::URL);
     let dashboard = Client { lacks_refresh_tokens: true, ..Client::new("flotilla", &callback) };
     let clients = [Client::new("wiki", "https://wiki.example.com/oauth2/callback"), dashboard];
-    let (address, pem) = ((SSO_ADDRESS, 443).into(), pki.backend.issue(&["sso.internal"]).0);
+    let (address, pem) = ((SSO_ADDRESS, 443).into(), pki.backend.issue(&["sso.internal"]).pem_with_key());
     let provider = Provider::start_with_tls(address, "https://sso.internal", &pem, &clients).await.unwrap();
     provider.set_token_lifetime(TOKEN_LIFETIME).await;
     provider
@@ -162,7 +162,7 @@ async fn openid_provider(pki: &Pki) -> Provider {
 
 fn pebble(site: &Site, pki: &Pki) -> Child {
     let identity = "/run/site/pebble.pem";
-    fs::write(identity, pki.backend.issue(&["acme.example.com"]).0).unwrap();
+    fs::write(identity, pki.backend.issue(&["acme.example.com"]).pem_with_key()).unwrap();
     let config = json!({ "pebble": {
         "listenAddress": "10.0.1.90:443",
         "managementListenAddress": "10.0.1.90:15000",

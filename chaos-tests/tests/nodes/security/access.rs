@@ -12,6 +12,7 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{Cli, NodeSettings, SOON, TestFleet},
 };
+use flotilla_test_tls::Cert;
 use rcgen::PublicKeyData as _;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -203,9 +204,9 @@ async fn a_node_serves_tls_on_its_admin_port_and_does_not_leak_header_secrets() 
         .await;
     fleet.init(0).await;
     let (admin, web) = (fleet.node(0).admin_address(), fleet.node(0).port(9000));
-    let issued = rcgen::generate_simple_self_signed([admin.ip().to_string()]).unwrap();
-    let ca = fleet.file("ca.pem", &issued.cert.pem());
-    let both = fleet.file("fleet.pem", &(issued.cert.pem() + &issued.signing_key.serialize_pem()));
+    let issued = Cert::self_signed(&[&admin.ip().to_string()]);
+    let ca = fleet.file("ca.pem", &issued.pem());
+    let both = fleet.file("fleet.pem", &issued.pem_with_key());
     fleet.cli(["cert", "import", "fleet", "--cert", &both]).await.assert_exit(0);
 
     let (origin, outside) = (origin::Http::start("web"), tempfile::tempdir().unwrap());

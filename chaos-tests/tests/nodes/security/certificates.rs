@@ -9,24 +9,20 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
 };
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use flotilla_test_tls::{Cert, Params};
 
 use super::secrets::files_containing;
 use crate::PROGRAM;
 
 /// A test CA, with a temporary directory for the certificates that it issues.
 struct TestCa {
-    issuer: CertifiedIssuer<'static, KeyPair>,
+    issuer: Cert,
     directory: tempfile::TempDir,
 }
 
 impl TestCa {
     fn new() -> Self {
-        let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // Otherwise a certificate would have the same subject as its issuer, and look self-signed.
-        params.distinguished_name.push(DnType::CommonName, "authority of a test");
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let issuer = Cert::ca("authority of a test");
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("ca.pem"), issuer.pem()).unwrap();
         Self { issuer, directory }
@@ -34,13 +30,9 @@ impl TestCa {
 
     /// Issues a certificate into `NAME.pem` and `NAME.key`, and returns the private key in PEM.
     fn issue(&self, name: &str, host: &str, serial: u64) -> String {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new([host.to_owned()]).unwrap();
-        params.serial_number = Some(serial.into());
-        let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        fs::write(self.path(&format!("{name}.pem")), certificate.pem()).unwrap();
-        fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).unwrap();
-        key.serialize_pem()
+        let certificate = Params::leaf(&[host]).serial(serial).signed_by(&self.issuer);
+        certificate.write_files(self.directory.path(), name);
+        certificate.key_pem()
     }
 
     fn path(&self, file: &str) -> String {

@@ -8,6 +8,7 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{SOON, TestFleet},
 };
+use flotilla_test_tls::Cert;
 
 use crate::PROGRAM;
 
@@ -96,9 +97,9 @@ async fn a_secret_with_a_chain_and_its_key_is_the_certificate_of_a_port() {
     let address = fleet.node(0).port(8443);
     // The second certificate replaces the first without a rollout.
     for _ in 0..2 {
-        let issued = rcgen::generate_simple_self_signed([address.ip().to_string()]).unwrap();
-        let ca = fleet.file("ca.pem", &issued.cert.pem());
-        let both = fleet.file("shop.pem", &(issued.cert.pem() + &issued.signing_key.serialize_pem()));
+        let issued = Cert::self_signed(&[&address.ip().to_string()]);
+        let ca = fleet.file("ca.pem", &issued.pem());
+        let both = fleet.file("shop.pem", &issued.pem_with_key());
         fleet.cli(["secret", "put", "shop", "-f", &both]).await.assert_exit(0);
         fleet.apply(&spec).await.assert_exit(0);
         eventually("the port presents the certificate of the secret", SOON, async || {

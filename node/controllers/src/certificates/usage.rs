@@ -254,7 +254,8 @@ pub(super) mod tests {
     use std::sync::Arc;
 
     use flotilla_raft_store::{Blob, Timestamp};
-    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+    use flotilla_test_tls::Params;
+    use rcgen::date_time_ymd;
 
     use super::*;
     use crate::certificates::desired::tests::add_app;
@@ -264,9 +265,11 @@ pub(super) mod tests {
 
     /// Builds a self-signed PEM test certificate for `host` that is valid for one year from 1 January of `year`.
     pub(in crate::certificates) fn chain(host: &str, year: i32) -> String {
-        let mut params = CertificateParams::new([host.to_owned()]).unwrap();
-        (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year + 1, 1, 1));
-        params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()
+        let validity = (date_time_ymd(year, 1, 1), date_time_ymd(year + 1, 1, 1));
+        Params::leaf(&[host])
+            .with(|params| (params.not_before, params.not_after) = validity)
+            .self_signed()
+            .pem()
     }
 
     pub(in crate::certificates) fn fleet() -> Fleet {

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     fn insert(store: &Store, host: &str, kind: Kind) {
-        let certificate = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap().cert;
+        let certificate = flotilla_test_tls::Cert::self_signed(&[host]);
         store.insert(Entry::new(host, kind, &certificate.pem(), &[]).unwrap());
     }
 

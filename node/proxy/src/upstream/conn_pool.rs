@@ -596,9 +596,9 @@ mod tests {
 
     /// Writes a CA certificate to a temporary file.
     fn ca_file() -> tempfile::NamedTempFile {
-        let generated = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let generated = flotilla_test_tls::Cert::self_signed(&["a.test"]);
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), generated.cert.pem()).unwrap();
+        std::fs::write(file.path(), generated.pem()).unwrap();
         file
     }
 

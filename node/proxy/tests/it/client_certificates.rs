@@ -11,6 +11,7 @@ use flotilla_proxy::{
     AppConfig,
     config::{ClientAuth, EditConfig, PortConfig, Protocol, RouteConfig, TlsConfig, TlsVersion},
 };
+use flotilla_test_tls::Params;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -282,10 +283,10 @@ async fn a_session_ticket_does_not_outlive_the_client_certificate() {
     serve(&proxy, &site("admin", listen, &origin, pki.requires_staff("admin"))).await;
     let expires = async {
         let client = loop {
-            let mut params = rcgen::CertificateParams::new(["ann.staff".to_owned()]).unwrap();
-            params.not_after =
+            let not_after =
                 rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(1);
-            pki.staff.issue_with("ann", &params);
+            pki.staff
+                .issue_with("ann", Params::leaf(&["ann.staff"]).with(|params| params.not_after = not_after));
             let client = pki.client("ann");
             if status_of(&client, listen, "admin.test", "admin.test").await == Some(200) {
                 break client;

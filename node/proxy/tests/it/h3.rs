@@ -16,9 +16,10 @@ use flotilla_proxy::{
     AppConfig, Proxy,
     config::{AccessConfig, Protocol, TlsConfig},
 };
-use h3::{client::SendRequest, error::StreamError};
+use flotilla_test_tls::http3;
+use h3::error::StreamError;
 use http::{HeaderMap, Request, Response};
-use quinn::{Connection, ConnectionError, Endpoint, crypto::rustls::QuicClientConfig};
+use quinn::{Connection, ConnectionError, Endpoint};
 use sha2::{Digest as _, Sha256};
 use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
 
@@ -61,9 +62,7 @@ pub(crate) async fn connect_quic_with(
     name: &str,
     transport: quinn::TransportConfig,
 ) -> Result<(Endpoint, Connection), ConnectionError> {
-    let config = client.alpn(&["h3"]).config();
-    let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
-    config.transport_config(Arc::new(transport));
+    let config = http3::config(client.config(), transport);
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     // Browsers also enlarge the receive buffer: the default drops packets of a fast download. The OS may grant less.
     let _limited = socket2::SockRef::from(&socket).set_recv_buffer_size(4 << 20);
@@ -77,7 +76,7 @@ pub(crate) async fn connect_quic_with(
 pub(crate) struct Client {
     pub(crate) endpoint: Endpoint,
     pub(crate) quic: Connection,
-    send: SendRequest<h3_quinn::OpenStreams, Bytes>,
+    send: http3::SendRequest,
     _driver: JoinSet<()>,
 }
 
@@ -89,11 +88,8 @@ impl Client {
     }
 
     pub(crate) async fn over((endpoint, quic): (Endpoint, Connection)) -> Client {
-        let (mut connection, send) = h3::client::new(h3_quinn::Connection::new(quic.clone())).await.unwrap();
         let mut driver = JoinSet::new();
-        driver.spawn(async move {
-            let _end = std::future::poll_fn(|cx| connection.poll_close(cx)).await;
-        });
+        let send = http3::handshake(quic.clone(), &mut driver).await.unwrap();
         Client { endpoint, quic, send, _driver: driver }
     }
 

@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use flotilla_proxy::config::{CertificateSource, TlsConfig};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use flotilla_test_tls::{Cert, Params, provider, roots};
 use rustls::{
     ClientConfig, ClientConnection, HandshakeKind, ProtocolVersion, RootCertStore, ServerConfig,
     SupportedProtocolVersion,
@@ -17,70 +17,46 @@ use crate::support::{TIMEOUT, connect};
 
 /// A test CA, and a directory with the certificates that it has issued: `NAME.pem` and `NAME.key`.
 pub(crate) struct TestCa {
-    issuer: CertifiedIssuer<'static, KeyPair>,
+    issuer: Cert,
     pub(crate) directory: TempDir,
 }
 
 impl TestCa {
     pub(crate) fn new() -> TestCa {
-        let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // Some clients treat a certificate as self-signed if its issuer has the same name.
-        params.distinguished_name.push(DnType::CommonName, "authority of the tests");
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        TestCa { issuer, directory: TempDir::new().unwrap() }
+        TestCa { issuer: Cert::ca("authority of the tests"), directory: TempDir::new().unwrap() }
     }
 
     /// Creates an intermediate CA signed by this CA.
     pub(crate) fn intermediate(&self, name: &str) -> TestCa {
-        let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, name);
-        let issuer = CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &self.issuer).unwrap();
-        TestCa { issuer, directory: TempDir::new().unwrap() }
+        TestCa { issuer: Params::ca(name).signed_by(&self.issuer), directory: TempDir::new().unwrap() }
     }
 
-    pub(crate) fn certificate(&self) -> &CertifiedIssuer<'static, KeyPair> {
+    pub(crate) fn certificate(&self) -> &Cert {
         &self.issuer
     }
 
     /// Issues a test certificate for the host names in `names`, and stores it under the name `file`. A second call with
     /// the same `file` replaces the certificate.
     pub(crate) fn issue(&self, file: &str, names: &[&str]) -> CertificateDer<'static> {
-        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        self.issue_with(file, &CertificateParams::new(names).unwrap())
+        self.issue_with(file, Params::leaf(names))
     }
 
-    pub(crate) fn issue_with(&self, file: &str, params: &CertificateParams) -> CertificateDer<'static> {
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        // Write the key first and replace both files atomically, as a careful operator would.
-        for (extension, content) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
-            let temp_path = self.directory.path().join("fresh");
-            std::fs::write(&temp_path, content).unwrap();
-            std::fs::rename(&temp_path, self.directory.path().join(format!("{file}.{extension}"))).unwrap();
-        }
+    pub(crate) fn issue_with(&self, file: &str, params: Params) -> CertificateDer<'static> {
+        let certificate = params.signed_by(&self.issuer);
+        certificate.write_files(self.directory.path(), file);
         certificate.der().clone()
     }
 
     /// A certificate revocation list in PEM.
     pub(crate) fn crl(&self, number: u64, revoked: &[CertificateDer<'_>]) -> String {
-        let issued = rcgen::date_time_ymd(2020, 1, 1);
-        let entry = |der: &CertificateDer<'_>| rcgen::RevokedCertParams {
-            serial_number: x509_parser::parse_x509_certificate(der).unwrap().1.raw_serial().to_vec().into(),
-            revocation_time: issued,
-            reason_code: None,
-            invalidity_date: None,
+        let serial = |der: &CertificateDer<'_>| {
+            x509_parser::parse_x509_certificate(der).unwrap().1.raw_serial().to_vec()
         };
-        let params = rcgen::CertificateRevocationListParams {
-            this_update: issued,
-            next_update: rcgen::date_time_ymd(2021, 1, 1),
-            crl_number: number.into(),
-            issuing_distribution_point: None,
-            revoked_certs: revoked.iter().map(entry).collect(),
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        };
-        params.signed_by(&self.issuer).unwrap().pem().unwrap()
+        self.issuer.crl_until(
+            2021,
+            number,
+            revoked.iter().map(serial).map(rcgen::SerialNumber::from).collect(),
+        )
     }
 
     pub(crate) fn named(&self, name: &str) -> CertificateSource {
@@ -112,16 +88,14 @@ impl TestCa {
     /// A TLS acceptor that presents the named certificate and negotiates one of the `alpn` protocols.
     pub(crate) fn acceptor_with(&self, name: &str, alpn: &[&str]) -> TlsAcceptor {
         let (chain, key) = self.identity(name);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let mut config = builder.unwrap().with_no_client_auth().with_single_cert(chain, key).unwrap();
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         Arc::new(config).into()
     }
 
     pub(crate) fn client(&self) -> Client {
-        let mut roots = RootCertStore::empty();
-        roots.add(self.issuer.der().clone()).unwrap();
+        let roots = roots(&self.issuer.pem());
         Client { roots, versions: rustls::ALL_VERSIONS, alpn: Vec::new(), identity: None }
     }
 
@@ -134,7 +108,7 @@ impl TestCa {
 
 /// TLS client settings: trusted roots, protocol versions, ALPN and an optional client certificate.
 pub(crate) struct Client {
-    roots: RootCertStore,
+    roots: Arc<RootCertStore>,
     versions: &'static [&'static SupportedProtocolVersion],
     alpn: Vec<Vec<u8>>,
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
@@ -163,8 +137,7 @@ impl Client {
     }
 
     pub(crate) fn config(self) -> ClientConfig {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(self.versions)
             .unwrap()
             .with_root_certificates(self.roots);

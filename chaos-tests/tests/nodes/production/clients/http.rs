@@ -7,6 +7,7 @@ use std::{convert::Infallible, error::Error as _, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use bytes::{Buf as _, Bytes};
+use flotilla_test_tls::http3;
 use futures_util::{StreamExt as _, stream};
 use h3::error::{Code, StreamError};
 use http::{HeaderMap, Method, Request, Response, header::HOST};
@@ -16,7 +17,6 @@ use hyper::{
     client::conn::{TrySendError, http1, http2},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use quinn::crypto::rustls::QuicClientConfig;
 use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
@@ -53,7 +53,7 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 enum Sender {
     H1(http1::SendRequest<Body>),
     H2(http2::SendRequest<Body>),
-    H3(h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>),
+    H3(http3::SendRequest),
 }
 
 /// The result of one request attempt by a test HTTP client: the complete response, with its trailers merged into the
@@ -148,17 +148,13 @@ impl<'a> Http<'a> {
             .stream_receive_window(u32::try_from(2 * CHUNK)?.into())
             .keep_alive_interval(Some(Duration::from_secs(1)))
             .max_idle_timeout(Some(Duration::from_secs(10).try_into()?));
-        let mut config =
-            quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(self.session.tls_config("h3")?)?));
-        config.transport_config(Arc::new(transport));
+        let config = http3::config(self.session.tls_config("h3"), transport);
         let connection = endpoint.connect_with(config, server, self.host)?.await?;
         let chain = connection
             .peer_identity()
             .and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
         self.session.certificate = chain.map(|chain| chain[0].clone());
-        let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(connection)).await?;
-        self.drivers.spawn(async move { drop(driver.wait_idle().await) });
-        Ok(Sender::H3(sender))
+        Ok(Sender::H3(http3::handshake(connection, &mut self.drivers).await?))
     }
 }
 
@@ -207,7 +203,7 @@ async fn collect(response: Response<Incoming>) -> anyhow::Result<Response<Bytes>
 }
 
 async fn exchange_h3(
-    sender: &mut h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>,
+    sender: &mut http3::SendRequest,
     request: Request<Vec<Bytes>>,
     reads_slowly: bool,
 ) -> Result<Response<Bytes>, StreamError> {

@@ -9,6 +9,7 @@ use std::{
     },
 };
 
+use flotilla_test_tls::{Cert, client_config};
 use rustls::{ClientConfig, client::Resumption, pki_types::CertificateDer};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
@@ -17,10 +18,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{PAUSE, Transport, sso::WikiUser};
-use crate::production::{
-    balancer,
-    pki::{self, Identity},
-};
+use crate::production::balancer;
 
 const PUBLIC_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 100);
 const PRIVATE_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
@@ -36,7 +34,7 @@ pub(in crate::production) struct Credentials {
     /// The root certificates that test clients trust: the simulated public CA, the CA of the OpenID provider, the ACME
     /// server's root and the fleet's internal CA.
     pub(in crate::production) roots: Arc<rustls::RootCertStore>,
-    pub(in crate::production) staff: Identity,
+    pub(in crate::production) staff: Cert,
     pub(in crate::production) token: String,
     pub(in crate::production) wiki_user: WikiUser,
 }
@@ -150,19 +148,13 @@ impl Session {
         Ok((UdpSocket::bind((from, self.next_port(Transport::Udp))).await?, to.into()))
     }
 
-    pub(in crate::production) fn tls_config(&self, alpn: &str) -> anyhow::Result<ClientConfig> {
+    pub(in crate::production) fn tls_config(&self, alpn: &str) -> ClientConfig {
         let Credentials { roots, staff, .. } = &*self.credentials;
-        let builder = ClientConfig::builder_with_provider(pki::provider())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(Arc::clone(roots));
-        let mut config = match self.has_client_certificate {
-            true => builder.with_client_auth_cert(vec![staff.certificate()], staff.key())?,
-            false => builder.with_no_client_auth(),
-        };
+        let mut config = client_config(Arc::clone(roots), self.has_client_certificate.then_some(staff));
         config.alpn_protocols = vec![alpn.into()];
         // A resumed session would report the certificate of an earlier handshake.
         config.resumption = Resumption::disabled();
-        Ok(config)
+        config
     }
 
     pub(super) async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
@@ -171,7 +163,7 @@ impl Session {
         host: &str,
         alpn: &str,
     ) -> anyhow::Result<TlsStream<S>> {
-        let connector = TlsConnector::from(Arc::new(self.tls_config(alpn)?));
+        let connector = TlsConnector::from(Arc::new(self.tls_config(alpn)));
         let stream = connector.connect(host.to_owned().try_into()?, stream).await?;
         self.certificate = stream.get_ref().1.peer_certificates().map(|chain| chain[0].clone().into_owned());
         Ok(stream)

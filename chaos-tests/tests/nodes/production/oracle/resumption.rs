@@ -23,7 +23,7 @@ pub(super) async fn check(deployment: &Deployment) {
 }
 
 async fn resume_everywhere(deployment: &Deployment, host: &'static str, port: u16) -> Result<()> {
-    let mut config = Session::new(Route::Balancer, port, &deployment.credentials).tls_config("http/1.1")?;
+    let mut config = Session::new(Route::Balancer, port, &deployment.credentials).tls_config("http/1.1");
     config.resumption = Resumption::default();
     let connector = TlsConnector::from(Arc::new(config));
     let nodes = deployment.nodes.iter().filter(|node| should_serve(node) && node.release != "0.2");

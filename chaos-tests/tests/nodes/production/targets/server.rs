@@ -3,13 +3,14 @@
 use std::{convert::Infallible, fs, net::Ipv4Addr, sync::Arc};
 
 use bytes::Bytes;
+use flotilla_test_tls::{Cert, provider, roots, server_config};
 use http_body_util::{BodyExt as _, combinators::UnsyncBoxBody};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
 };
-use rustls::{ServerConfig, server::WebPkiClientVerifier};
+use rustls::server::WebPkiClientVerifier;
 use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,
@@ -17,18 +18,16 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
-use crate::production::pki::{self, Identity};
-
 pub(super) type Request = http::Request<Bytes>;
 pub(super) type Response = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 #[derive(Clone)]
 pub(super) enum Tls {
     Off,
-    Server(Identity),
+    Server(Cert),
     /// The test server uses mTLS and requires a client certificate issued by the CA in the given file. The file is
     /// created during the test's setup, so it is read for each connection.
-    Mutual(Identity, String),
+    Mutual(Cert, String),
 }
 
 /// A set of running test servers, which stop when it is dropped.
@@ -85,14 +84,11 @@ impl Tls {
             Self::Off => return Ok(None),
             Self::Server(identity) => (identity, WebPkiClientVerifier::no_client_auth()),
             Self::Mutual(identity, ca) => {
-                let roots = pki::roots(&fs::read_to_string(ca)?);
-                (identity, WebPkiClientVerifier::builder_with_provider(roots, pki::provider()).build()?)
+                let roots = roots(&fs::read_to_string(ca)?);
+                (identity, WebPkiClientVerifier::builder_with_provider(roots, provider()).build()?)
             }
         };
-        let mut config = ServerConfig::builder_with_provider(pki::provider())
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(vec![identity.certificate()], identity.key())?;
+        let mut config = server_config(identity, verifier);
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Some(Arc::new(config).into()))
     }

@@ -62,8 +62,8 @@ mod tests {
     #[test]
     fn docker_host_selects_the_engine_or_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
-        let ca = rcgen::generate_simple_self_signed(["engine.test".to_owned()]).unwrap();
-        std::fs::write(directory.path().join("ca.pem"), ca.cert.pem()).unwrap();
+        let ca = flotilla_test_tls::Cert::self_signed(&["engine.test"]);
+        std::fs::write(directory.path().join("ca.pem"), ca.pem()).unwrap();
         let tls = [("DOCKER_TLS_VERIFY", "1"), ("DOCKER_CERT_PATH", directory.path().to_str().unwrap())];
         for (host, others, expected) in [
             ("unix:///a.sock", &tls[..], "/a.sock"),

@@ -1,12 +1,11 @@
-use rcgen::{CertificateParams, CertifiedIssuer, KeyPair};
+use flotilla_test_tls::Cert;
 
 use super::*;
 
 /// Generates a self-signed test certificate and its key, in PEM as openssl writes them.
 fn pair() -> (String, String) {
-    let params = CertificateParams::new(vec!["shop.test".to_owned()]).unwrap();
-    let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    (issuer.pem(), issuer.key().serialize_pem())
+    let cert = Cert::self_signed(&["shop.test"]);
+    (cert.pem(), cert.key_pem())
 }
 
 /// Returns the type and starting line number of each object in a PEM or DER file, or the parse error.

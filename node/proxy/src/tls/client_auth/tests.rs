@@ -1,63 +1,26 @@
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, RevokedCertParams, date_time_ymd,
-};
+use flotilla_test_tls::{Cert, Params};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, date_time_ymd};
 
 use super::*;
 use crate::{AppConfig, files::validate};
 
-type Ca = CertifiedIssuer<'static, KeyPair>;
-
-fn ca_params(name: &str) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.serial_number = Some(7.into());
-    params
+fn ca_params(name: &str) -> Params {
+    Params::ca(name).serial(7)
 }
 
-fn self_signed(params: CertificateParams) -> Ca {
-    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+fn root(name: &str) -> Cert {
+    ca_params(name).self_signed()
 }
 
-fn root(name: &str) -> Ca {
-    self_signed(ca_params(name))
+fn intermediate(name: &str, issuer: &Cert) -> Cert {
+    ca_params(name).signed_by(issuer)
 }
 
-fn intermediate(name: &str, issuer: &Ca) -> Ca {
-    CertifiedIssuer::signed_by(ca_params(name), KeyPair::generate().unwrap(), issuer).unwrap()
+fn client(serial: u64, issuer: &Cert) -> CertificateDer<'static> {
+    Params::leaf(&[]).serial(serial).signed_by(issuer).der().clone()
 }
 
-fn client(serial: u64, issuer: &Ca) -> CertificateDer<'static> {
-    let mut params = CertificateParams::default();
-    params.serial_number = Some(serial.into());
-    params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap().into()
-}
-
-fn crl(issuer: &Ca, number: u64, serials: &[u64]) -> rcgen::CertificateRevocationList {
-    let this_update = date_time_ymd(2020, 1, 1);
-    let entry = |serial: &u64| RevokedCertParams {
-        serial_number: (*serial).into(),
-        revocation_time: this_update,
-        reason_code: None,
-        invalidity_date: None,
-    };
-    let params = CertificateRevocationListParams {
-        this_update,
-        next_update: date_time_ymd(2021, 1, 1),
-        crl_number: number.into(),
-        issuing_distribution_point: None,
-        revoked_certs: serials.iter().map(entry).collect(),
-        key_identifier_method: KeyIdMethod::Sha256,
-    };
-    params.signed_by(issuer).unwrap()
-}
-
-fn crl_pem(issuer: &Ca, number: u64, serials: &[u64]) -> String {
-    crl(issuer, number, serials).pem().unwrap()
-}
-
-fn policy(bundle: &[&Ca], crls: &str) -> Result<Arc<Policy>, String> {
+fn policy(bundle: &[&Cert], crls: &str) -> Result<Arc<Policy>, String> {
     let ca = bundle.iter().flat_map(|ca| ca.pem().into_bytes()).collect();
     let crls = (!crls.is_empty()).then(|| crls.into());
     Policy::new(
@@ -80,20 +43,15 @@ fn crls_that_the_client_ca_has_not_signed_are_rejected() {
     let sub_ca = intermediate("below", &staff);
     let (wrong_key, unrelated) = ("the newest CRL of `CN=staff` is not signed", "no CRL is signed by a CA");
     for (case, bundle, crls, expected) in [
-        ("own", &[&staff][..], crl_pem(&staff, 1, &[]), ""),
-        ("one CA of two", &[&staff, &other], crl_pem(&other, 1, &[]), ""),
-        ("another key", &[&staff], crl_pem(&same_name, 1, &[]), wrong_key),
-        (
-            "another key, appended",
-            &[&staff],
-            crl_pem(&staff, 1, &[]) + &crl_pem(&same_name, 2, &[]),
-            wrong_key,
-        ),
-        ("unrelated", &[&staff], crl_pem(&other, 1, &[]), unrelated),
-        ("an unknown intermediate alone", &[&staff], crl_pem(&sub_ca, 1, &[]), unrelated),
-        ("a listed intermediate", &[&staff, &sub_ca], crl_pem(&sub_ca, 1, &[]), ""),
-        ("the whole chain", &[&staff], crl_pem(&staff, 1, &[]) + &crl_pem(&sub_ca, 2, &[]), ""),
-        ("after a key rollover", &[&same_name], crl_pem(&staff, 1, &[]) + &crl_pem(&same_name, 2, &[]), ""),
+        ("own", &[&staff][..], staff.crl(1, &[]), ""),
+        ("one CA of two", &[&staff, &other], other.crl(1, &[]), ""),
+        ("another key", &[&staff], same_name.crl(1, &[]), wrong_key),
+        ("another key, appended", &[&staff], staff.crl(1, &[]) + &same_name.crl(2, &[]), wrong_key),
+        ("unrelated", &[&staff], other.crl(1, &[]), unrelated),
+        ("an unknown intermediate alone", &[&staff], sub_ca.crl(1, &[]), unrelated),
+        ("a listed intermediate", &[&staff, &sub_ca], sub_ca.crl(1, &[]), ""),
+        ("the whole chain", &[&staff], staff.crl(1, &[]) + &sub_ca.crl(2, &[]), ""),
+        ("after a key rollover", &[&same_name], staff.crl(1, &[]) + &same_name.crl(2, &[]), ""),
     ] {
         check(case, policy(bundle, &crls), expected);
     }
@@ -110,7 +68,7 @@ fn an_rsa_signed_crl_from_openssl_is_accepted() {
 fn the_crl_of_an_intermediate_that_clients_send_is_applied() {
     let staff = root("staff");
     let sub_ca = intermediate("below", &staff);
-    let policy = policy(&[&staff], &(crl_pem(&staff, 1, &[]) + &crl_pem(&sub_ca, 1, &[2]))).unwrap();
+    let policy = policy(&[&staff], &(staff.crl(1, &[]) + &sub_ca.crl(1, &[2]))).unwrap();
     for (serial, expected) in [(1, ""), (2, "Revoked")] {
         check("client", policy.verify(&[client(serial, &sub_ca), sub_ca.der().clone()]), expected);
     }
@@ -128,11 +86,11 @@ fn a_new_ca_or_crl_is_validated_together_with_the_other() {
     });
     let staff = root("staff");
     std::fs::write(&ca, staff.pem()).unwrap();
-    let own = crl(&staff, 1, &[]).der().to_vec();
+    let own = CertificateRevocationListDer::from_pem_slice(staff.crl(1, &[]).as_bytes()).unwrap().to_vec();
     // The extension `cRLNumber` (2.5.29.20) becomes `deltaCRLIndicator` (2.5.29.27), which has the same syntax.
     let mut delta = own.clone();
     delta[memchr::memmem::find(&own, &[6, 3, 85, 29, 20]).unwrap() + 4] = 27;
-    let unrelated = crl_pem(&root("other"), 1, &[]).into_bytes();
+    let unrelated = root("other").crl(1, &[]).into_bytes();
     for (content, expected) in [(own, ""), (delta, "UnsupportedDeltaCrl"), (unrelated, "no CRL is signed")] {
         std::fs::write(&list, content).unwrap();
         check("the CRL", validate(&app, &list), expected);
@@ -142,18 +100,14 @@ fn a_new_ca_or_crl_is_validated_together_with_the_other() {
 
 #[test]
 fn a_ca_is_accepted_as_a_client_only_if_it_is_self_signed_and_listed() {
-    let with = |name, change: fn(&mut CertificateParams)| {
-        let mut params = ca_params(name);
-        change(&mut params);
-        self_signed(params)
-    };
+    let with = |name, change: fn(&mut CertificateParams)| ca_params(name).with(change).self_signed();
     let (listed, revoked, unlisted) = (root("listed"), root("revoked"), root("listed"));
     let expired = with("expired", |params| params.not_after = date_time_ymd(2020, 1, 1));
     let server =
         with("server", |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
     let (sub_ca, listed_sub_ca) = (intermediate("below", &listed), intermediate("listed below", &listed));
     let policy =
-        policy(&[&listed, &revoked, &expired, &server, &listed_sub_ca], &crl_pem(&revoked, 1, &[7])).unwrap();
+        policy(&[&listed, &revoked, &expired, &server, &listed_sub_ca], &revoked.crl(1, &[7])).unwrap();
     for (case, ca, expected) in [
         ("listed", &listed, ""),
         ("revoked", &revoked, "Revoked"),
