@@ -1,10 +1,12 @@
 //! Backward compatibility with released versions: the data that they have stored, and every interface that users and
 //! external programs depend on.
 
+mod client;
 mod data;
 mod log;
 mod mixed;
 mod public_interface;
+mod secure_data;
 mod upgrade;
 mod wire;
 

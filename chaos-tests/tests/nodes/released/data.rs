@@ -66,12 +66,13 @@ pub(super) fn check_preserved(old: &Value, current: &Value, path: &str) -> Resul
 
 /// Whether the JSON field at `path` describes a node's runtime state rather than stored data.
 fn is_volatile(path: &str) -> bool {
-    let volatile = [".applied", ".storeBytes", ".connections", ".cpuPercent", ".role", "AgeMs"];
-    // The index of the whole response, not those of its events; the version of a binary, not that of an app.
+    let volatile = [".applied", ".storeBytes", ".connections", ".cpuPercent", "AgeMs"];
+    // The index of the whole response, not those of its events; the version and the role of a node, not those of an
+    // app or a user.
     volatile.iter().any(|key| path.ends_with(key))
         || path.ends_with("list.index")
         || path.ends_with("events.index")
-        || (path.starts_with("node list") && path.ends_with(".version"))
+        || (path.starts_with("node list") && (path.ends_with(".version") || path.ends_with(".role")))
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! The public interface that users and external programs depend on, one item per line: commands and flags, spec fields,
-//! node settings, protobuf fields, error codes and metrics. A new version may add lines but must not remove any.
+//! node settings, protobuf fields, error codes, metrics and HTTP routes. A new version may add lines but must not remove
+//! any.
 
 use std::{
     collections::BTreeSet,
@@ -8,11 +9,19 @@ use std::{
     process::Command,
 };
 
+use flotilla_chaos_tests::process::TestFleet;
 use flotilla_raft_store::FIELDS;
 use regex::Regex;
+use serde_json::Value;
 
-use super::read_fixture;
+use super::{
+    client::{request, send},
+    read_fixture,
+};
 use crate::PROGRAM;
+
+/// The released versions. The files of each have only the lines that it added.
+const VERSIONS: [&str; 4] = ["0.1", "0.2", "0.3", "0.4"];
 
 fn regex(pattern: &str) -> Regex {
     Regex::new(pattern).unwrap()
@@ -128,7 +137,9 @@ fn current_interface() -> BTreeSet<String> {
     let mut found = spec_fields();
     collect_commands(&[], &mut found);
     // `--help` does not list these commands, because others have replaced them.
-    for (parent, path) in [("flotilla", &["lb"][..]), ("rollout", &["rollout", "events"])] {
+    for (parent, path) in
+        [("flotilla", &["lb"][..]), ("node", &["node", "check"]), ("rollout", &["rollout", "events"])]
+    {
         if cli_stdout(&[path, &["--help"]].concat()).contains("Usage: ") {
             found.insert(format!("cli {parent} > {}", path[path.len() - 1]));
         }
@@ -138,20 +149,49 @@ fn current_interface() -> BTreeSet<String> {
     found.extend(regex(r"\b[EW]\d{4}\b").find_iter(&codes).map(|code| format!("code {}", code.as_str())));
     collect_settings(&mut found);
     collect_proto_items(&mut found);
-    let metric = regex(r#""(flotilla_[a-z0-9_]+)""#);
-    for path in find_files(&project_root(), "rs") {
-        let source = fs::read_to_string(path).unwrap();
-        found.extend(metric.captures_iter(&source).map(|metric| format!("metric {}", &metric[1])));
-    }
+    // Other tests check that this page lists exactly the metrics that a node declares, and that each is recorded. A
+    // search of the sources would also find the names that only a test mentions.
+    let page = fs::read_to_string(project_root().join("docs/metrics.md")).unwrap();
+    let metric = regex(r"(?m)^\| `(flotilla_[a-z0-9_]+)` \(");
+    found.extend(metric.captures_iter(&page).map(|metric| format!("metric {}", &metric[1])));
     found
+}
+
+/// Returns the lines of the file `name` of all `versions`.
+fn released_lines(versions: &[&str], name: &str) -> Vec<String> {
+    let files: Vec<String> =
+        versions.iter().map(|version| read_fixture(&format!("{version}/{name}"))).collect();
+    files.iter().flat_map(|file| file.lines()).map(str::to_owned).collect()
 }
 
 #[test]
 fn no_released_interface_has_been_removed() {
     let current = current_interface();
-    let released = read_fixture("0.1/surface.txt");
-    let removed: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
+    let mut removed = released_lines(&VERSIONS, "surface.txt");
+    removed.retain(|line| !current.contains(line));
     assert!(removed.is_empty(), "released interfaces were removed:\n{}", removed.join("\n"));
+}
+
+#[tokio::test]
+async fn no_released_http_route_has_been_removed() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let at = fleet.node(0).admin_address();
+    let host = at.to_string();
+    let document = send(at, request("GET", &host, "/v1/openapi.json", &[])).await.unwrap();
+    let document: Value = serde_json::from_slice(document.body()).unwrap();
+    // A node finds the route before it rejects a cross-origin request, so none of these requests has an effect.
+    let status_of = async |method: &str, path: &str| {
+        let request = request(method, &host, path, &[("origin", "https://other.test")]);
+        send(at, request).await.unwrap().status().as_u16()
+    };
+    assert_eq!(status_of("GET", "/v1/nothing").await, 404);
+    // Version 0.1 had no HTTP API.
+    for route in released_lines(&VERSIONS[1..], "routes.txt") {
+        let (method, path) = route.split_once(' ').unwrap();
+        assert!(document["paths"][path][method].is_object(), "the OpenAPI document lacks `{route}`");
+        let status = status_of(&method.to_uppercase(), &path.replace(['{', '}'], "")).await;
+        assert_eq!(status, 403, "`{route}` is not routed");
+    }
 }
 
 /// Checks that every spec field added since version 0.1 is marked with the version that introduced it. The marks keep a
