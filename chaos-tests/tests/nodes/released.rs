@@ -3,6 +3,7 @@
 
 mod client;
 mod data;
+mod library;
 mod log;
 mod mixed;
 mod public_interface;

@@ -57,6 +57,7 @@ mod metrics;
 mod panics;
 mod pipeline;
 mod probes_and_drift;
+mod released;
 mod request_limit;
 mod resilience;
 mod resolv_conf;
