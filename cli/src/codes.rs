@@ -121,7 +121,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "the action is not valid in the rollout's current state",
         "A rollout can be paused, resumed, promoted or aborted only while it is in progress. Undo a completed rollout \
          with `flotilla app rollback APP`. A rollout that is already rolling back finishes automatically. A rollout \
-         with automatic promotion can be promoted only with --full, which skips the remaining bake times and canary analysis.",
+         with automatic promotion can be promoted only with --full, which skips the remaining bake times and canary analysis. \
+         It cannot be aborted while the new version is healthy and no node can respond with the old one.",
     ),
     explanation(
         "E0308",

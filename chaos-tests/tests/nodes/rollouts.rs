@@ -11,6 +11,7 @@ use flotilla_chaos_tests::{
     process::{NodeSettings, SOON, TestFleet},
     spec,
 };
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -151,4 +152,30 @@ async fn after_a_failed_apply_every_view_shows_the_serving_version() {
     fleet.apply(&spec::app("web", "8080", &[&good], "")).await.assert_exit(0);
     let listed = fleet.cli(["app", "list", "-o", "json"]).await.json();
     assert_eq!(listed["items"][0]["failedApply"], Value::Null);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn an_abort_is_refused_while_the_stable_version_has_no_node() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
+    let placed = |target, replicas| canary(target) + &format!("[app.placement]\nreplicas = {replicas}\n");
+    fleet.apply(&placed(blue.address(), 1)).await.assert_exit(0);
+    let ports = fleet.cli(["app", "ports", "web", "-o", "json"]).await.assert_exit(0).json();
+    let stable = (0..3).find(|node| ports["items"][0]["node"] == fleet.node(*node).name()).unwrap();
+    let others: Vec<_> = (0..3).filter(|node| *node != stable).collect();
+    fleet.node_mut(stable).kill();
+    fleet.leader().await;
+    let file = fleet.file("web.toml", &placed(green.address(), 3));
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
+    wait_for_canary(&fleet).await;
+
+    fleet
+        .cli(["rollout", "abort", "web"])
+        .await
+        .assert_exit(1)
+        .assert_contains("a rollback would stop the app");
+    fleet.cli(["app", "rollback", "web"]).await.assert_exit(0);
+    let responses = join_all(others.iter().map(|node| whoami(fleet.node(*node).port(8080)))).await;
+    assert!(responses.iter().flatten().any(|name| name == "blue"), "{responses:?}");
 }

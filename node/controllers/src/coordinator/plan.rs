@@ -3,8 +3,8 @@
 //!
 //! The planner keeps no state of its own, so a new leader resumes where the previous one stopped, and a command with an
 //! unknown outcome needs no special handling: the next round sees whether it was applied. Planning is deterministic,
-//! and a command that is applied twice is rejected the second time. `progress` advances rollouts; `join` adds nodes to
-//! them; `cleanup` handles what follows them: drains, removals, and nodes that joined or left.
+//! and a command that is applied twice is rejected the second time. `progress` advances rollouts; `rollback` reverses
+//! them; `join` adds nodes to them; `cleanup` handles what follows them: drains, removals, and nodes that joined or left.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -27,9 +27,11 @@ mod drain;
 pub(super) mod gate;
 mod join;
 mod progress;
+mod rollback;
 mod waiting;
 
 pub use drain::stranded_apps;
+pub use rollback::rollback_obstacle;
 pub(crate) use waiting::WaitReason;
 pub use waiting::WaitStatus;
 
@@ -157,7 +159,7 @@ fn plan_app(view: &AppView<'_>, budget: &mut ShiftBudget, plan: &mut Plan) {
     if let Some((generation, rollout)) = newest {
         match rollout.state {
             RolloutState::Progressing => progress::progress(view, generation, rollout, &joins, budget, plan),
-            RolloutState::RollingBack => progress::progress_rollback(view, generation, rollout, plan),
+            RolloutState::RollingBack => rollback::progress(view, generation, rollout, plan),
             RolloutState::Paused
             | RolloutState::RolledBack
             | RolloutState::Completed

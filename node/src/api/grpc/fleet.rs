@@ -4,7 +4,9 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, fleet_client::FleetClient, fleet_server};
-use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, SchemaVersion};
+use flotilla_raft_store::{
+    Change, Fleet, GenerationId, NodeId, Rejection, Reply, RolloutAction, SchemaVersion,
+};
 use flotilla_spec::{AppName, Replicas};
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
@@ -26,7 +28,7 @@ use crate::{
     },
     balancer::{self, validate},
     cluster::admission,
-    coordinator::pace,
+    coordinator::{pace, plan::rollback_obstacle},
     error::{ApiError, rejected},
     health::ExpiredCertificates,
     host::clock,
@@ -170,6 +172,13 @@ impl fleet_server::Fleet for Service {
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
         let action = convert::rollout_action(request.word).map_err(ApiError::from)?;
+        if action == RolloutAction::Abort
+            && let Some(observed) = caller.control.reports.observed_if_leader()
+            && let Some(why) = rollback_obstacle(&caller.fleet(), &observed, &app)
+        {
+            let why = format!("{why}; bring them back, or run `flotilla app rollback {app}`");
+            return Err(rejected(&Rejection::CannotSteer { app, why }));
+        }
         let change = Change::Steer { app: app.clone(), if_version: request.if_version, steer: action };
         if let Err(rejection) = caller.propose(request_id(request.request), change).await? {
             return Err(rejected(&rejection));

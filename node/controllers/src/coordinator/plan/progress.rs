@@ -1,4 +1,4 @@
-//! Advances a rollout from node to node, or rolls it back.
+//! Advances a rollout from node to node, or fails it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,6 +14,7 @@ use super::{
     cleanup::replaceable_ports,
     gate::{self, Verdict},
     join::Join,
+    rollback::rollback_obstacle,
 };
 use crate::{
     balancer::names,
@@ -677,64 +678,15 @@ impl ActiveRollout<'_> {
             Cause::Applied => false,
             Cause::RolledBackTo { .. } => true,
         });
-        plan.commands.push(if self.record.spec.rollout.auto_rollback && !is_rollback {
-            Transition::RollBack { app, generation, reason }
-        } else {
-            Transition::Pause { app, generation, reason }
+        if !self.record.spec.rollout.auto_rollback || is_rollback {
+            return plan.commands.push(Transition::Pause { app, generation, reason });
+        }
+        let AppView { fleet, observed, .. } = self.view;
+        plan.commands.push(match rollback_obstacle(fleet, observed, &app) {
+            None => Transition::RollBack { app, generation, reason },
+            // The nodes of the stable generation may not have found this leader yet.
+            Some(_) if !observed.grace_period_elapsed() => return,
+            Some(obstacle) => Transition::Pause { app, generation, reason: format!("{reason}; {obstacle}") },
         });
     }
-}
-
-/// Plans the next step of a rollback. It waits until each node serves the previous config generation again, for at most
-/// the rollout's `healthy_deadline` per node. Unlike a rollout, a rollback has no monitoring period after a node has
-/// switched, and is never reversed.
-pub(super) fn progress_rollback(
-    view: &AppView<'_>,
-    generation: GenerationId,
-    rollout: &Rollout,
-    plan: &mut Plan,
-) {
-    let from = rollout.from.unwrap_or_default();
-    let record = view.fleet.generation(view.name, generation);
-    let deadline = record.map(|record| record.spec.rollout.healthy_deadline).unwrap_or_default();
-    let mut waits = Vec::new();
-    let mut missing = Vec::new();
-    for entry in view.with_desired(Desired::Serve).filter(|entry| entry.generation == from) {
-        let node = entry.node;
-        let applied_all = view.on_node(node).all(|other| view.has_applied(node, other.assignment));
-        let report = view.report(node, from);
-        let left = |report: &GenerationReport| report.readiness != Readiness::Serving;
-        let has_left = view.report(node, generation).is_none_or(left);
-        let reason = match view.liveness(node) {
-            NodeLiveness::Down => {
-                plan.waiting.push(view.wait_status(from, node, WaitReason::Down));
-                continue;
-            }
-            NodeLiveness::Unknown => WaitReason::NoReportYet,
-            NodeLiveness::Live(node_report) => match report {
-                Some(report) if report.readiness == Readiness::Serving && applied_all && has_left => continue,
-                _ => {
-                    let detail = report.map_or(String::new(), |report| report.detail.clone());
-                    if view.elapsed_while_live(rollout.progressed, node_report) >= deadline
-                        && view.observed.grace_period_elapsed()
-                    {
-                        missing.push(describe_rollback_failure(view, node, &detail));
-                        continue;
-                    }
-                    WaitReason::RollingBack { detail }
-                }
-            },
-        };
-        waits.push(view.wait_status(from, node, reason));
-    }
-    if waits.is_empty() {
-        let (app, missing) = (view.name.clone(), missing.join("; "));
-        plan.commands.push(Transition::RolledBack { app, generation, missing });
-    }
-    plan.waiting.extend(waits);
-}
-
-fn describe_rollback_failure(view: &AppView<'_>, node: NodeId, detail: &str) -> String {
-    let suffix = if detail.is_empty() { String::new() } else { format!(": {detail}") };
-    format!("node {} failed to roll back{suffix}", view.fleet.node_name(node))
 }
