@@ -19,4 +19,4 @@ mod scenario;
 mod users;
 
 pub use history::{RarePath, RunSummary};
-pub use scenario::{ROLLBACK_TO_ABSENT_NODES, run};
+pub use scenario::run;

@@ -22,6 +22,7 @@ extern crate flotilla_panics as tokio;
 
 use std::{
     hash::{BuildHasher as _, RandomState},
+    iter,
     ops::Range,
     path::{Path, PathBuf},
     process::{Command, Output},
@@ -42,17 +43,15 @@ mod limits;
 #[path = "simulation/scale.rs"]
 mod scale;
 
-/// The random seeds with which CI runs the cluster simulation.
-const SEEDS: Range<u64> = 2..4;
+/// The seeds with which CI runs the cluster simulation. Between them, they reach its rare paths.
+const SEEDS: [u64; 5] = [0, 2, 3, 20, 82];
 /// The random seeds with which CI runs the simulation scenario [`Scenario::Disaster`].
 const DISASTER_SEEDS: Range<u64> = 0..24;
 /// Simulation seeds that have found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[(4, "a rejected change of voters was retried without backoff")];
-/// Failures that are printed, and fail no test. Remove an entry with its fix.
-const KNOWN_FAILURES: [&str; 2] = [simulation::ROLLBACK_TO_ABSENT_NODES, simulation::disaster::NEEDS_REJOIN];
 const BAN_SEEDS: Range<u64> = 0..6;
-/// A search of this many seeds must reach the rare paths of its scenario.
-const LONG_SEARCH: usize = 100;
+/// Any change of the product changes the run of a seed. These seeds follow until every rare path has been reached.
+const SPARE_SEEDS: Range<u64> = 1_000..1_300;
 const GETRANDOM_SOURCE: &str = "#include <stdlib.h>
 #include <string.h>
 #include <sys/types.h>
@@ -112,24 +111,28 @@ fn one_run() {
     runtime.shutdown_background();
 }
 
-/// Runs the simulation once for each seed, with one child process per CPU core at a time. Each error names the seed
-/// that reproduces it.
-fn run_all(scenario: Scenario, seeds: Seeds, library: &Path) -> Vec<Result<RunSummary, String>> {
+/// Runs the simulation once for each seed, with one child process per CPU core at a time. Panics at the end with
+/// the seeds that have failed.
+fn run_all(scenario: Scenario, seeds: Seeds, library: &Path) -> Vec<(u64, RunSummary)> {
     let seeds = Mutex::new(seeds);
     let next = || seeds.lock().unwrap().next();
     let work = || {
         let mut results = Vec::new();
         while let Some(seed) = next() {
             let run = run_command(scenario, seed, library).output().unwrap();
-            results.push(parse_outcome(&run).ok_or_else(|| format!("SEED={seed}: {}", failure_reason(&run))));
+            let summary = parse_outcome(&run).ok_or_else(|| format!("SEED={seed}: {}", failure_reason(&run)));
+            results.push(summary.map(|summary| (seed, summary)));
         }
         results
     };
-    thread::scope(|scope| {
+    let results: Vec<_> = thread::scope(|scope| {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let all: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
         all.into_iter().flat_map(|one| one.join().unwrap()).collect()
-    })
+    });
+    let failed: Vec<_> = results.iter().filter_map(|run| run.as_ref().err().cloned()).collect();
+    assert!(failed.is_empty(), "{} of {} runs failed:\n{}", failed.len(), results.len(), failed.join("\n"));
+    results.into_iter().flatten().collect()
 }
 
 /// Returns the first error line in the output of a failed simulation run.
@@ -171,17 +174,25 @@ fn number(variable: &str, text: &str) -> u64 {
 #[test]
 fn no_trouble_loses_a_write_or_leaves_a_rollout_behind() {
     use RarePath::{
-        HangingSync, ReportOfDeafMember, RollbackDuringElection, SnapshotInstall, UnreachablePeer,
+        HangingSync, HeldRollback, ReportOfDeafMember, RollbackDuringElection, SnapshotInstall,
+        UnreachablePeer,
     };
     check(
         Scenario::Faults,
-        &[SnapshotInstall, RollbackDuringElection, UnreachablePeer, ReportOfDeafMember, HangingSync],
+        &[
+            SnapshotInstall,
+            RollbackDuringElection,
+            UnreachablePeer,
+            ReportOfDeafMember,
+            HangingSync,
+            HeldRollback,
+        ],
     );
 }
 
 #[test]
 fn no_disaster_loses_a_write_or_splits_the_replicas_without_an_alarm() {
-    check(Scenario::Disaster, &[RarePath::Rejoin, RarePath::UnreachablePeer]);
+    check(Scenario::Disaster, &[RarePath::Rejoin, RarePath::ManualRejoin, RarePath::UnreachablePeer]);
 }
 
 #[test]
@@ -197,22 +208,32 @@ fn check(scenario: Scenario, rare_paths: &[RarePath]) {
         assert!(run.unwrap().success());
         return;
     }
-    let results = run_all(scenario, seeds(scenario), &library);
-    let (count, passed) = (results.len(), results.iter().flatten());
+    let mut runs = run_all(scenario, seeds(scenario), &library);
+    let missed = |runs: &[(u64, RunSummary)]| -> Vec<_> {
+        rare_paths.iter().filter(|path| seeds_with(runs, **path).next().is_none()).collect()
+    };
+    for seed in SPARE_SEEDS {
+        if missed(&runs).is_empty() {
+            break;
+        }
+        runs.extend(run_all(scenario, Box::new(iter::once(seed)), &library));
+    }
     let (steps, writes) =
-        passed.clone().fold((0, 0), |(steps, writes), run| (steps + run.steps, writes + run.writes));
-    let runs_with = |path: RarePath| passed.clone().filter(|run| run.reached[path as usize] > 0).count();
-    let reached = RarePath::ALL.map(|path| format!("{path:?} {}", runs_with(path))).join(", ");
-    println!(
-        "{scenario:?}: {count} runs, {steps} steps, {writes} writes acknowledged; runs that reached {reached}"
-    );
-    let errors = results.iter().filter_map(|run| run.as_ref().err().cloned());
-    let (known, failed): (Vec<_>, Vec<_>) =
-        errors.partition(|error| KNOWN_FAILURES.iter().any(|known| error.ends_with(known)));
-    known.iter().for_each(|error| println!("known: {error}"));
-    assert!(failed.is_empty(), "{} of {count} runs failed:\n{}", failed.len(), failed.join("\n"));
-    let missed: Vec<_> = rare_paths.iter().filter(|path| runs_with(**path) == 0).collect();
-    assert!(count < LONG_SEARCH || missed.is_empty(), "no run has reached {missed:?}");
+        runs.iter().fold((0, 0), |(steps, writes), (_, run)| (steps + run.steps, writes + run.writes));
+    println!("{scenario:?}: {} runs, {steps} steps, {writes} writes acknowledged", runs.len());
+    for path in rare_paths {
+        let seeds: Vec<_> = seeds_with(&runs, *path).collect();
+        println!(
+            "{scenario:?}: {} runs have reached {path:?}, such as {:?}",
+            seeds.len(),
+            &seeds[..seeds.len().min(5)]
+        );
+    }
+    assert!(missed(&runs).is_empty(), "no run has reached {:?}", missed(&runs));
+}
+
+fn seeds_with(runs: &[(u64, RunSummary)], path: RarePath) -> impl Iterator<Item = u64> {
+    runs.iter().filter(move |(_, run)| run.reached[path as usize] > 0).map(|(seed, _)| *seed)
 }
 
 #[test]
@@ -222,7 +243,6 @@ fn the_same_seed_produces_the_same_run() {
     for scenario in [Scenario::Faults, Scenario::Disaster, Scenario::Bans] {
         for seed in seeds_or([1]).take(3) {
             let twice = run_all(scenario, Box::new([seed; 2].into_iter()), &library);
-            assert!(twice[0].is_ok(), "{twice:?}");
             assert_eq!(twice[0], twice[1], "{scenario:?}, seed {seed}");
         }
     }

@@ -13,13 +13,10 @@ use tokio::time::Instant;
 use super::{
     disk::{Disk, DurableState},
     history::{History, RarePath, RunSummary},
-    machine::{Environment, FIRST_NODE, Machine, StartMode},
+    machine::{Environment, FIRST_NODE, Machine, StartMode, poller},
     network::Host,
 };
 
-/// The message of a run that cannot go on, because the simulated operator lacks that command.
-pub const NEEDS_REJOIN: &str =
-    "both sides of a recovery have writes, and the alarm asks for `cluster rejoin`";
 const STEP: Duration = Duration::from_millis(100);
 /// In the simulation, how long the states of two running, connected Raft replicas may differ before one of the replicas
 /// must raise a divergence alarm.
@@ -143,13 +140,15 @@ impl Disaster {
         }
     }
 
-    /// Isolates one simulated machine and forces a cluster recovery on it. Both sides of the partition accept writes,
+    /// Isolates a minority of the machines and forces a cluster recovery on one. Both sides of the partition accept writes,
     /// and nodes restart before and after the partition heals.
     async fn recover_in_a_partition(&mut self) {
         let random = self.env.random.clone();
         self.write().await;
         let isolated = self.random_machine();
-        self.partition([self.machines[isolated].host].into());
+        let minority =
+            self.machines.iter().cycle().skip(isolated).take(1 + self.below(self.machines.len() / 2));
+        self.partition(minority.map(|machine| machine.host).collect());
         self.run_for(Duration::from_secs(6)).await;
         if random.chance(50) {
             self.write().await;
@@ -207,14 +206,40 @@ impl Disaster {
             return;
         }
         let alarms: Vec<_> = self.members().iter().flat_map(|member| member.alarms()).collect();
-        let suggests_recovery = alarms.iter().any(|alarm| alarm.message.contains("cluster recover"));
-        let suggests_rejoin = alarms.iter().any(|alarm| alarm.message.contains("cluster rejoin"));
-        assert!(suggests_recovery || !suggests_rejoin, "{NEEDS_REJOIN}");
-        assert!(suggests_recovery, "the cluster stays split, and no alarm suggests recovery: {alarms:?}");
-        let running = (0..self.machines.len()).filter(|index| self.machines[*index].process.is_some());
-        let newest = running.max_by_key(|index| self.machines[*index].disk.copy().last_index()).unwrap();
-        self.recover(newest).await;
-        assert!(self.converges().await, "the cluster stays split after a recovery");
+        let suggests = |command| alarms.iter().any(|alarm| alarm.message.contains(command));
+        if suggests("cluster recover") {
+            let running = (0..self.machines.len()).filter(|index| self.machines[*index].process.is_some());
+            let newest = running.max_by_key(|index| self.machines[*index].disk.copy().last_index()).unwrap();
+            self.recover(newest).await;
+        } else {
+            assert!(suggests("cluster rejoin"), "the cluster stays split, and no alarm helps: {alarms:?}");
+            self.discard_one_side().await;
+        }
+        assert!(self.converges().await, "the cluster stays split after the operator has followed {alarms:?}");
+    }
+
+    /// Runs `cluster rejoin` on each node of the cluster to discard, one at a time. The original cluster is kept if it
+    /// has a leader.
+    async fn discard_one_side(&mut self) {
+        self.env.history.reach(RarePath::ManualRejoin);
+        let leaders = self.members().into_iter().filter(|member| member.leader_term().is_some());
+        let clusters = leaders.map(|leader| leader.identity().cluster.clone());
+        let kept = clusters.min_by_key(|cluster| cluster.0.len()).expect("one side has a leader");
+        for index in 0..self.machines.len() {
+            let machine = &self.machines[index];
+            let Some(process) = machine.process.as_ref().filter(|_| machine.cluster != kept) else {
+                continue;
+            };
+            let (member, poller) = (process.member.clone(), poller(&process.transport, self.seeds()));
+            let verdict = self.step_until(member.rejoin(&poller)).await;
+            drop(member);
+            self.archive_store(index, verdict.expect("`cluster rejoin` finds the other cluster")).await;
+            self.run_for(Duration::from_secs(5)).await;
+        }
+    }
+
+    fn seeds(&self) -> Vec<String> {
+        self.machines.iter().map(|machine| format!("{}:7400", machine.name)).collect()
     }
 
     async fn converges(&mut self) -> bool {
@@ -310,7 +335,7 @@ impl Disaster {
         if self.machines[index].process.is_some() || self.records[index].rejoining.is_some() {
             return;
         }
-        let seeds = self.machines.iter().map(|machine| format!("{}:7400", machine.name)).collect();
+        let seeds = self.seeds();
         let (env, mut machine) = (self.env.clone(), self.machines.remove(index));
         let verdict = self.step_until(machine.start(&env, StartMode::Checked(seeds))).await;
         self.machines.insert(index, machine);

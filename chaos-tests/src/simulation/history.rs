@@ -35,16 +35,22 @@ pub enum RarePath {
     UnreachablePeer,
     ReportOfDeafMember,
     HangingSync,
+    /// A rollback did not begin, because it would have stopped its app.
+    HeldRollback,
+    /// Both sides of a recovery had writes, and the operator discarded one with `cluster rejoin`.
+    ManualRejoin,
 }
 
 impl RarePath {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 8] = [
         Self::SnapshotInstall,
         Self::Rejoin,
         Self::RollbackDuringElection,
         Self::UnreachablePeer,
         Self::ReportOfDeafMember,
         Self::HangingSync,
+        Self::HeldRollback,
+        Self::ManualRejoin,
     ];
 }
 

@@ -8,11 +8,13 @@ use std::{
     time::Duration,
 };
 
+use flotilla_api::v1::{RecallReply, RecallRequest};
 use flotilla_node::simulated::{Member, Poller, Store, Verdict};
 use flotilla_raft_store::{
     ClusterId, Identity, NodeId, Timestamp,
     types::{Raft, Timings, recommended_config},
 };
+use futures_util::{FutureExt as _, future::BoxFuture};
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::time::Instant;
 
@@ -170,9 +172,7 @@ impl Machine {
         let wall_clock =
             move || Timestamp(clock.now().0.saturating_add_signed(offset_ms.load(Ordering::Relaxed)));
         let mut member = Member::new(self.identity(), &self.zone, raft.clone(), store, wall_clock);
-        let caller = transport.clone();
-        let recall = move |address, request| caller.clone().query_high_water_mark(address, request);
-        let mut poller = Poller { seeds: Vec::new(), recall };
+        let mut poller = poller(&transport, Vec::new());
         if let StartMode::Checked(seeds) = start {
             poller.seeds = seeds;
             if let Some(verdict) = member.check_at_start(&poller).await {
@@ -203,4 +203,13 @@ impl Machine {
     pub(super) fn member(&self) -> Option<&Arc<Member>> {
         self.process.as_ref().map(|process| &process.member)
     }
+}
+
+pub(super) fn poller(
+    transport: &Transport,
+    seeds: Vec<String>,
+) -> Poller<impl Fn(String, RecallRequest) -> BoxFuture<'static, Option<RecallReply>> + Send + Sync + use<>> {
+    let transport = transport.clone();
+    let recall = move |address, request| transport.clone().query_high_water_mark(address, request).boxed();
+    Poller { seeds, recall }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_node::simulated::{Member, Verdict, convergence_error, profile};
-use flotilla_raft_store::{Availability, Change, NodeId, Reply, RequestId, RolloutState};
+use flotilla_raft_store::{Availability, Change, NodeId, Reply, RequestId};
 use flotilla_spec::AppName;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -19,9 +19,6 @@ use super::{
     users::{self, RunningMembers, write},
 };
 
-/// The message of a failure that the product is known to have.
-pub const ROLLBACK_TO_ABSENT_NODES: &str =
-    "a rollback drains the last replicas while all nodes of the old version are down";
 const MACHINES: u64 = 5;
 const FAULT_STEPS: u32 = 60;
 /// How long the simulated users keep changing apps after all injected faults have been cleared.
@@ -306,6 +303,13 @@ impl Simulation {
         let Some(fleet) = members.iter().map(|member| member.fleet()).max_by_key(|fleet| fleet.index) else {
             return;
         };
+        let is_held = |app| {
+            let rollout = fleet.newest_rollout(app);
+            rollout.is_some_and(|(_, rollout)| rollout.reason.contains("a rollback would stop the app"))
+        };
+        if fleet.apps.keys().any(is_held) {
+            self.env.history.reach(RarePath::HeldRollback);
+        }
         let live_apps = fleet.apps.iter().filter(|(_, app)| !app.deleted && app.serving.is_some());
         let (served, unserved): (BTreeSet<_>, BTreeSet<_>) = live_apps
             .map(|(name, _)| name.clone())
@@ -325,24 +329,6 @@ impl Simulation {
         let since_last_fault = self.last_fault.elapsed();
         if since_last_fault >= REPORT_TIME {
             let dropped = unserved.intersection(&self.served).next();
-            let is_rolled_back = |app: &&AppName| {
-                let state = fleet.newest_rollout(app).map(|(_, rollout)| rollout.state);
-                matches!(state, Some(RolloutState::RollingBack | RolloutState::RolledBack))
-            };
-            let is_down = |node: &NodeId| {
-                let leader =
-                    self.machines.iter().find(|machine| machine.node == fleet.cluster.controller.node);
-                let machine =
-                    self.machines.iter().find(|machine| machine.node == *node && machine.process.is_some());
-                !machine
-                    .zip(leader)
-                    .is_some_and(|(one, other)| self.env.network.connects(one.host, other.host))
-            };
-            if let Some(app) = dropped.filter(is_rolled_back) {
-                let has_stable = |node: &&NodeId| fleet.newest_serving_generation(**node, app).is_some();
-                let stable: Vec<_> = fleet.members.keys().filter(has_stable).collect();
-                assert!(stable.is_empty() || !stable.into_iter().all(is_down), "{ROLLBACK_TO_ABSENT_NODES}");
-            }
             assert_eq!(dropped, None, "the app was removed from the last node that served it");
         }
         if since_last_fault >= RECOVERY_TIME {

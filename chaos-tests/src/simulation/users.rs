@@ -6,10 +6,13 @@ use std::{
 };
 
 use flotilla_node::simulated::Member;
-use flotilla_raft_store::{Change, RequestId, RolloutAction};
+use flotilla_raft_store::{Change, Rejection, RequestId, RolloutAction};
 use flotilla_spec::{AppName, AppSpec};
 
-use super::{history::History, random::Random};
+use super::{
+    history::{History, RarePath},
+    random::Random,
+};
 
 pub(super) const APPS: [&str; 3] = ["one", "two", "three"];
 
@@ -35,11 +38,17 @@ pub(super) async fn write(
     attempts: u32,
 ) -> Option<flotilla_raft_store::ApplyResult> {
     for _ in 0..attempts {
-        if let Some(leader) = leader(running)
-            && let Some(result) = leader.propose(request.clone(), change.clone()).await
-        {
-            history.acknowledge(&request.client, request.sequence, leader.fleet().index);
-            return Some(result);
+        if let Some(leader) = leader(running) {
+            if let Change::Steer { app, steer: RolloutAction::Abort, .. } = &change
+                && let Some(why) = leader.rollback_obstacle(app)
+            {
+                history.reach(RarePath::HeldRollback);
+                return Some(Err(Rejection::CannotSteer { app: app.clone(), why }));
+            }
+            if let Some(result) = leader.propose(request.clone(), change.clone()).await {
+                history.acknowledge(&request.client, request.sequence, leader.fleet().index);
+                return Some(result);
+            }
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }

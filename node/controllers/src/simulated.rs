@@ -209,6 +209,18 @@ impl Member {
         Verdict::of(consistency::check_at_start(&self.replica, poller).await)
     }
 
+    /// Decides what `cluster rejoin` does on this node; `None` if there is no cluster that it can join.
+    pub async fn rejoin<F, R>(&self, poller: &Poller<R>) -> Option<Verdict>
+    where
+        F: Future<Output = Option<RecallReply>> + Send,
+        R: Fn(String, RecallRequest) -> F + Sync,
+    {
+        let view =
+            poll::collect_view(&self.replica, poller, poll::Phase::Running, poll::Leadership::Confirmed)
+                .await;
+        Verdict::of(Action::Rejoin(view.manual_destination()?))
+    }
+
     /// Starts the background tasks of a simulated cluster member. The callback `pre_vote` sends a Raft pre-vote request
     /// with the given last log id to a peer.
     pub fn run<C, F, R>(
@@ -280,6 +292,11 @@ impl Member {
     /// command was applied.
     pub async fn propose(&self, request: RequestId, change: Change) -> Option<ApplyResult> {
         self.replica.propose(Some(request), change).await.ok()
+    }
+
+    /// Says why this leader would refuse `rollout abort`, as the API does before it proposes the change.
+    pub fn rollback_obstacle(&self, app: &AppName) -> Option<String> {
+        coordinator::plan::rollback_obstacle(&self.fleet(), &self.reports.observed_if_leader()?, app)
     }
 
     /// Builds the cluster state change that `app apply` would propose for an app spec if it ran on this simulated node.

@@ -150,12 +150,16 @@ impl FakeProxy {
                 Phase::Draining | Phase::Removing => (Readiness::Draining, String::new()),
             };
             let in_use = self.pins.get(key).copied().unwrap_or(0);
-            let percent = *percent;
-            (key.clone(), GenerationReport { detail, in_use, percent, ..report(fleet, key, readiness) })
+            let (percent, can_respond) = (*percent, self.targets_healthy);
+            let report =
+                GenerationReport { detail, in_use, percent, can_respond, ..report(fleet, key, readiness) };
+            (key.clone(), report)
         });
         let rejected = self.rejected.iter().map(|key| {
             let detail = "port is in use".to_owned();
-            (key.clone(), GenerationReport { detail, ..report(fleet, key, Readiness::Rejected) })
+            let report =
+                GenerationReport { detail, can_respond: false, ..report(fleet, key, Readiness::Rejected) };
+            (key.clone(), report)
         });
         running.chain(rejected).map(|(key, report)| (key, Arc::new(report))).collect()
     }
