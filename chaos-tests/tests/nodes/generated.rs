@@ -5,14 +5,12 @@
 //! | `CASE=…` | `manual_one_case` runs and shrinks the case that a failure has printed |
 //! | `MINUTES=120` | `manual_search` covers triples of features for this long |
 //! | `SEED=7` | the seed of `manual_search`, which it prints at its start |
-//! | `KNOWN=none`, `KNOWN=-NAME` | reports all known failures, or that one, as if they were new |
 
 mod case;
 mod catalog;
 mod connection;
 mod coverage;
 mod files;
-mod known;
 mod lab;
 #[expect(dead_code, reason = "the tests of the proxy use the rest")]
 #[path = "../../../node/proxy/tests/it/network.rs"]
@@ -134,11 +132,9 @@ async fn changes_are_harmless_and_loads_are_bounded() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long scenario"]
 async fn every_setting_has_an_effect_or_is_reported() {
-    let (mut search, none) = (search(), Features::default());
-    let is_known = |finding: &_| known::name_of(finding, &none).is_some();
-    let findings = effect::check(search.lab(), effect::trials(), is_known).await;
-    for finding in search.count_known(findings, &none) {
-        search.fail(&finding, String::new());
+    let mut search = search();
+    for finding in effect::check(search.lab(), effect::trials()).await {
+        search.fail(&finding);
     }
     search.finish();
 }

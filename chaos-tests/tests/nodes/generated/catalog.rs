@@ -250,7 +250,7 @@ impl Draft {
     }
 }
 
-pub(super) fn read<T: DeserializeOwned>(file: &str) -> T {
+fn read<T: DeserializeOwned>(file: &str) -> T {
     let text = std::fs::read_to_string(format!("{}/testdata/generated/{file}", env!("CARGO_MANIFEST_DIR")));
     toml::from_str(&text.unwrap()).unwrap_or_else(|error| panic!("{file}: {error}"))
 }

@@ -193,6 +193,12 @@ impl Lab {
         (apps, Ok(()))
     }
 
+    /// Returns the end of the log of each node that runs an app.
+    pub(super) fn logs(&self) -> String {
+        let sites = self.fleets.values().filter(|site| !site.targets.is_empty());
+        sites.flat_map(|site| site.fleet.nodes()).map(|node| node.log_tail() + "\n").collect()
+    }
+
     fn app(
         &mut self,
         features: Features,
@@ -248,10 +254,8 @@ impl Lab {
         for node in 0..*nodes {
             let mut settings = NodeSettings { open_files, drain: "2m".to_owned(), ..NodeSettings::default() };
             settings.extra_config.clone_from(&extra_config);
-            if *nodes > 1 {
-                // No node fails here, and the loads of other cases must cause no election.
-                settings.heartbeat_ms = 1000;
-            }
+            // No node fails here, and at the production rate the idle ones cost less.
+            settings.heartbeat_ms = 500;
             fleet.add(settings).await;
             match node {
                 0 => fleet.init(0).await,

@@ -9,17 +9,16 @@ mod prediction;
 mod promises;
 mod workout;
 
-use futures_util::future::join_all;
-use serde::Deserialize;
+use futures_util::future::try_join_all;
 
 use super::{
-    case::{Case, Exchange},
+    case::Case,
     catalog::{Features, Role, Setup},
     lab::{self, Lab, Plan},
     script::Users,
 };
 
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Property {
     Independence,
     Transparency,
@@ -36,23 +35,11 @@ pub(super) struct Finding {
     /// Says what is wrong, in the same words whenever it is.
     pub symptom: String,
     pub detail: String,
-    /// What has led to it, by which known failures are told apart: the requests for its URL and the other app,
-    /// or the change.
-    pub context: String,
 }
 
 impl Property {
-    fn violated(self, symptom: impl Into<String>, detail: impl Into<String>) -> Finding {
-        Finding { property: self, symptom: symptom.into(), detail: detail.into(), context: String::new() }
-    }
-}
-
-impl Finding {
-    /// Adds the requests for the same URL, up to the one at `position`, to the context.
-    fn at(self, script: &[Exchange], position: usize) -> Self {
-        let related =
-            script[..=position].iter().filter(|exchange| exchange.resource == script[position].resource);
-        Self { context: related.map(|exchange| format!("{exchange}\n")).collect(), ..self }
+    pub(super) fn violated(self, symptom: impl Into<String>, detail: impl Into<String>) -> Finding {
+        Finding { property: self, symptom: symptom.into(), detail: detail.into() }
     }
 }
 
@@ -77,12 +64,12 @@ pub(super) async fn check_requests(lab: &mut Lab, case: &Case) -> Result<Vec<Fin
     ];
     let apps = lab.deploy(&plans).await.map_err(|output| prediction::failed_rollout(&output))?;
     let sections = [None, None, Some(""), route];
-    let runs = join_all(apps.iter().zip(sections).map(async |(app, section)| {
-        let mut users = Users::new(app).await;
+    let runs = try_join_all(apps.iter().zip(sections).map(async |(app, section)| {
+        let mut users = Users::new(app).await?;
         let seen = users.play(&case.script, section).await;
-        (users, seen)
+        Ok((users, seen))
     }));
-    let Ok([(mut users, seen), (_, opaque), (_, alone), (_, route_alone)]) = <[_; 4]>::try_from(runs.await)
+    let Ok([(mut users, seen), (_, opaque), (_, alone), (_, route_alone)]) = <[_; 4]>::try_from(runs.await?)
     else {
         unreachable!("each plan has a run")
     };
@@ -95,8 +82,6 @@ pub(super) async fn check_requests(lab: &mut Lab, case: &Case) -> Result<Vec<Fin
     findings.extend(promises::check(&users.ann, case, &seen).await);
     // This comes last, because it also visits the logout endpoint.
     findings.extend(Box::pin(prediction::check_explanations(&mut users.ann)).await);
-    let other = plans[0].other.as_ref().map(|(_, draft)| draft.text()).unwrap_or_default();
-    findings.iter_mut().for_each(|finding| finding.context += &other);
     Ok(findings)
 }
 

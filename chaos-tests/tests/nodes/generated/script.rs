@@ -7,6 +7,7 @@ use super::{
     catalog::Setup,
     lab::App,
     observation::Observation,
+    properties::Finding,
     session::{Session, set},
 };
 
@@ -16,12 +17,12 @@ pub(super) struct Users<'a> {
 }
 
 impl<'a> Users<'a> {
-    pub(super) async fn new(app: &'a App) -> Self {
-        let (ann, bob) = tokio::join!(
+    pub(super) async fn new(app: &'a App) -> Result<Self, Finding> {
+        let (ann, bob) = tokio::try_join!(
             Session::signed_in(app, User::Ann, "ann"),
             Session::signed_in(app, User::Bob, "bob")
-        );
-        Self { ann, bob }
+        )?;
+        Ok(Self { ann, bob })
     }
 
     /// Returns the session of `user`, and that of the other user.

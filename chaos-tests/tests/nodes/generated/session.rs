@@ -19,12 +19,13 @@ use super::{
     lab::App,
     network::Shape,
     observation::Observation,
+    properties::{Finding, Property},
     target::{ETAG, FILLER},
 };
 use crate::oidc::user_agent::{CookieJar, UserAgent};
 
-/// How long a client waits for a response head, or for the whole body. It detects a stall, and a busy machine is none.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a client waits for a response head, or for the whole body.
+const PATIENCE: Duration = Duration::from_secs(5);
 const SLOW_CLIENT_PAUSE: Duration = Duration::from_millis(10);
 /// 40 Mbit/s, with which the largest body of a script takes a quarter of a second.
 const SLOW_LINK: Shape = Shape { rtt: Duration::from_millis(10), bytes_per_second: 5_000_000 };
@@ -100,27 +101,34 @@ impl<'a> Session<'a> {
         }
     }
 
-    pub(super) async fn signed_in(app: &'a App, user: User, account: &str) -> Self {
+    pub(super) async fn signed_in(app: &'a App, user: User, account: &str) -> Result<Self, Finding> {
         let mut session = Self::new(app, user);
-        // A user who fails to sign in gets a 401 later, which the properties report.
         if app.features.has(Setup::Login) {
-            drop(Box::pin(session.sign_in(account)).await);
+            Box::pin(session.sign_in(account)).await.map_err(|error| {
+                Property::Prediction
+                    .violated("a user cannot sign in", format!("{account} at {}: {error:#}", app.name))
+            })?;
         }
-        session
+        Ok(session)
     }
 
     async fn sign_in(&mut self, account: &str) -> anyhow::Result<()> {
         let mut request = self.request(&Exchange::get(Resource::default()));
         set(request.headers_mut(), "accept", "text/html");
-        let redirect = self.start(request).await.response?;
-        let provider =
-            redirect.headers().get("location").context("no redirect to the provider")?.to_str()?.to_owned();
+        let page = request.uri().to_string();
+        let provider = self.redirect_of(request).await.context("no redirect to the provider")?;
         let mut request = self.request(&Exchange::default());
-        self.connection = None;
         *request.uri_mut() = UserAgent::default().authorize(&provider, account).await.parse()?;
-        ensure!(self.start(request).await.response?.status().is_redirection());
-        self.connection = None;
+        let location = self.redirect_of(request).await.context("the callback fails")?;
+        ensure!(location == page, "the callback redirects to {location}");
         Ok(())
+    }
+
+    async fn redirect_of(&mut self, request: Request<Upload>) -> anyhow::Result<String> {
+        let response = self.start(request).await.response?;
+        self.connection = None;
+        let location = response.headers().get("location").with_context(|| response.status())?;
+        Ok(location.to_str()?.to_owned())
     }
 
     /// Returns the same user for a request beside this one's: on the same connection, if that has streams.

@@ -44,9 +44,9 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
     plan.other = Some((quiet.features, quiet.draft));
     let apps = lab.deploy(&[plan]).await.map_err(|output| prediction::failed_rollout(&output))?;
     let (app, pid) = (&apps[0], apps[0].fleet.node(0).pid());
-    let mut user = Users::new(app).await.ann;
+    let mut user = Users::new(app).await?.ann;
     prediction::check_serving(&mut user).await?;
-    let mut quiet = Users::new(app.other.as_ref().unwrap()).await.ann;
+    let mut quiet = Users::new(app.other.as_ref().unwrap()).await?.ann;
     prediction::check_serving(&mut quiet).await?;
     let before = usage(pid);
 

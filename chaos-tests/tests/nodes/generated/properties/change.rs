@@ -27,7 +27,7 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
         .await
         .map_err(|output| prediction::failed_rollout(&output))?;
     let app = &apps[0];
-    let mut users = Users::new(app).await;
+    let mut users = Users::new(app).await?;
     prediction::check_serving(&mut users.ann).await?;
     let mut listener = users.ann.fork().await;
     let mut request = listener.request(&Exchange::get(Resource {
@@ -38,6 +38,9 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
     }));
     set(request.headers_mut(), "x-target-holds", "body");
     let stream = listener.start(request).await;
+    if let Err(error) = &stream.response {
+        return Err(Property::Prediction.violated("a streamed response does not begin", format!("{error:#}")));
+    }
 
     let (done, script) = (CancellationToken::new(), steady_script(case));
     let change = async {
@@ -58,7 +61,6 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
             Property::HarmlessChange.violated(format!("a response is cut off by {:?}", case.change), error),
         );
     }
-    findings.iter_mut().for_each(|finding| finding.context = format!("{:?}", case.change));
     Ok(findings)
 }
 

@@ -19,11 +19,11 @@ pub(super) fn compare(
     for (position, (exchange, runs)) in case.script.iter().zip(seen.iter().zip(reference)).enumerate() {
         // How much of a failed response arrives is a matter of timing, and a cache may not need it at all.
         let ((Some(seen), Some(reference)), false) = (runs, exchange.is_cut) else { continue };
-        findings.extend(seen.differences(reference, &ignored).into_iter().map(|one| {
-            property
-                .violated(one.symptom, format!("request {}: {}", position + 1, one.detail))
-                .at(&case.script, position)
-        }));
+        findings.extend(
+            seen.differences(reference, &ignored).into_iter().map(|one| {
+                property.violated(one.symptom, format!("request {}: {}", position + 1, one.detail))
+            }),
+        );
     }
     findings
 }

@@ -23,7 +23,7 @@ const PROTOCOLS: [(&str, &[&str]); 5] = [
     ("passthrough", &["passthrough"]),
     ("udp", &["udp"]),
 ];
-/// How long the first attempt waits. A setting without an effect gets another attempt, in case the machine was busy.
+/// How long a workout waits for an effect. Most show within the first time; the others are then given the second.
 const PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(2500)];
 const TRIALS_DEPLOYED: usize = 110;
 const WORKOUTS_AT_ONCE: usize = 32;
@@ -75,11 +75,7 @@ fn trial(setting: &Setting, (protocol, features): (&str, &[&str])) -> Option<Tri
     })
 }
 
-pub(in crate::generated) async fn check(
-    lab: &mut Lab,
-    mut trials: Vec<Trial>,
-    is_known: impl Fn(&Finding) -> bool,
-) -> Vec<Finding> {
+pub(in crate::generated) async fn check(lab: &mut Lab, mut trials: Vec<Trial>) -> Vec<Finding> {
     let ignored = |trial: &Trial| {
         Property::Effect.violated(format!("{} is ignored", trial.name), trial.with.draft.text())
     };
@@ -98,9 +94,6 @@ pub(in crate::generated) async fn check(
                 }
             }
         }
-        findings.extend(
-            without_effect.extract_if(.., |trial| is_known(&ignored(trial))).map(|trial| ignored(&trial)),
-        );
         trials = without_effect;
     }
     findings.into_iter().chain(trials.iter().map(ignored)).collect()

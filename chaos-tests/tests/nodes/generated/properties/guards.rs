@@ -28,9 +28,8 @@ pub(super) fn check_markers(case: &Case, seen: &[Option<Observation>]) -> Vec<Fi
         for marker in others.map(User::marker) {
             let leaks = seen.aspects.iter().filter(|(_, value)| value.contains(&marker));
             findings.extend(leaks.map(|(aspect, value)| {
-                Property::Guards
-                    .violated(format!("{aspect} has another user's marker"), format!("{exchange}: {value}"))
-                    .at(&case.script, position)
+                let detail = format!("request {}: {value}", position + 1);
+                Property::Guards.violated(format!("{aspect} has another user's marker"), detail)
             }));
         }
     }
@@ -94,7 +93,10 @@ async fn attack(ann: &Session<'_>, guard: &'static Feature, key: Key) -> Vec<Fin
         Key::Credentials => guard.credentials.keys().for_each(|name| set(&mut eve.headers, name, "wrong")),
         Key::Certificate => eve.dialer.tls = Some(app.shared.keys.without_certificate.clone()),
         Key::Session => eve.cookies = CookieJar::default(),
-        Key::Account => eve = Session::signed_in(app, User::Ann, "eve").await,
+        Key::Account => match Session::signed_in(app, User::Ann, "eve").await {
+            Ok(session) => eve = session,
+            Err(finding) => return vec![finding],
+        },
         Key::Address => {}
     }
     if eve.dialer.version == Version::Udp {
