@@ -23,6 +23,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The delay between two polls of the web page in a headless browser test.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// An element that this many clicks miss is covered, or never stays in one place.
+const CLICKS_MAX: usize = 3;
 
 pub(crate) struct Browser {
     _process: Child,
@@ -181,20 +183,37 @@ impl Browser {
 
     /// Waits until the first element that matches `selector` is visible, then clicks its centre with the mouse.
     pub(crate) async fn click(&mut self, selector: &str) {
-        self.wait_until(
-            &format!("{selector} can be clicked"),
-            &format!("document.querySelector({selector:?})?.offsetParent"),
-        )
-        .await;
-        let middle = format!(
-            "(() => {{ const e = document.querySelector({selector:?}); e.scrollIntoView({{ block: 'center' }}); \
-             const r = e.getBoundingClientRect(); return [r.x + r.width / 2, r.y + r.height / 2]; }})()"
+        // A live update can move the element between the measurement and the click, which must then do nothing.
+        let aim = format!(
+            "(() => {{
+                window.hasMissed = true;
+                window.onclickOnce ??= (event) => {{
+                    window.hasMissed = !event.target.closest(window.aimedAt);
+                    if (window.hasMissed) {{ event.preventDefault(); event.stopPropagation(); }}
+                }};
+                window.aimedAt = {selector:?};
+                addEventListener('click', window.onclickOnce, {{ capture: true, once: true }});
+                const element = document.querySelector({selector:?});
+                element?.scrollIntoView({{ block: 'center' }});
+                const box = element?.getBoundingClientRect();
+                return box ? [box.x + box.width / 2, box.y + box.height / 2] : [0, 0];
+            }})()"
         );
-        let at = self.evaluate(&middle).await;
-        for kind in ["mousePressed", "mouseReleased"] {
-            let event = json!({ "type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1 });
-            self.call("Input.dispatchMouseEvent", event).await;
+        for _ in 0..CLICKS_MAX {
+            let is_visible = format!("document.querySelector({selector:?})?.offsetParent");
+            self.wait_until(&format!("{selector} can be clicked"), &is_visible).await;
+            let at = self.evaluate(&aim).await;
+            for kind in ["mousePressed", "mouseReleased"] {
+                let event =
+                    json!({ "type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1 });
+                self.call("Input.dispatchMouseEvent", event).await;
+            }
+            // The variable is undefined if the click has loaded another page.
+            if self.evaluate("window.hasMissed === true").await == false {
+                return;
+            }
         }
+        panic!("{CLICKS_MAX} clicks have missed {selector}");
     }
 
     /// Types text into the focused element of the page in the test browser.
