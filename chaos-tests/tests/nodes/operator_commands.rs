@@ -53,6 +53,21 @@ async fn wait_for_targets(fleet: &TestFleet, names: &[&str]) {
 }
 
 #[tokio::test]
+async fn the_only_target_that_is_up_is_not_drained() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let blue = Echo::start("blue");
+    let (up, down) = (blue.address(), flotilla_panics::free_addr());
+    fleet.apply(&spec::app("web", "8080", &[up, down], "")).await.assert_exit(0);
+    eventually("the other target is listed as down", SOON, async || {
+        let listed = fleet.cli(["target", "list", "web", "-o", "json"]).await.assert_exit(0);
+        if listed.json()["items"][1]["state"] == "down" { Ok(()) } else { Err(listed) }
+    })
+    .await;
+    fleet.cli(["target", "drain", "web", &up.to_string()]).await.assert_exit(1).assert_contains("E0312");
+    assert_eq!(whoami(fleet.node(0).port(8080)).await.unwrap(), "blue");
+}
+
+#[tokio::test]
 async fn a_drained_target_gets_no_new_connections_on_any_node_until_it_is_undrained() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (blue, green) = (Echo::start("blue"), Echo::start("green"));

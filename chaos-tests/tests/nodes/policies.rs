@@ -148,6 +148,7 @@ async fn access_on_a_route_adds_to_that_of_the_app_unless_it_opts_out() {
     assert!(warnings.contains("route `route-3` has `inherit = false`"), "{warnings}");
     let key = "-Hx-api-key: two";
     site.check("/", &[], 401, &[]).await;
+    site.check("/", &["-Hx-api-key: three"], 401, &[]).await;
     site.check("/", &[key, "-Hx-user: root"], 200, &["user=,"]).await;
     site.check("/", &[key, "--interface", "127.0.0.66"], 403, &[]).await;
     site.check("/public", &["--interface", "127.0.0.66"], 200, &[]).await;
