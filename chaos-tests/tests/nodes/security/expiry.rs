@@ -17,7 +17,7 @@ use crate::{
 const DAY: i64 = 24 * 3600;
 /// How long the test waits for certificate renewal. It covers the longest delay before a node checks whether its
 /// certificate is due.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts three nodes whose clocks are ahead by the given numbers of seconds.
 async fn start_with_clock_offsets(ahead: [i64; 3]) -> (TestFleet, [SkewedClock; 3]) {

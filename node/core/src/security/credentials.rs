@@ -29,8 +29,9 @@ use crate::{
     host::clock,
 };
 
-/// Time between two checks of whether this node's certificate has to be renewed.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time between two checks of whether this node's certificate has to be renewed. A machine that resumes from a long
+/// suspension is cut off from its cluster for this long.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's certificate and keys. They are kept when the node's Raft instance is restarted after a storage failure.
 #[derive(Default)]
