@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// Calls `check` repeatedly until it returns `Ok`. After `timeout`, panics with `description` and the last `Err`, which
 /// should describe the actual state.
@@ -15,12 +16,14 @@ pub async fn eventually<T, E: std::fmt::Display>(
 ) -> T {
     let deadline = Instant::now() + timeout;
     loop {
+        let started = Instant::now();
         match check().await {
             Ok(value) => return value,
             Err(error) if Instant::now() >= deadline => {
                 panic!("condition not met within {timeout:?}: {description}; last error: {error}")
             }
-            Err(_) => sleep(POLL_INTERVAL).await,
+            // A check that starts a process would otherwise take a whole processor from what it waits for.
+            Err(_) => sleep(started.elapsed().clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await,
         }
     }
 }

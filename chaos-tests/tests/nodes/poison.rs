@@ -34,12 +34,9 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (good, bad) = (origin::Echo::start("good"), origin::Echo::start("bad"));
     fleet.apply(&spec::app("web", "9000", &[good.address()], "")).await.assert_exit(0);
-    // A node that is restarted must be back before the deadline, also on a busy machine.
-    let deadline_seconds = if supervisor == Supervisor::Absent { 10 } else { 60 };
     let poison = spec::app("web", "9000", &[bad.address()], &format!("labels = {{ fault = \"{fault}\" }}"))
         .replace("min_healthy = \"100ms\"", &format!("min_healthy = \"{bake_seconds}s\""))
-        .replace("healthy_deadline = \"10s\"", &format!("healthy_deadline = \"{deadline_seconds}s\""))
-        .replace("progress_deadline = \"20s\"", "progress_deadline = \"2m\"");
+        .replace("progress_deadline = \"20s\"", "progress_deadline = \"60s\"");
     let file = fleet.file("poison.toml", &poison);
     fleet.cli(["app", "apply", "-f", &file, "--wait=committed"]).await.assert_exit(0);
 
