@@ -96,7 +96,6 @@ impl Load {
     }
 
     pub fn start(self) -> RunningLoad {
-        flotilla_panics::counts_failures();
         let finished = Arc::new(AtomicU64::new(0));
         let counter = finished.clone();
         let thread = BackgroundThread::start("load", async move |stop| {

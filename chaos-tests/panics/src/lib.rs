@@ -18,10 +18,10 @@ use std::{
     env,
     io::Write as _,
     panic::{self, PanicHookInfo},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{LazyLock, Mutex, MutexGuard, PoisonError},
     thread,
-    time::UNIX_EPOCH,
+    time::{Instant, UNIX_EPOCH},
 };
 
 pub use flotilla_panics_macros::test;
@@ -35,21 +35,12 @@ mod skip;
 pub use port::{free_addr, free_addr_at};
 pub use skip::{skip, skipped_list};
 
-/// Marks the current test as one that counts failed requests or lost writes. CI finds the mark in the output of a failed
-/// test and does not run it again: a second run could hide a rare loss.
-#[allow(clippy::print_stdout, reason = "the harness shows it if the test fails")]
-pub fn counts_failures() {
-    // A test that runs itself again in a namespace prints this even if it passes, so it has to name itself.
-    match std::env::args().skip_while(|argument| argument != "--exact").nth(1) {
-        Some(test) => println!("this test counts failures, and must pass the first time: {test}"),
-        None => println!("this test counts failures, and must pass the first time"),
-    }
-}
-
 /// The environment variable that names the file to which child processes append their panic messages.
 const FILE_VARIABLE: &str = "FLOTILLA_PANIC_FILE";
 /// The environment variable with the name of the test that has started a child process.
 const TEST_VARIABLE: &str = "FLOTILLA_PANIC_TEST";
+/// The environment variable that names a file to which each test appends its duration in seconds, and its name.
+const TIMES_VARIABLE: &str = "FLOTILLA_TEST_TIMES";
 
 static RUNNING: Mutex<RunningTests> = Mutex::new(RunningTests(Vec::new()));
 
@@ -75,24 +66,31 @@ static CHILD_PANICS: LazyLock<PathBuf> = LazyLock::new(|| {
 });
 
 /// A guard for one test. When dropped, it fails the test if another thread, task or child process has panicked.
-pub struct Guard(String);
+pub struct Guard {
+    name: String,
+    started: Instant,
+}
 
 impl Guard {
+    #[expect(clippy::disallowed_methods, reason = "tokio's clock may be paused")]
     pub fn start() -> Guard {
         // Earlier panics belong to the tests that are already running.
         collect_child_panics();
         let name = thread_name();
         running().0.push(Test { name: name.clone(), allowed: Vec::new(), panics: Vec::new() });
-        Guard(name)
+        Guard { name, started: Instant::now() }
     }
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
+        if let Some(path) = env::var_os(TIMES_VARIABLE) {
+            append(path.as_ref(), &format!("{:.1} {}\n", self.started.elapsed().as_secs_f64(), self.name));
+        }
         collect_child_panics();
         let test = {
             let mut running = running();
-            running.find(&self.0).map(|at| running.0.remove(at))
+            running.find(&self.name).map(|at| running.0.remove(at))
         };
         let panics = test.map(|test| test.panics).unwrap_or_default().join("\n");
         if panics.is_empty() {
@@ -141,13 +139,14 @@ pub fn report_to_parent() {
     let test = env::var(TEST_VARIABLE).unwrap_or_default();
     add_hook(move |panic| {
         let line = format!("{test}\tin process {}: {}\n", std::process::id(), describe(panic));
-        // The message is on stderr in any case.
-        let _unwritable = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(&path)
-            .and_then(|mut file| file.write_all(line.as_bytes()));
+        append(path.as_ref(), &line);
     });
+}
+
+/// Ignores errors, because no result depends on these files alone.
+fn append(path: &Path, text: &str) {
+    let file = std::fs::File::options().create(true).append(true).open(path);
+    let _unwritable = file.and_then(|mut file| file.write_all(text.as_bytes()));
 }
 
 struct Test {

@@ -4,7 +4,6 @@ use std::{
     collections::BTreeSet,
     env,
     ffi::c_int,
-    fs::OpenOptions,
     io::{self, Write as _},
     os::unix::process::parent_id,
     path::PathBuf,
@@ -38,8 +37,7 @@ extern "C" fn report() {
     let skipped = SKIPPED.lock().unwrap_or_else(PoisonError::into_inner);
     let lines: String = skipped.iter().map(|line| format!("SKIPPED {line}\n")).collect();
     let _closed = writeln!(io::stderr(), "{lines}{} skipped, and counted as passed above\n", skipped.len());
-    let list = OpenOptions::new().create(true).append(true).open(skipped_list());
-    let _unwritable = list.and_then(|mut list| list.write_all(lines.as_bytes()));
+    crate::append(&skipped_list(), &lines);
 }
 
 /// The file in which the test programs of one `cargo test` list their skipped tests. `chaos-tests/summary` prints it.

@@ -5,7 +5,7 @@
 //! | `STEPS=kill,restore` | runs only these steps |
 //! | `MINUTES=30` | the long form, a soak test: steps in random order, on random nodes, each beside another operation |
 //! | `SEED=7` | the random seed of the long form; printed at its start |
-//! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of version 0.2 or 0.3, and is upgraded first; to 0.3 it also returns |
+//! | `FLOTILLA_RELEASED=PATH` | the fleet starts on this binary of version 0.2 or later, and is upgraded first; to 0.3 and 0.4 it also returns |
 
 mod balancer;
 mod clients;

@@ -374,7 +374,6 @@ async fn the_proxy_header_is_turned_on_and_off_without_a_failed_request() {
     if peers::program("haproxy").is_none() {
         return;
     }
-    flotilla_panics::counts_failures();
     let (fleet, origin) = (TestFleet::start(PROGRAM, 3).await, origin::Http::start("web"));
     let apply = async |mode: &str, trusted: &str| {
         let listen = format!(

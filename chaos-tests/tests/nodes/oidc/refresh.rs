@@ -13,7 +13,6 @@ use super::{
 #[tokio::test]
 #[ignore = "long scenario"]
 async fn each_refresh_token_is_used_once_and_an_outage_ends_no_session() {
-    flotilla_panics::counts_failures();
     let Some(mut site) = Site::start(&[]).await else { return };
     site.fleet.apply(&site.wiki("[[app.route]]")).await.assert_exit(0);
     let sessions = site.log_in_until_due(["ann", "max", "ann", "bob", "ann", "bob", "ann", "bob"]).await;

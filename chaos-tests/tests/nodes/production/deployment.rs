@@ -89,7 +89,7 @@ impl Deployment {
         let (targets, balancers) = tokio::join!(Targets::start(&site, &pki), Balancers::start(&site));
         let release = match (&site.released, &site.previous) {
             (Some(_), _) => "0.2",
-            (None, Some(_)) => "0.3",
+            (None, Some(_)) => "previous",
             (None, None) => "a",
         };
         let mut nodes = Vec::new();

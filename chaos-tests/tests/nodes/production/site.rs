@@ -64,7 +64,7 @@ const NETWORK: &str = "
 pub(super) struct Site {
     /// The path of the Flotilla 0.2 binary that the test fleet runs before it is upgraded.
     pub(super) released: Option<PathBuf>,
-    /// The same for Flotilla 0.3, to which the fleet can also return.
+    /// The same for Flotilla 0.3 or 0.4, to which the fleet can also return.
     pub(super) previous: Option<PathBuf>,
     /// The directory with `initdb` and `postgres`.
     pub(super) postgres: PathBuf,
@@ -92,13 +92,14 @@ impl Site {
         }
         let logs = tempfile::Builder::new().prefix("flotilla-production-").tempdir().unwrap();
         eprintln!("logs are in {}", logs.path().display());
-        let site = Self { released: released("0.2"), previous: released("0.3"), postgres, logs };
+        let previous = released("0.3").or_else(|| released("0.4"));
+        let site = Self { released: released("0.2"), previous, postgres, logs };
 
         sh(&format!("cp -r {:?} {WORK}; cp {filter:?} {WORK}/apps; mkdir -p {WORK}/secrets", shipped()))
             .await;
         // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];
-        let old = [("0.2", &site.released), ("0.3", &site.previous)];
+        let old = [("0.2", &site.released), ("previous", &site.previous)];
         let old = old.into_iter().filter_map(|(release, program)| Some((release, program.as_deref()?)));
         for (release, program) in current.into_iter().chain(old) {
             let path = binary(release);

@@ -34,7 +34,7 @@ pub(super) static UPGRADE_FROM_RELEASE: Step = Step {
 };
 
 pub(super) static DOWNGRADE: Step =
-    Step { name: "0.3-0.4-0.3-0.4", run: |d| Box::pin(restarts::there_and_back(d)), expected_errors: &[] };
+    Step { name: "there-and-back", run: |d| Box::pin(restarts::there_and_back(d)), expected_errors: &[] };
 
 const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed"];
 const STORE_DAMAGED: &[&str] = &["the store is damaged"];

@@ -63,7 +63,6 @@ pub(super) struct Totals {
 
 impl Traffic {
     pub(super) fn start(credentials: &Arc<Credentials>) -> Self {
-        flotilla_panics::counts_failures();
         let results = Arc::new(Mutex::new(Results::default()));
         let mut workers = JoinSet::new();
         let clients = CLIENTS.iter().flat_map(|client| std::iter::repeat_n(client, client.concurrency));

@@ -44,7 +44,6 @@ struct Results {
 
 impl Traffic {
     pub(super) fn new(front: Ipv4Addr) -> Self {
-        flotilla_panics::counts_failures();
         Self {
             front,
             tasks: JoinSet::new(),

@@ -281,7 +281,7 @@ async fn check_command(nodes: &[Machine], expected: &ExpectedState) -> Result<()
     let mut checks = items(&report["sections"]).flat_map(|section| items(&section["checks"]));
     let is_about_a_spec = |check: &&Value| ["W0715", "W0716"].contains(&text(&check["code"]));
     // Version 0.3 also warns about routes with `inherit = false`.
-    let is_current = has_0_3_settings() && nodes.iter().all(|node| node.release != "0.3");
+    let is_current = has_0_3_settings() && nodes.iter().all(|node| node.release != "previous");
     let warning = checks.find(is_about_a_spec).filter(|_| is_current);
     ensure!(warning.is_none(), "the sample's own apps cause a warning: {warning:?}");
     Ok(())

@@ -62,9 +62,9 @@ pub(super) async fn upgrade(deployment: &mut Deployment) {
     wait_for_old_processes(&deployment.nodes[..3]).await;
 }
 
-/// Moves a fleet of version 0.3 to this version, back, and forward again, with a rollout in each version.
+/// Moves a fleet of version 0.3 or 0.4 to this version, back, and forward again, with a rollout in each version.
 pub(super) async fn there_and_back(deployment: &mut Deployment) {
-    for release in ["a", "0.3", "a"] {
+    for release in ["a", "previous", "a"] {
         let first = deployment.choose(Role::Follower).await;
         for index in (0..3).map(|offset| (first + offset) % 3) {
             let node = &mut deployment.nodes[index];
