@@ -7,7 +7,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_raft_store::{ClusterId, Identity, OpenError, OpenedStore, Store};
+use flotilla_raft_store::{ClusterId, Identity, LastKnownGood, OpenError, OpenedStore, Store};
 use futures_util::FutureExt as _;
 use openraft::ServerState;
 use tokio::{task::JoinError, time::timeout};
@@ -103,6 +103,7 @@ impl Node {
         let transport = poll::GrpcTransport { replica: &replica, seeds: &config.join };
         match consistency::check_at_start(&replica, &transport).await {
             Action::None | Action::Resume { .. } | Action::StepDown { .. } => {
+                self.fetch_restrictions_if_skipped(&replica).await;
                 self.start_member_tasks(replica, proposer).await
             }
             Action::Duplicate => anyhow::bail!(replica.duplicate_identity_error()),
@@ -121,6 +122,16 @@ impl Node {
                 drop(proposer);
                 self.abandon_store(replica, destination).await
             }
+        }
+    }
+
+    /// A node fetches bans and pauses from the peers in its last known good state before it serves. If that state was
+    /// missing or named no peer, the apps come from the store, and so do the peers.
+    async fn fetch_restrictions_if_skipped(&self, replica: &Replica) {
+        let has_peers = |serving: &ServingState| serving.desired.borrow().fleet.members.len() > 1;
+        if !self.serving.borrow().as_ref().is_some_and(has_peers) {
+            let stored = LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() };
+            self.shared.restrictions.fetch(&stored, self.shared.membership.connector.clone()).await;
         }
     }
 

@@ -1,5 +1,7 @@
 //! Tests pausing apps and putting them in maintenance mode across a fleet.
 
+use std::{fs, path::Path};
+
 use flotilla_chaos_tests::{
     load::Load,
     origin::{Echo, Http},
@@ -301,11 +303,27 @@ async fn a_pause_counts_and_aborts_what_the_old_process_of_an_upgrade_drains() {
 #[tokio::test]
 #[ignore = "long scenario"]
 async fn a_node_that_starts_during_a_pause_forwards_nothing() {
+    check_start_during_a_pause(|_| ()).await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_node_that_starts_from_its_store_during_a_pause_forwards_nothing() {
+    check_start_during_a_pause(|data_dir| {
+        let files = fs::read_dir(data_dir).unwrap().map(|entry| entry.unwrap().path());
+        let served = files.filter(|path| path.file_stem().is_some_and(|stem| stem == "served"));
+        assert!(served.map(|path| fs::remove_file(path).unwrap()).count() > 0);
+    })
+    .await;
+}
+
+async fn check_start_during_a_pause(damage: impl FnOnce(&Path)) {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let web = Http::start("web");
     fleet.apply(&spec::app("web", WEB, &[web.address()], "")).await.assert_exit(0);
     let (address, saved) = (fleet.node(2).port(8080), fleet.node(2).data_dir().join("restrictions"));
-    fleet.node_mut(2).kill();
+    fleet.node_mut(2).stop().await;
+    damage(&fleet.node(2).data_dir());
     run(&fleet, 0, "app pause web --max 5m").await.assert_exit(0);
     assert!(!saved.exists());
     let first_request = async {
