@@ -1,6 +1,11 @@
 //! Tests what `docs/scripting.md` promises: commands that can be repeated, and deploy scripts that lose no request.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+    process::Command,
+};
 
 use flotilla_chaos_tests::{
     load::Load,
@@ -108,11 +113,11 @@ async fn the_recipes_restart_and_replace_all_backends_without_a_failed_request()
         script = script.replace(written, host);
     }
     let load = Load::http_keep_alive(fleet.port(8080), "/").clients(12).per_second(24).start();
-    let programs = Path::new(PROGRAM).parent().unwrap().display();
+    symlink(PROGRAM, fleet.directory().join("flotilla")).unwrap();
     let output = tokio::process::Command::new("sh")
         .args(["-c", &script])
         .current_dir(fleet.directory())
-        .env("PATH", format!("{}:{programs}:{}", fleet.directory().display(), std::env::var("PATH").unwrap()))
+        .env("PATH", format!("{}:{}", fleet.directory().display(), std::env::var("PATH").unwrap()))
         .env("HOME", fleet.directory())
         .env_remove("XDG_CONFIG_HOME")
         .env("FLOTILLA_ADDR", fleet.node(1).cluster_address().to_string())
