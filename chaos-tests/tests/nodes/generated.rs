@@ -3,8 +3,8 @@
 //! | Variable | Effect |
 //! |---|---|
 //! | `CASE=…` | `manual_one_case` runs and shrinks the case that a failure has printed |
-//! | `MINUTES=120` | `manual_search` covers triples of features for this long |
-//! | `SEED=7` | the seed of `manual_search`, which it prints at its start |
+//! | `MINUTES=120` | each `manual_search_…` covers triples of features for this long |
+//! | `SEED=7` | the seed of these searches, which each prints at its start |
 
 mod case;
 mod catalog;
@@ -141,23 +141,36 @@ async fn every_setting_has_an_effect_or_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs for MINUTES"]
-async fn manual_search() {
+async fn manual_search_of_requests() {
+    Box::pin(search_triples(Check::Requests)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs for MINUTES"]
+async fn manual_search_of_changes() {
+    Box::pin(search_triples(Check::Change)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs for MINUTES"]
+async fn manual_search_of_bounds() {
+    Box::pin(search_triples(Check::Bounds)).await;
+}
+
+/// Each check needs a runtime of its own: a load would otherwise keep the other checks' clients from running.
+async fn search_triples(check: Check) {
     let deadline = Instant::now() + Duration::from_secs(60 * env_number("MINUTES").unwrap_or(1));
     let seed = env_number("SEED").unwrap_or_else(|| std::hash::RandomState::new().hash_one(0));
-    eprintln!("SEED={seed}");
-    // The slow checks mostly wait, so all three run side by side.
-    let searches = [Check::Requests, Check::Change, Check::Bounds].map(async |check| {
-        let (mut search, mut coverage, random) = (search(), coverage(3), Random::new(seed ^ check as u64));
-        while Instant::now() < deadline {
-            let Some(features) = coverage.next(random.pick(&SIZES), &random) else { break };
-            if Box::pin(search.run(check, &features, random.next())).await {
-                coverage.record(&features);
-            }
+    eprintln!("{check:?}: SEED={seed}");
+    let (mut search, mut coverage, random) = (search(), coverage(3), Random::new(seed ^ check as u64));
+    while Instant::now() < deadline {
+        let Some(features) = coverage.next(random.pick(&SIZES), &random) else { break };
+        if search.run(check, &features, random.next()).await {
+            coverage.record(&features);
         }
-        eprintln!("{check:?}: covered {} of {} triples", coverage.covered(), coverage.total);
-        search
-    });
-    futures_util::future::join_all(searches).await.into_iter().reduce(Search::merge).unwrap().finish();
+    }
+    eprintln!("{check:?}: covered {} of {} triples", coverage.covered(), coverage.total);
+    search.finish();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

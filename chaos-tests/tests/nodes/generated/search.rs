@@ -104,12 +104,6 @@ impl Search {
         is_first
     }
 
-    pub(super) fn merge(mut self, other: Self) -> Self {
-        self.cases.extend(other.cases);
-        self.failures.extend(other.failures);
-        self
-    }
-
     /// Prints the totals, and panics if there was a finding.
     pub(super) fn finish(self) {
         eprintln!("cases: {:?}", self.cases);
