@@ -28,10 +28,11 @@ use flotilla_chaos_tests::{peers, simulation::random::Random};
 use tokio::time::Instant;
 
 use self::{
-    case::Values,
+    case::{Case, Load, Values},
     catalog::{FEATURES, Features, SETTINGS, Setup},
     coverage::Coverage,
-    properties::effect,
+    lab::Lab,
+    properties::{bounds, effect},
     search::{Check, Search},
 };
 use crate::production::env_number;
@@ -127,6 +128,16 @@ async fn changes_are_harmless_and_loads_are_bounded() {
         coverage.record(&features);
     }
     search.finish();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long scenario"]
+async fn uploads_over_many_http3_connections_are_bounded() {
+    // With HTTP/1.1, the kernel's buffers towards the target would hold the bodies.
+    let features = Features::named(["https", "h3-client", "upstream-h2"]);
+    let case = Case { load: Load::Uploads, ..case::generate(&features, 1).current() };
+    let findings = Box::pin(bounds::check(&mut Lab::new(bounds::BUDGET), &case)).await.unwrap();
+    assert!(findings.is_empty(), "{findings:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

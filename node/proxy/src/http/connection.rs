@@ -90,6 +90,10 @@ pub(crate) trait Downstream: BodyIo {
     fn unacked_bytes(&self) -> u32 {
         0
     }
+    /// Returns how many bytes of its body, beyond an initial stream window, the client may send before any is read.
+    fn granted_bytes(&self) -> u64 {
+        0
+    }
     /// Returns the underlying byte stream for a protocol switch; `None` if this transport cannot switch protocols.
     fn into_stream(self) -> Option<Stream>;
     /// Converts a plaintext client connection into its TCP socket, deregistered from the async runtime.

@@ -340,7 +340,7 @@ pub(crate) async fn serve_request<C: Downstream>(
     let outcome = C::maybe_box(async {
         // Parse.
         let parsed = parse(connection, exchange, bufs)?;
-        exchange.reserve(&connection.worker, memory_needed(parsed.body))?;
+        exchange.reserve(&connection.worker, memory_needed(parsed.body) + connection.io.granted_bytes())?;
         // Replace untrusted headers, normalise, and match route.
         let mut destination = match_route(connection, exchange, bufs, parsed)?;
         // Access.

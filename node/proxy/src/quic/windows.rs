@@ -151,21 +151,30 @@ pub(crate) struct WindowShare {
     /// How many bytes of the HTTP/3 connection's receive window this stream has reserved; included in the total for all
     /// streams, [`Windows::claimed`].
     claimed: u64,
+    /// The part of the first claim that the connection's initial window covers. The client may send that much whatever
+    /// the budget for windows has left.
+    granted: u64,
     /// Number of response bytes that had been written on this HTTP/3 stream when the send window was last adjusted.
     written: u64,
 }
 
 impl WindowShare {
     pub(crate) fn new(windows: &Rc<Windows>) -> WindowShare {
-        WindowShare { windows: Rc::clone(windows), remaining: 0, read: 0, claimed: 0, written: 0 }
+        WindowShare { windows: Rc::clone(windows), remaining: 0, read: 0, claimed: 0, granted: 0, written: 0 }
     }
 
     /// Extends the HTTP/3 connection's receive window for a request body of `length` bytes, or of unknown length.
     pub(crate) fn begin_upload(&mut self, length: Option<u64>) {
         self.remaining = length.unwrap_or(u64::MAX);
         if self.remaining > self.windows.stream_initial {
+            let unclaimed = self.windows.initial_receive_window.saturating_sub(self.windows.claimed.get());
             self.claim();
+            self.granted = self.claimed.min(unclaimed);
         }
+    }
+
+    pub(crate) fn granted_bytes(&self) -> u64 {
+        self.granted
     }
 
     /// Records that `n` bytes of the request body were read; 0 at its end.

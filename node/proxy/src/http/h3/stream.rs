@@ -570,6 +570,10 @@ impl Downstream for StreamIo {
         let _timed_out = worker.clock.timeout_at(timer, worker.clock.after(RESET_DELAY), flush).await;
     }
 
+    fn granted_bytes(&self) -> u64 {
+        self.window_share.granted_bytes()
+    }
+
     fn into_stream(self) -> Option<Stream> {
         None
     }
