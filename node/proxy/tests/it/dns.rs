@@ -220,13 +220,15 @@ async fn the_old_address_serves_until_the_new_one_has_passed_its_first_check() {
 
 #[tokio::test]
 async fn an_address_that_refuses_a_client_while_dns_fails_is_not_used_until_dns_confirms_it() {
-    let [listener, _] = same_port_listeners().await;
-    let address = listener.local_addr().unwrap();
+    let address = free_addr();
+    let listener = TcpListener::bind(address).await.unwrap();
     let unchecked = CheckConfig { kind: CheckKind::None, ..CheckConfig::default() };
     let fixture = DnsFixture::with_check(Http, address.port(), Some(unchecked)).await;
     let target = || fixture.proxy.status().remove(0).targets.remove(0);
     fixture.dns_server.fail("web.test");
     eventually("the lookup fails", || target().resolution != flotilla_proxy::Resolution::Resolved).await;
+    // A process that another test is starting has a copy of the socket, which would keep listening.
+    socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Read).unwrap();
     drop(listener);
     assert!(get(&mut connect(fixture.listen).await, "/").await.0 >= 502);
     eventually("the address is withdrawn", || target().endpoints.is_empty()).await;
