@@ -368,7 +368,7 @@ impl Disaster {
         let of_wanted = leaders
             .iter()
             .filter(|leader| is_wanted(&leader.fleet()))
-            .max_by_key(|leader| leader.leader_term());
+            .max_by_key(|leader| (leader.identity().cluster == wanted, leader.leader_term()));
         let leader = of_wanted.or_else(|| leaders.iter().find(|leader| leader.identity().cluster == former));
         if let Some(leader) = leader.map(|leader| Arc::clone(leader))
             && self.join(index, leader, Some(rejoining)).await
