@@ -459,6 +459,12 @@ fn all_bounds_hold_again_after_random_faults() {
     }
 }
 
+/// With this seed, an aggregator steps down between a node's probe and its first report.
+#[test]
+fn a_node_leaves_an_aggregator_that_has_stepped_down() {
+    simulate(473_968_859, check_random_faults);
+}
+
 #[test]
 fn a_small_limit_is_exact_again_after_random_faults() {
     for seed in super::seeds_or(0..6) {

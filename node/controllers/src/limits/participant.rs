@@ -76,6 +76,8 @@ struct Selection {
     aggregator: Process,
     /// The nodes that were reachable when this process selected the node that aggregates usage of cluster-wide limits.
     reachable: BTreeSet<NodeId>,
+    /// Whether it already acted as the aggregator. If so, this process stops probing until it sees it step down.
+    was_acting: bool,
 }
 
 impl Participant {
@@ -235,7 +237,7 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
                     node.has_state.fetch_or(best.process == node.me, Relaxed);
                     node.has_copies.notify_one();
                 }
-                *selection = Some(Selection { aggregator: best.process, reachable });
+                *selection = Some(Selection { aggregator: best.process, reachable, was_acting: best.followers > 0 });
                 is_new
             });
             // The new process of an upgrade must soon know the permits in use here, and none are granted in doubt.
@@ -283,10 +285,10 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
         let node = self.node;
         let mut selections = node.selection.subscribe();
         let mut needs_full = true;
-        let (mut was_acting, mut replied_at) = (false, Instant::now());
+        let mut replied_at = Instant::now();
         loop {
             let selection = selections.borrow_and_update().clone();
-            let Some(Selection { aggregator, reachable }) = selection else {
+            let Some(Selection { aggregator, reachable, was_acting }) = selection else {
                 drop(selections.changed().await);
                 needs_full = true;
                 continue;
@@ -318,8 +320,7 @@ impl<F: Future<Output = Option<Response>>, S: Fn(NodeId, Request) -> F> Tasks<'_
                 needs_full = true;
                 continue;
             };
-            let is_acting = candidate.followers > 0;
-            if std::mem::replace(&mut was_acting, is_acting) && !is_acting {
+            if was_acting && candidate.followers == 0 {
                 node.select_again.notify_one();
             }
             needs_full = reply.is_none();
