@@ -62,10 +62,10 @@ pub(super) async fn send_tls(
     serial: &[u8],
     request: Request<Empty<Bytes>>,
 ) -> Result<Response<Bytes>, Failure> {
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = flotilla_test_tls::provider();
     let verifier =
         SerialVerifier { serial: serial.to_vec(), algorithms: provider.signature_verification_algorithms };
-    let config = ClientConfig::builder_with_provider(Arc::new(provider))
+    let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
