@@ -26,6 +26,11 @@ fn a_client_below_the_limit_is_never_rejected() {
     }
 }
 
+#[test]
+fn a_client_is_not_rejected_when_a_process_stalls_before_its_first_report() {
+    simulate(876_335_624, check);
+}
+
 async fn check(seed: u64) {
     let random = Random::new(seed);
     let (requests, burst) = random.pick(&[(2, 20), (20, 5), (20, 3), (100, 100), (400, 400)]);

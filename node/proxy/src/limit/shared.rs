@@ -78,7 +78,7 @@ pub struct SharedLimits {
     unanswered_since: AtomicU64,
     /// The fleet-wide rate limits with usage that this proxy has yet to report to the node that aggregates them.
     changed_rates: Mutex<Vec<Arc<SharedBuckets>>>,
-    /// When the last reply arrived; `u64::MAX` before the first.
+    /// When the last reply arrived, or before the first, when a rate limit was created; `u64::MAX` until then.
     replied_at: AtomicU64,
     last_stall: Backlog,
     permits_expire_at: AtomicU64,

@@ -127,6 +127,8 @@ impl SharedBuckets {
         config: &RateConfig,
         shared: &Arc<SharedLimits>,
     ) -> Self {
+        // The process may stall before its first reply.
+        shared.replied_at.fetch_min(shared.nanos_at(Instant::now()), Relaxed);
         let max_keys = config.max_keys;
         let shard = |_| {
             Mutex::new(Shard {
