@@ -9,7 +9,8 @@ use flotilla_chaos_tests::{
     process::{NodeSettings, Output, SOON, TestFleet},
     spec,
 };
-use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+use flotilla_test_tls::Params;
+use rcgen::date_time_ymd;
 
 use crate::PROGRAM;
 
@@ -135,12 +136,11 @@ async fn the_only_node_names_its_damaged_store_and_its_advice_works() {
 #[tokio::test]
 #[ignore = "long scenario"]
 async fn an_expired_certificate_file_is_a_problem_until_it_is_replaced() {
-    let (fleet, origin, key) =
-        (TestFleet::start(PROGRAM, 1).await, Http::start("web"), KeyPair::generate().unwrap());
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
     let write_certificate = |until: i32| {
-        let mut params = CertificateParams::new(["shop.test".to_owned()]).unwrap();
-        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(until, 1, 1));
-        fleet.file("shop.pem", &(params.self_signed(&key).unwrap().pem() + &key.serialize_pem()))
+        let params =
+            Params::leaf(&["shop.test"]).with(|params| params.not_after = date_time_ymd(until, 1, 1));
+        fleet.file("shop.pem", &params.self_signed().pem_with_key())
     };
     let file = write_certificate(2100);
     let tls = format!("tls.certificate = {{ cert = \"{file}\", key = \"{file}\" }}");

@@ -113,20 +113,24 @@ fn escape(value: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair, SanType};
+    use flotilla_test_tls::Params;
+    use rcgen::{DistinguishedName, DnType, DnValue, SanType};
 
     use super::*;
 
     #[test]
     fn an_identity_is_printable_and_its_separators_are_escaped() {
-        let mut params = CertificateParams::new(["ann.example".to_owned(), "10.0.0.1".to_owned()]).unwrap();
-        params.subject_alt_names.push(SanType::URI("spiffe://a/b,DNS:admin".try_into().unwrap()));
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::OrganizationName, "Shop,OU=admins");
-        params.distinguished_name.push(DnType::CommonName, "Zoë\r\n ");
-        params.distinguished_name.push(DnType::LocalityName, DnValue::BmpString("Köln".try_into().unwrap()));
-        params.distinguished_name.push(DnType::CustomDnType(vec![1, 2, 3]), "x");
-        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let params = Params::leaf(&["ann.example", "10.0.0.1"]).with(|params| {
+            params.subject_alt_names.push(SanType::URI("spiffe://a/b,DNS:admin".try_into().unwrap()));
+            params.distinguished_name = DistinguishedName::new();
+            params.distinguished_name.push(DnType::OrganizationName, "Shop,OU=admins");
+            params.distinguished_name.push(DnType::CommonName, "Zoë\r\n ");
+            params
+                .distinguished_name
+                .push(DnType::LocalityName, DnValue::BmpString("Köln".try_into().unwrap()));
+            params.distinguished_name.push(DnType::CustomDnType(vec![1, 2, 3]), "x");
+        });
+        let certificate = params.self_signed();
         let identity = Identity::from_der(certificate.der());
         assert_eq!(identity.subject, r"1.2.3=#0c0178,L=K\C3\B6ln,CN=Zo\C3\AB\0D\0A\20,O=Shop\,OU=admins");
         assert_eq!(identity.san, r"DNS:ann.example,IP:10.0.0.1,URI:spiffe://a/b\,DNS:admin");
