@@ -343,13 +343,13 @@ async fn wait_for_capacity(
         QueueError::NoEndpoint => no_target(&worker_config.local.metrics),
         QueueError::Full => {
             worker_config.local.metrics.rejected_limit.inc();
-            CloseReason::NoTarget
+            CloseReason::Busy
         }
         QueueError::Cancelled(Expiry::Aborted) => CloseReason::Cut,
         QueueError::Cancelled(Expiry::Deadline) => {
             worker.limit_metrics.pending_timeout.inc();
             worker_config.local.metrics.rejected_limit.inc();
-            CloseReason::NoTarget
+            CloseReason::Busy
         }
     })
 }
@@ -506,7 +506,11 @@ async fn copy_bidirectional(
             linger::wait_delivered(worker, timer, client).await;
             linger::wait_delivered(worker, timer, upstream).await;
         }
-        CloseReason::Done | CloseReason::Idle | CloseReason::Cut | CloseReason::NoTarget => {}
+        CloseReason::Done
+        | CloseReason::Idle
+        | CloseReason::Cut
+        | CloseReason::NoTarget
+        | CloseReason::Busy => {}
     }
     if reason != CloseReason::Done {
         reset_on_close(client.tcp());

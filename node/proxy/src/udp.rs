@@ -324,19 +324,23 @@ impl Relay {
     ) {
         let admitted = retry.admitted.or_else(|| self.admit(binding, config, flow.client));
         let Some(mut admitted) = admitted else { return };
-        match pick_error {
-            PickError::NoEndpoint => config.local.metrics.rejected_no_target.inc(),
+        let reason = match pick_error {
+            PickError::NoEndpoint => {
+                config.local.metrics.rejected_no_target.inc();
+                CloseReason::NoTarget
+            }
             // Datagrams are not queued until a target has capacity: the sender retransmits them.
             PickError::AtCapacity => {
                 self.worker.limit_metrics.target_hard.inc();
                 config.local.metrics.rejected_limit.inc();
+                CloseReason::Busy
             }
-        }
-        admitted.set_close_reason(CloseReason::NoTarget);
+        };
+        admitted.set_close_reason(reason);
         let record = retry
             .record
             .or_else(|| session::start_record(&self.worker, config, flow.client, self.port.listener.port));
-        record.into_iter().for_each(|record| record.finish_session(CloseReason::NoTarget.into(), 0, 0));
+        record.into_iter().for_each(|record| record.finish_session(reason.into(), 0, 0));
     }
 
     fn admit(

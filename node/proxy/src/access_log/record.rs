@@ -75,7 +75,7 @@ reasons! {
     Unverified "unverified",
     /// The client exceeded the rate limit (429).
     RateLimited "rate_limited",
-    /// The request was rejected because a concurrency limit was reached and the queue was full or the wait too long,
+    /// The request or session was rejected because a concurrency limit was reached and the queue was full or the wait too long,
     /// or because the node had no memory or file descriptor left for the app (503).
     Busy "busy",
     /// A middleware layer of the program that embeds the proxy failed (500).
@@ -144,6 +144,7 @@ impl From<CloseReason> for Reason {
             CloseReason::Idle => Reason::Idle,
             CloseReason::Cut => Reason::Cut,
             CloseReason::NoTarget => Reason::NoTarget,
+            CloseReason::Busy => Reason::Busy,
         }
     }
 }

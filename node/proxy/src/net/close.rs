@@ -18,6 +18,8 @@ pub(crate) enum CloseReason {
     Idle,
     Cut,
     NoTarget,
+    /// All targets are at their concurrency limit.
+    Busy,
 }
 
 impl From<Expiry> for CloseReason {

@@ -147,7 +147,11 @@ pub(crate) async fn relay<U: UpstreamIo>(
             client.wait_delivered(worker, timer).await;
             upstream.wait_delivered(worker, timer).await;
         }
-        CloseReason::Done | CloseReason::Idle | CloseReason::Cut | CloseReason::NoTarget => {}
+        CloseReason::Done
+        | CloseReason::Idle
+        | CloseReason::Cut
+        | CloseReason::NoTarget
+        | CloseReason::Busy => {}
     }
     if reason != CloseReason::Done {
         reset_on_close(client.tcp());

@@ -86,7 +86,7 @@ impl Drop for AdmittedConnection {
         self.port_metrics.active.dec();
         self.app_metrics.connection_duration.record(self.accepted_at.elapsed());
         match (&self.stats, self.close_reason) {
-            (Some(stats), CloseReason::NoTarget) => stats.record_no_target(),
+            (Some(stats), CloseReason::NoTarget | CloseReason::Busy) => stats.record_no_target(),
             (Some(stats), CloseReason::Aborted) => stats.record_reset(),
             (
                 Some(_),
@@ -99,7 +99,7 @@ impl Drop for AdmittedConnection {
             CloseReason::ClientReset | CloseReason::Aborted => self.app_metrics.closed_reset.inc(),
             CloseReason::Idle => self.app_metrics.closed_idle.inc(),
             CloseReason::Cut => self.app_metrics.closed_cut.inc(),
-            CloseReason::NoTarget => self.app_metrics.closed_no_target.inc(),
+            CloseReason::NoTarget | CloseReason::Busy => self.app_metrics.closed_no_target.inc(),
         }
     }
 }

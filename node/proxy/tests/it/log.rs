@@ -11,7 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, UdpSocket},
+    net::{TcpListener, TcpStream, UdpSocket},
     time::timeout,
 };
 
@@ -149,6 +149,26 @@ async fn a_tcp_session_is_logged_when_it_ends() {
     assert_reset_at(listen).await;
     eventually("another line", || lines(&path).len() == 2).await;
     assert!(lines(&path)[1].ends_with(" end=unreachable"), "{}", lines(&path)[1]);
+}
+
+#[tokio::test]
+async fn a_session_above_a_concurrency_limit_is_logged_as_busy() {
+    let socket = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (echo, silent, clients) = (Origin::echo().await, socket().await, [socket().await, socket().await]);
+    for (protocol, target) in [(Protocol::Tcp, echo.address), (Protocol::Udp, silent.local_addr().unwrap())] {
+        let (proxy, (mut app, listen)) = (proxy(), app(protocol, &[target]));
+        (app.limits.target_hard, app.limits.max_pending) = (1, 0);
+        serve(&proxy, &app).await;
+        let (mut log, mut streams) = (proxy.watch_log("web"), Vec::new());
+        for client in &clients {
+            match protocol {
+                Protocol::Udp => _ = client.send_to(b"a", listen).await.unwrap(),
+                _ => streams.push(TcpStream::connect(listen).await),
+            }
+        }
+        let (_, batch) = timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
+        assert_eq!(batch.records().next().unwrap().reason(), Reason::Busy, "{protocol:?}");
+    }
 }
 
 #[tokio::test]
