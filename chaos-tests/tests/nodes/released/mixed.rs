@@ -306,11 +306,10 @@ async fn manual_a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
     fleet.node_mut(1).start().await;
     assert_eq!(fleet.leader().await, 2);
     fleet.apply(&app("web", "description = \"led by the old node\"")).await.assert_exit(0);
-    fleet
-        .apply(&app("web", "timeouts = { stream_idle = \"5m\" }"))
-        .await
-        .assert_exit(2)
-        .assert_contains("stream_idle");
+    // A new node names the old one. The old one does not know the field.
+    let file = fleet.file("new.toml", &app("web", "timeouts = { stream_idle = \"5m\" }"));
+    fleet.cli_at(0, ["app", "apply", "-f", &file]).await.assert_exit(1).assert_contains(unsupported);
+    fleet.cli_at(2, ["app", "apply", "-f", &file]).await.assert_exit(2).assert_contains("stream_idle");
     assert_nodes_agree(&fleet, &old).await;
 }
 
