@@ -176,7 +176,6 @@ impl fleet_server::Fleet for Service {
             && let Some(observed) = caller.control.reports.observed_if_leader()
             && let Some(why) = rollback_obstacle(&caller.fleet(), &observed, &app)
         {
-            let why = format!("{why}; bring them back, or run `flotilla app rollback {app}`");
             return Err(rejected(&Rejection::CannotSteer { app, why }));
         }
         let change = Change::Steer { app: app.clone(), if_version: request.if_version, steer: action };
