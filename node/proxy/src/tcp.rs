@@ -318,9 +318,8 @@ async fn connect(
             })
         }
         Err(ConnectError::Aborted) => Err(CloseReason::Cut),
-        Err(ConnectError::Failed | ConnectError::Timeout | ConnectError::Overloaded) => {
-            Err(CloseReason::NoTarget)
-        }
+        Err(ConnectError::Failed | ConnectError::Timeout) => Err(CloseReason::NoTarget),
+        Err(ConnectError::Overloaded) => Err(CloseReason::Busy),
     }
 }
 

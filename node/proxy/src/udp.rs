@@ -43,6 +43,7 @@ use crate::{
     },
     runtime::{
         clock::{Expiry, NEVER, Timer, millis},
+        descriptors::is_shortage,
         epoll_set,
     },
     upstream::{connect::Attempts, hash_key, pool::PickError},
@@ -269,7 +270,14 @@ impl Relay {
                 attempts.as_ref().map_or(Err(PickError::NoEndpoint), |attempts| attempts.pick(&worker));
             let picked = match (chosen, &attempts) {
                 (Ok(chosen), Some(attempts)) => attempts.session_endpoint(chosen),
-                (Err(pick_error), _) => return self.reject(&binding, &config, flow, retry, pick_error),
+                (Err(PickError::NoEndpoint), _) => {
+                    return self.reject(&binding, &config, flow, retry, CloseReason::NoTarget);
+                }
+                // Datagrams are not queued until a target has capacity: the sender retransmits them.
+                (Err(PickError::AtCapacity), _) => {
+                    worker.limit_metrics.target_hard.inc();
+                    return self.reject(&binding, &config, flow, retry, CloseReason::Busy);
+                }
                 (Ok(_), None) => return,
             };
             let expected_responses = config.shared.udp_responses;
@@ -287,15 +295,20 @@ impl Relay {
             let endpoint = Rc::clone(picked.endpoint());
             let id = match existing.map_or_else(|| self.open(flow, &endpoint.address), Ok) {
                 Ok(id) => id,
+                Err(error) if is_shortage(&error) => {
+                    worker.limit_metrics.descriptors.inc();
+                    retry.admitted = Some(admitted);
+                    return self.reject(&binding, &config, flow, retry, CloseReason::Busy);
+                }
                 Err(error) => {
-                    // There is no route to the target, or the process is out of file descriptors.
+                    // There is no route to the target.
                     tracing::debug!(endpoint = %endpoint.address, %error, "failed to open a socket to a target");
                     picked.report(&worker, Outcome::Failed);
                     endpoint.app_metrics.connects_failed.inc();
                     retry.tried.push(endpoint.address.clone());
                     retry.admitted = Some(admitted);
                     if retry.tried.len() >= TRIES_MAX {
-                        return self.reject(&binding, &config, flow, retry, PickError::NoEndpoint);
+                        return self.reject(&binding, &config, flow, retry, CloseReason::NoTarget);
                     }
                     continue;
                 }
@@ -320,22 +333,14 @@ impl Relay {
         config: &WorkerConfig,
         flow: FlowKey,
         retry: RetrySession,
-        pick_error: PickError,
+        reason: CloseReason,
     ) {
         let admitted = retry.admitted.or_else(|| self.admit(binding, config, flow.client));
         let Some(mut admitted) = admitted else { return };
-        let reason = match pick_error {
-            PickError::NoEndpoint => {
-                config.local.metrics.rejected_no_target.inc();
-                CloseReason::NoTarget
-            }
-            // Datagrams are not queued until a target has capacity: the sender retransmits them.
-            PickError::AtCapacity => {
-                self.worker.limit_metrics.target_hard.inc();
-                config.local.metrics.rejected_limit.inc();
-                CloseReason::Busy
-            }
-        };
+        let metrics = &config.local.metrics;
+        let counter =
+            if reason == CloseReason::Busy { &metrics.rejected_limit } else { &metrics.rejected_no_target };
+        counter.inc();
         admitted.set_close_reason(reason);
         let record = retry
             .record
@@ -368,6 +373,7 @@ impl Relay {
         let address = target.inet().ok_or(io::ErrorKind::Unsupported)?;
         let socket =
             Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;
+        self.worker.descriptors.check(&socket)?;
         socket.connect(&address.into())?;
         reject_self_connect(&socket, address)?;
         if flow.route.is_none() {

@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     access_log::{Reason, RecordBuilder},
+    limit::memory::Account,
     metrics::{AppMetrics, LimitMetrics},
     net::{
         batch::BatchedSocket,
@@ -90,9 +91,10 @@ pub(crate) trait Downstream: BodyIo {
     fn unacked_bytes(&self) -> u32 {
         0
     }
-    /// Returns how many bytes of its body, beyond an initial stream window, the client may send before any is read.
-    fn granted_bytes(&self) -> u64 {
-        0
+    /// Reserves memory for what the client may send of its body, beyond an initial stream window, before any is read.
+    /// Returns false if there is none.
+    fn reserve_granted(&mut self, _memory: &Rc<Account>) -> bool {
+        true
     }
     /// Returns the underlying byte stream for a protocol switch; `None` if this transport cannot switch protocols.
     fn into_stream(self) -> Option<Stream>;

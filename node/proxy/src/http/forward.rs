@@ -340,7 +340,11 @@ pub(crate) async fn serve_request<C: Downstream>(
     let outcome = C::maybe_box(async {
         // Parse.
         let parsed = parse(connection, exchange, bufs)?;
-        exchange.reserve(&connection.worker, memory_needed(parsed.body) + connection.io.granted_bytes())?;
+        exchange.reserve(&connection.worker, memory_needed(parsed.body))?;
+        if !connection.io.reserve_granted(&exchange.worker_config.local.memory) {
+            connection.worker.limit_metrics.memory.inc();
+            return Err(ProxyError::Overloaded);
+        }
         // Replace untrusted headers, normalise, and match route.
         let mut destination = match_route(connection, exchange, bufs, parsed)?;
         // Access.

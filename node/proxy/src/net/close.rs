@@ -18,7 +18,7 @@ pub(crate) enum CloseReason {
     Idle,
     Cut,
     NoTarget,
-    /// All targets are at their concurrency limit.
+    /// All targets are at their concurrency limit, or no file descriptor is left.
     Busy,
 }
 

@@ -14,7 +14,10 @@ use std::{
 use flotilla_http::window_budget::{Reservation, WindowBudget};
 use quinn::{Connection, VarInt};
 
-use crate::config::Http2Limits;
+use crate::{
+    config::Http2Limits,
+    limit::memory::{self, Account, Need},
+};
 
 /// The medium receive window of an HTTP/3 stream, in bytes. It is used while the flow-control memory budget has
 /// headroom, and allows 150 Mbit/s at a round-trip time of 100 ms.
@@ -154,13 +157,23 @@ pub(crate) struct WindowShare {
     /// The part of the first claim that the connection's initial window covers. The client may send that much whatever
     /// the budget for windows has left.
     granted: u64,
+    /// Memory for `granted`, which is released as the body ends.
+    memory: Option<memory::Reservation>,
     /// Number of response bytes that had been written on this HTTP/3 stream when the send window was last adjusted.
     written: u64,
 }
 
 impl WindowShare {
     pub(crate) fn new(windows: &Rc<Windows>) -> WindowShare {
-        WindowShare { windows: Rc::clone(windows), remaining: 0, read: 0, claimed: 0, granted: 0, written: 0 }
+        WindowShare {
+            windows: Rc::clone(windows),
+            remaining: 0,
+            read: 0,
+            claimed: 0,
+            granted: 0,
+            memory: None,
+            written: 0,
+        }
     }
 
     /// Extends the HTTP/3 connection's receive window for a request body of `length` bytes, or of unknown length.
@@ -173,8 +186,8 @@ impl WindowShare {
         }
     }
 
-    pub(crate) fn granted_bytes(&self) -> u64 {
-        self.granted
+    pub(crate) fn reserve_granted(&mut self, memory: &Rc<Account>) -> bool {
+        self.granted == 0 || self.memory.insert(memory.reservation()).grow(self.granted, Need::Required)
     }
 
     /// Records that `n` bytes of the request body were read; 0 at its end.
@@ -194,6 +207,7 @@ impl WindowShare {
         self.remaining = self.remaining.saturating_sub(read);
         let claimed = self.remaining.min(windows.stream_max).saturating_sub(windows.stream_initial);
         let before = std::mem::replace(&mut self.claimed, claimed);
+        self.memory.iter_mut().for_each(|memory| memory.resize(memory.bytes().min(claimed)));
         windows.claimed.update(|all| all - before + claimed);
         windows.adjust_receive_window(read);
     }

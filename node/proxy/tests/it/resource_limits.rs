@@ -1,10 +1,18 @@
 //! Resource limits: each is enabled by default and counted when it is reached. Each test runs in its own process, so
 //! that other tests do not affect memory usage or metrics.
 
-use std::{net::SocketAddr, sync::LazyLock, time::Duration};
+use std::{
+    fs::File,
+    iter::repeat_with,
+    net::{SocketAddr, UdpSocket},
+    os::fd::AsRawFd as _,
+    sync::LazyLock,
+    time::Duration,
+};
 
 use flotilla_proxy::{
     AppConfig, ProxyConfig,
+    access_log::Reason,
     config::{
         Http2Limits, Limits, Protocol, ProxyProtocol, RateConfig, RateKey, RetryConfig, RouteConfig, Timeouts,
     },
@@ -12,17 +20,20 @@ use flotilla_proxy::{
 };
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-
+use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    sync::mpsc,
     task::JoinSet,
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use crate::{
     frames::{Outcome, RawH2Conn, frame},
+    h3,
     support::*,
+    tls_support::TestCa,
 };
 
 static EXPORTER: LazyLock<PrometheusHandle> = LazyLock::new(|| {
@@ -451,4 +462,75 @@ async fn only_new_connections_are_rejected_while_memory_is_low() {
     eventually("the overload ends", || !proxy.is_overloaded()).await;
     let mut late = connect(listen).await;
     assert_eq!(get(&mut late, "/").await.0, 200);
+}
+
+#[tokio::test]
+async fn an_http3_upload_of_unknown_length_holds_its_window_only_until_it_has_been_read() {
+    if passed_in_own_process().await {
+        return;
+    }
+    let (report, mut reports) = mpsc::channel(1);
+    let origin = Origin::new(move |mut stream| {
+        let report = report.clone();
+        Box::pin(async move {
+            // The last chunk ends like a head.
+            for _ in 0..2 {
+                read_head(&mut stream).await.unwrap();
+            }
+            report.send(()).await.unwrap();
+            hold(stream).await;
+        })
+    })
+    .await;
+    let proxy = proxy_with(|config| config.memory_budget = Some(anon_memory_kib() * 1024 + (96 << 20)));
+    let (ca, (app, listen)) = (TestCa::new(), app(Protocol::Http, &[origin.address]));
+    ca.issue("web", &["web.test"]);
+    serve(&proxy, &h3::with_http3(app, ca.tls(&["web"]))).await;
+    // Connections get large windows only while few are in use.
+    let (mut clients, mut waiting) = (Vec::new(), Vec::new());
+    for _ in 0..64 {
+        clients.push(h3::Client::new(&ca, listen).await);
+    }
+    for (number, client) in clients.iter().enumerate() {
+        let mut stream = client.begin(h3::request("POST", "/")).await.unwrap();
+        stream.send_data("a".into()).await.unwrap();
+        stream.finish().await.unwrap();
+        assert!(timeout(TIMEOUT, reports.recv()).await.is_ok(), "request {number} was not forwarded");
+        waiting.push(stream);
+    }
+}
+
+#[tokio::test]
+async fn a_session_for_which_no_descriptor_is_left_is_logged_as_busy() {
+    if passed_in_own_process().await {
+        return;
+    }
+    // Traffic may use seven eighths.
+    setrlimit(Resource::Nofile, Rlimit { current: Some(256), maximum: Some(256) }).unwrap();
+    let origin = Origin::echo().await;
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let (proxy, (mut app, listen), mut client) = (proxy(), app(protocol, &[origin.address]), None);
+        // The PROXY header delays the connection to the target until the descriptors are gone.
+        if protocol == Protocol::Tcp {
+            app.ports[0].proxy_protocol = ProxyProtocol::Require;
+            app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+        }
+        serve(&proxy, &app).await;
+        if protocol == Protocol::Tcp {
+            client = Some(connect(listen).await);
+            eventually("the connection is accepted", || proxy.connections() == 1).await;
+        }
+        let mut log = proxy.watch_log("web");
+        let files =
+            || repeat_with(|| File::open("/dev/null").unwrap()).take_while(|file| file.as_raw_fd() < 224);
+        // The second pass takes one that the proxy had open for a moment.
+        let _ballast: Vec<_> = files().chain(files()).collect();
+        match &mut client {
+            Some(client) => send(client, "PROXY UNKNOWN\r\n").await,
+            None => _ = UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"a", listen).unwrap(),
+        }
+        let (_, batch) = timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
+        assert_eq!(batch.records().next().unwrap().reason(), Reason::Busy, "{protocol:?}");
+        proxy.shutdown(Duration::ZERO).await;
+    }
 }

@@ -8,6 +8,7 @@ use std::{
     future::poll_fn,
     io,
     pin::{Pin, pin},
+    rc::Rc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -31,6 +32,7 @@ use super::{
     error_code,
 };
 use crate::{
+    limit::memory::Account,
     net::{body_io::BodyIo, stream::Stream},
     quic::windows::WindowShare,
     runtime::clock::{Expiry, Timer},
@@ -570,8 +572,8 @@ impl Downstream for StreamIo {
         let _timed_out = worker.clock.timeout_at(timer, worker.clock.after(RESET_DELAY), flush).await;
     }
 
-    fn granted_bytes(&self) -> u64 {
-        self.window_share.granted_bytes()
+    fn reserve_granted(&mut self, memory: &Rc<Account>) -> bool {
+        self.window_share.reserve_granted(memory)
     }
 
     fn into_stream(self) -> Option<Stream> {
