@@ -13,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
 use flotilla_proxy::{
     Proxy,
     config::{Protocol, TlsConfig, UpstreamProtocol},
@@ -349,15 +348,12 @@ async fn a_deadline_is_propagated_and_enforced() {
     let text = unary(&mut client, "/test.Talk/Say", request).await.unwrap().into_inner().text;
     assert!(text.starts_with("by  ") && text.len() > 4, "the server must receive the deadline: {text:?}");
     let calls = || fixture.service.waiting.load(SeqCst);
-    retry_with_longer_timer(Duration::from_millis(200), async |timer| {
-        let mut request = Request::new(test_message(1, ""));
-        request.set_timeout(timer);
-        let status = unary(&mut client, "/test.Talk/Wait", request).await.unwrap_err();
-        assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status}");
-        ensure!(calls() > 0, "the call did not reach the server before its deadline");
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(1);
+    let mut request = Request::new(test_message(1, ""));
+    request.set_timeout(timer);
+    let status = unary(&mut client, "/test.Talk/Wait", request).await.unwrap_err();
+    assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status}");
+    assert!(calls() > 0, "the call did not reach the server before its deadline");
     eventually("the call is also cancelled at the server", || {
         fixture.service.cancelled.load(SeqCst) == calls()
     })

@@ -3,7 +3,6 @@
 
 use std::{io, io::Read, time::Duration};
 
-use anyhow::ensure;
 use flotilla_proxy::{
     AppConfig, Proxy,
     config::{
@@ -334,36 +333,32 @@ async fn data_that_a_client_sent_before_its_reset_reaches_the_origin() {
 
 #[tokio::test]
 async fn an_idle_stream_outlives_the_keep_alive_timeout_but_not_the_stream_idle_timeout() {
-    retry_with_longer_timer(Duration::from_millis(200), async |timer| {
-        let origin = Origin::new(move |mut stream| {
-            Box::pin(async move {
-                read_head(&mut stream).await.unwrap();
-                send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\ndata: 1\n\n")
-                    .await;
-                sleep(timer * 3).await;
-                send(&mut stream, "data: 2\n\n").await;
-                hold(stream).await;
-            })
+    let timer = Duration::from_millis(600);
+    let origin = Origin::new(move |mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\ndata: 1\n\n").await;
+            sleep(timer * 3).await;
+            send(&mut stream, "data: 2\n\n").await;
+            hold(stream).await;
         })
-        .await;
-        let (_proxy, listen) = start_proxy_with(Http, &origin, |app| {
-            app.timeouts.idle = timer;
-            app.timeouts.request_body = timer;
-            app.timeouts.stream_idle = timer * 6;
-        })
-        .await;
-        // The second request is still uploading while its response is in progress.
-        for request in [GET, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nsome"] {
-            let mut client = connect(listen).await;
-            send(&mut client, request).await;
-            let (got, end) = read_all(&mut client).await;
-            ensure!(got.starts_with(b"HTTP/1.1 200 "), "no response to {request:?}");
-            ensure!(decode_chunked(body_of(&got)) == b"data: 1\n\ndata: 2\n\n", "{request:?}");
-            assert!(end.is_err(), "the response must be aborted, not completed");
-        }
-        Ok(())
     })
     .await;
+    let (_proxy, listen) = start_proxy_with(Http, &origin, |app| {
+        app.timeouts.idle = timer;
+        app.timeouts.request_body = timer;
+        app.timeouts.stream_idle = timer * 6;
+    })
+    .await;
+    // The second request is still uploading while its response is in progress.
+    for request in [GET, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nsome"] {
+        let mut client = connect(listen).await;
+        send(&mut client, request).await;
+        let (got, end) = read_all(&mut client).await;
+        assert!(got.starts_with(b"HTTP/1.1 200 "), "no response to {request:?}");
+        assert!(decode_chunked(body_of(&got)) == b"data: 1\n\ndata: 2\n\n", "{request:?}");
+        assert!(end.is_err(), "the response must be aborted, not completed");
+    }
 }
 
 #[tokio::test]

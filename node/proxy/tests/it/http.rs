@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use flotilla_proxy::{
     AppConfig,
     config::{MirrorConfig, PathMatch, Protocol::Http, RouteConfig},
@@ -506,38 +505,31 @@ async fn a_client_that_reads_only_after_its_upload_still_gets_the_413() {
 #[tokio::test]
 async fn a_slow_request_head_and_an_idle_connection_time_out() {
     let origin = Origin::http("ok").await;
-    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
-        let (_proxy, mut client) =
-            connect_to_new_proxy(&origin, |app| app.timeouts.request_header = timer).await;
-        // The head is never complete, and each byte arrives well within the timeout.
-        let (mut sent, mut response) = (0, [0; 12]);
-        for byte in b"GET / HTTP/1.1\r\nhost: a\r\nx: 0123456789" {
-            // The write may fail, because the proxy closes the connection before everything is sent.
-            let _ended = client.write_all(&[*byte]).await;
-            sent += 1;
-            if tokio::time::timeout(timer / 15, client.peek(&mut response)).await.is_ok() {
-                break;
-            }
+    let timer = Duration::from_secs(1);
+    let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.timeouts.request_header = timer).await;
+    // The head is never complete, and each byte arrives well within the timeout.
+    let (mut sent, mut response) = (0, [0; 12]);
+    for byte in b"GET / HTTP/1.1\r\nhost: a\r\nx: 0123456789" {
+        // The write may fail, because the proxy closes the connection before everything is sent.
+        let _ended = client.write_all(&[*byte]).await;
+        sent += 1;
+        if tokio::time::timeout(timer / 15, client.peek(&mut response)).await.is_ok() {
+            break;
         }
-        ensure!(
-            response == *b"HTTP/1.1 408" && sent > 1,
-            "{:?} after {sent} bytes",
-            String::from_utf8_lossy(&response)
-        );
-        Ok(())
-    })
-    .await;
+    }
+    assert!(
+        response == *b"HTTP/1.1 408" && sent > 1,
+        "{:?} after {sent} bytes",
+        String::from_utf8_lossy(&response)
+    );
 
-    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
-        let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.timeouts.idle = timer).await;
-        let start = Instant::now();
-        assert_eq!(get(&mut client, "/").await.0, 200);
-        assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
-        // The proxy's clock lags by up to 100 ms, and by more during a stall.
-        ensure!(start.elapsed() >= timer * 2 / 3, "closed after {:?}", start.elapsed());
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(1);
+    let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.timeouts.idle = timer).await;
+    let start = Instant::now();
+    assert_eq!(get(&mut client, "/").await.0, 200);
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
+    // The proxy's clock lags by up to 100 ms, and by more during a stall.
+    assert!(start.elapsed() >= timer * 2 / 3, "closed after {:?}", start.elapsed());
 }
 
 /// A test pause longer than the idle time after which the proxy parks a keep-alive connection to save memory.

@@ -3,7 +3,6 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use anyhow::ensure;
 use flotilla_proxy::{AppConfig, config::Protocol};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
@@ -174,40 +173,36 @@ async fn an_http3_download_that_was_acknowledged_is_read_before_the_connection_c
 }
 
 async fn check_http3(cause: Cause, network: Network) {
-    const IDLE: Duration = Duration::from_millis(500);
-    retry_with_longer_timer(IDLE, async |timer| {
-        let origin = download_origin().await;
-        let ca = TestCa::new();
-        ca.issue("web", &["web.test"]);
-        let proxy = proxy();
-        let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-        if cause == Cause::IdleTimeout {
-            app.timeouts.idle = timer;
-        }
-        serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
-        let link = network.udp(listen);
-        let client = Client::new(&ca, link.address).await;
-        let mut stream = client.begin(request("GET", "/")).await?;
-        stream.finish().await?;
-        // The connection is idle until the request arrives.
-        let deadline = tokio::time::Instant::now() + 2 * timer;
-        while origin.accepted() == 0 {
-            ensure!(tokio::time::Instant::now() < deadline, "the request was not forwarded");
-            sleep(Duration::from_millis(5)).await;
-        }
-        eventually("the response has arrived", || client.quic.stats().udp_rx.bytes >= SIZE as u64).await;
-        let mut shutdown = JoinSet::new();
-        if cause == Cause::Shutdown {
-            shutdown.spawn(proxy.clone().shutdown(DRAIN));
-        }
-        sleep(PAUSE + timer - IDLE).await;
-        assert_eq!(client.quic.close_reason(), None);
-        assert_eq!(collect_response(&mut stream).await.unwrap().1.len(), SIZE);
-        client.quic.close(0x100_u32.into(), b"");
-        timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_millis(1500);
+    let origin = download_origin().await;
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
+    let proxy = proxy();
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    if cause == Cause::IdleTimeout {
+        app.timeouts.idle = timer;
+    }
+    serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
+    let link = network.udp(listen);
+    let client = Client::new(&ca, link.address).await;
+    let mut stream = client.begin(request("GET", "/")).await.unwrap();
+    stream.finish().await.unwrap();
+    // The connection is idle until the request arrives.
+    let deadline = tokio::time::Instant::now() + 2 * timer;
+    while origin.accepted() == 0 {
+        assert!(tokio::time::Instant::now() < deadline, "the request was not forwarded");
+        sleep(Duration::from_millis(5)).await;
+    }
+    eventually("the response has arrived", || client.quic.stats().udp_rx.bytes >= SIZE as u64).await;
+    let mut shutdown = JoinSet::new();
+    if cause == Cause::Shutdown {
+        shutdown.spawn(proxy.clone().shutdown(DRAIN));
+    }
+    sleep(PAUSE + timer).await;
+    assert_eq!(client.quic.close_reason(), None);
+    assert_eq!(collect_response(&mut stream).await.unwrap().1.len(), SIZE);
+    client.quic.close(0x100_u32.into(), b"");
+    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
 
 /// Checks that a proxy shutdown waits until a slow HTTP/1.1 client has read a response that starts during the shutdown.
@@ -357,19 +352,16 @@ async fn a_tcp_session_is_not_idle_while_its_client_reads_what_is_queued() {
         })
     })
     .await;
-    retry_with_longer_timer(Duration::from_secs(1), async |timer| {
-        let proxy = proxy();
-        let (mut app, listen) = with_send_buffer(app(Protocol::Tcp, &[origin.address]), 4 * SIZE);
-        app.timeouts.tcp_idle = timer;
-        serve(&proxy, &app).await;
-        // The download takes more than twice the timer.
-        let (mut client, mut piece) = (connect_slowly(listen).await, vec![0; SIZE / 64]);
-        for _ in 0..64 {
-            timeout(TIMEOUT, client.read_exact(&mut piece)).await.expect("timed out waiting for data")?;
-            sleep(timer / 24).await;
-        }
-        assert_eq!(read_to_end(&mut client).await?, b"");
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(2);
+    let proxy = proxy();
+    let (mut app, listen) = with_send_buffer(app(Protocol::Tcp, &[origin.address]), 4 * SIZE);
+    app.timeouts.tcp_idle = timer;
+    serve(&proxy, &app).await;
+    // The download takes more than twice the timer.
+    let (mut client, mut piece) = (connect_slowly(listen).await, vec![0; SIZE / 64]);
+    for _ in 0..64 {
+        timeout(TIMEOUT, client.read_exact(&mut piece)).await.expect("timed out waiting for data").unwrap();
+        sleep(timer / 24).await;
+    }
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
 }

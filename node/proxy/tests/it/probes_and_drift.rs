@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use flotilla_proxy::{
     DriftKind, ProbeListenerError,
     config::{AppConfig, PathMatch, Protocol, RouteConfig},
@@ -183,16 +182,13 @@ async fn equal_configurations_have_equal_digests_and_changed_ones_differ() {
 #[tokio::test]
 async fn a_stalled_worker_is_detected() {
     let proxy = proxy();
-    retry_with_longer_timer(Duration::from_secs(1), async |timer| {
-        let stall = Duration::from_secs(2) + timer;
-        let end = tokio::time::Instant::now() + stall;
-        proxy.stall_worker(0, stall);
-        while proxy.stalled_for() < Duration::from_secs(2) {
-            ensure!(tokio::time::Instant::now() < end, "a stall of {stall:?} was not detected");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(2);
+    let stall = Duration::from_secs(2) + timer;
+    let end = tokio::time::Instant::now() + stall;
+    proxy.stall_worker(0, stall);
+    while proxy.stalled_for() < Duration::from_secs(2) {
+        assert!(tokio::time::Instant::now() < end, "a stall of {stall:?} was not detected");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
     eventually("the worker resumes", || proxy.stalled_for() <= Duration::from_secs(1)).await;
 }

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
 use flotilla_proxy::{
     AppConfig, Proxy,
     config::{
@@ -78,82 +77,68 @@ async fn request_status(client: &mut TcpStream, method: &str) -> u16 {
 
 #[tokio::test]
 async fn an_endpoint_is_ejected_after_consecutive_failures_and_later_restored() {
-    retry_with_longer_timer(Duration::from_millis(500), async |timer| {
-        let (bad, good) = (Arc::new(AtomicUsize::new(503)), Arc::new(AtomicUsize::new(200)));
-        let ((one, requests), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
-        let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
-            let pool = app.pools.get_mut("default").unwrap();
-            pool.check = CheckConfig { kind: CheckKind::Tcp, ..CheckConfig::default() };
-            pool.outlier = OutlierConfig { consecutive_failures: 3, ejection: timer, max_ejected: 50 };
-        })
-        .await;
-        // Once both endpoints have received requests, both have passed their first health check.
-        let mut before = 0;
-        while requests.load(SeqCst) < 3 {
-            request_status(&mut client, "GET").await;
-            before += 1;
-            assert!(before < 1000);
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        let mut successes = 0;
-        while successes < 20 && requests.load(SeqCst) < 10 {
-            successes = if request_status(&mut client, "GET").await == 200 { successes + 1 } else { 0 };
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        ensure!(
-            requests.load(SeqCst) < 10,
-            "the failing endpoint received {} requests",
-            requests.load(SeqCst)
-        );
-        bad.store(200, SeqCst);
-        let before = requests.load(SeqCst);
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        while requests.load(SeqCst) == before {
-            assert_eq!(request_status(&mut client, "GET").await, 200);
-            assert!(tokio::time::Instant::now() < deadline, "the endpoint was never restored");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        Ok(())
+    let timer = Duration::from_millis(1500);
+    let (bad, good) = (Arc::new(AtomicUsize::new(503)), Arc::new(AtomicUsize::new(200)));
+    let ((one, requests), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
+    let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
+        let pool = app.pools.get_mut("default").unwrap();
+        pool.check = CheckConfig { kind: CheckKind::Tcp, ..CheckConfig::default() };
+        pool.outlier = OutlierConfig { consecutive_failures: 3, ejection: timer, max_ejected: 50 };
     })
     .await;
+    // Once both endpoints have received requests, both have passed their first health check.
+    let mut before = 0;
+    while requests.load(SeqCst) < 3 {
+        request_status(&mut client, "GET").await;
+        before += 1;
+        assert!(before < 1000);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let mut successes = 0;
+    while successes < 20 && requests.load(SeqCst) < 10 {
+        successes = if request_status(&mut client, "GET").await == 200 { successes + 1 } else { 0 };
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert!(requests.load(SeqCst) < 10, "the failing endpoint received {} requests", requests.load(SeqCst));
+    bad.store(200, SeqCst);
+    let before = requests.load(SeqCst);
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    while requests.load(SeqCst) == before {
+        assert_eq!(request_status(&mut client, "GET").await, 200);
+        assert!(tokio::time::Instant::now() < deadline, "the endpoint was never restored");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 #[tokio::test]
 async fn a_circuit_opens_on_errors_and_closes_after_successful_trial_requests() {
-    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
-        let status = Arc::new(AtomicUsize::new(500));
-        let (one, requests) = origin(&status, "one").await;
-        let (_proxy, mut client) = serve_and_connect(&[&one], |app| {
-            app.pools.get_mut("default").unwrap().breaker = Some(BreakerConfig {
-                error_percent: 50,
-                window: timer * 2,
-                min_requests: 5,
-                open_for: timer,
-            });
-        })
-        .await;
-        let deadline = tokio::time::Instant::now() + TIMEOUT + timer * 3;
-        let until = async |client: &mut TcpStream, expected: u16| {
-            while request_status(client, "GET").await != expected {
-                assert!(tokio::time::Instant::now() < deadline, "timed out waiting for status {expected}");
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        };
-        until(&mut client, 503).await;
-        let sent = requests.load(SeqCst);
-        ensure!(request_status(&mut client, "GET").await == 503, "an open circuit forwards nothing");
-        assert_eq!(requests.load(SeqCst), sent);
-        // The trial requests fail as well, and the circuit opens again.
-        until(&mut client, 500).await;
-        until(&mut client, 503).await;
-        status.store(200, SeqCst);
-        until(&mut client, 200).await;
-        for _ in 0..3 {
-            until(&mut client, 200).await;
-        }
-        Ok(())
+    let timer = Duration::from_secs(1);
+    let status = Arc::new(AtomicUsize::new(500));
+    let (one, requests) = origin(&status, "one").await;
+    let (_proxy, mut client) = serve_and_connect(&[&one], |app| {
+        app.pools.get_mut("default").unwrap().breaker =
+            Some(BreakerConfig { error_percent: 50, window: timer * 2, min_requests: 5, open_for: timer });
     })
     .await;
+    let deadline = tokio::time::Instant::now() + TIMEOUT + timer * 3;
+    let until = async |client: &mut TcpStream, expected: u16| {
+        while request_status(client, "GET").await != expected {
+            assert!(tokio::time::Instant::now() < deadline, "timed out waiting for status {expected}");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    until(&mut client, 503).await;
+    let sent = requests.load(SeqCst);
+    assert_eq!(request_status(&mut client, "GET").await, 503, "an open circuit forwards nothing");
+    assert_eq!(requests.load(SeqCst), sent);
+    // The trial requests fail as well, and the circuit opens again.
+    until(&mut client, 500).await;
+    until(&mut client, 503).await;
+    status.store(200, SeqCst);
+    until(&mut client, 200).await;
+    for _ in 0..3 {
+        until(&mut client, 200).await;
+    }
 }
 
 #[tokio::test]
@@ -176,27 +161,24 @@ async fn a_retryable_status_is_retried_on_another_endpoint() {
 
 #[tokio::test]
 async fn resets_and_timeouts_are_retried_only_if_configured() {
-    retry_with_longer_timer(Duration::from_millis(200), async |timer| {
-        for (failure, on) in [(0, RetryOn::Reset), (1, RetryOn::Timeout)] {
-            let (bad, good) = (Arc::new(AtomicUsize::new(failure)), Arc::new(AtomicUsize::new(200)));
-            let ((one, _), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
-            for (on, expected) in [(on, true), (RetryOn::Connect, false)] {
-                let case = format!("{failure} {on:?}");
-                let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
-                    app.retry = retry(&[on], |retry| {
-                        retry.per_try_timeout = timer;
-                        retry.methods = RetryMethods::All;
-                    });
-                })
-                .await;
-                let statuses =
-                    [request_status(&mut client, "GET").await, request_status(&mut client, "POST").await];
-                ensure!((statuses == [200, 200]) == expected, "{case}: {statuses:?}");
-            }
+    let timer = Duration::from_secs(1);
+    for (failure, on) in [(0, RetryOn::Reset), (1, RetryOn::Timeout)] {
+        let (bad, good) = (Arc::new(AtomicUsize::new(failure)), Arc::new(AtomicUsize::new(200)));
+        let ((one, _), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
+        for (on, expected) in [(on, true), (RetryOn::Connect, false)] {
+            let case = format!("{failure} {on:?}");
+            let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
+                app.retry = retry(&[on], |retry| {
+                    retry.per_try_timeout = timer;
+                    retry.methods = RetryMethods::All;
+                });
+            })
+            .await;
+            let statuses =
+                [request_status(&mut client, "GET").await, request_status(&mut client, "POST").await];
+            assert!((statuses == [200, 200]) == expected, "{case}: {statuses:?}");
         }
-        Ok(())
-    })
-    .await;
+    }
 }
 
 #[tokio::test]
@@ -336,62 +318,56 @@ async fn a_refused_stream_is_retried_regardless_of_the_method() {
 
 #[tokio::test]
 async fn a_slow_request_is_hedged_and_the_first_response_wins() {
-    retry_with_longer_timer(Duration::from_millis(600), async |timer| {
-        let (silent, good) = (Arc::new(AtomicUsize::new(1)), Arc::new(AtomicUsize::new(200)));
-        let ((one, requests), (other, _)) = (origin(&silent, "one").await, origin(&good, "other").await);
-        let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
-            app.retry = retry(&[], |retry| {
-                retry.hedge = Some(HedgeConfig { after: Duration::from_millis(30), max: 1 });
-                retry.budget_percent = 100;
-            });
-            app.timeouts.response_header = timer;
-        })
-        .await;
-        for _ in 0..10 {
-            ensure!(request_status(&mut client, "GET").await == 200);
-        }
-        assert!(requests.load(SeqCst) >= 4, "the silent endpoint gets about half of the first attempts");
-        // A non-idempotent request is not hedged, and waits for its original endpoint.
-        let statuses = [request_status(&mut client, "POST").await, request_status(&mut client, "POST").await];
-        assert!(statuses.contains(&504), "{statuses:?}");
-        // If no endpoint responds, the number of hedges is still limited.
-        good.store(1, SeqCst);
-        let before = requests.load(SeqCst);
-        assert_eq!(request_status(&mut client, "GET").await, 504);
-        ensure!(requests.load(SeqCst) > before, "the request was not hedged");
-        assert_eq!(requests.load(SeqCst) - before, 1, "each endpoint gets the request once");
-        Ok(())
+    let timer = Duration::from_secs(2);
+    let (silent, good) = (Arc::new(AtomicUsize::new(1)), Arc::new(AtomicUsize::new(200)));
+    let ((one, requests), (other, _)) = (origin(&silent, "one").await, origin(&good, "other").await);
+    let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
+        app.retry = retry(&[], |retry| {
+            retry.hedge = Some(HedgeConfig { after: Duration::from_millis(30), max: 1 });
+            retry.budget_percent = 100;
+        });
+        app.timeouts.response_header = timer;
     })
     .await;
+    for _ in 0..10 {
+        assert_eq!(request_status(&mut client, "GET").await, 200);
+    }
+    assert!(requests.load(SeqCst) >= 4, "the silent endpoint gets about half of the first attempts");
+    // A non-idempotent request is not hedged, and waits for its original endpoint.
+    let statuses = [request_status(&mut client, "POST").await, request_status(&mut client, "POST").await];
+    assert!(statuses.contains(&504), "{statuses:?}");
+    // If no endpoint responds, the number of hedges is still limited.
+    good.store(1, SeqCst);
+    let before = requests.load(SeqCst);
+    assert_eq!(request_status(&mut client, "GET").await, 504);
+    assert!(requests.load(SeqCst) > before, "the request was not hedged");
+    assert_eq!(requests.load(SeqCst) - before, 1, "each endpoint gets the request once");
 }
 
 #[tokio::test]
 async fn the_retry_budget_also_limits_hedges() {
-    retry_with_longer_timer(Duration::from_millis(100), async |timer| {
-        let silent = Arc::new(AtomicUsize::new(1));
-        let ((one, requests), (other, other_requests)) =
-            (origin(&silent, "one").await, origin(&silent, "other").await);
-        let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
-            app.retry = retry(&[], |retry| {
-                retry.attempts = 1;
-                retry.hedge = Some(HedgeConfig { after: Duration::from_millis(1), max: 1 });
-                retry.budget_percent = 0;
-            });
-            app.timeouts.response_header = timer;
-        })
-        .await;
-        let started = tokio::time::Instant::now();
-        for _ in 0..15 {
-            assert_eq!(request_status(&mut client, "GET").await, 504);
-        }
-        let hedges = (requests.load(SeqCst) + other_requests.load(SeqCst)).saturating_sub(15);
-        // The budget has a fixed allowance of ten hedges per ten seconds.
-        let allowance = 10 * (1 + started.elapsed().as_secs() / 10);
-        ensure!(hedges > 0, "no request was hedged");
-        assert!(hedges as u64 <= allowance, "{hedges} of {allowance}");
-        Ok(())
+    let timer = Duration::from_millis(300);
+    let silent = Arc::new(AtomicUsize::new(1));
+    let ((one, requests), (other, other_requests)) =
+        (origin(&silent, "one").await, origin(&silent, "other").await);
+    let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
+        app.retry = retry(&[], |retry| {
+            retry.attempts = 1;
+            retry.hedge = Some(HedgeConfig { after: Duration::from_millis(1), max: 1 });
+            retry.budget_percent = 0;
+        });
+        app.timeouts.response_header = timer;
     })
     .await;
+    let started = tokio::time::Instant::now();
+    for _ in 0..15 {
+        assert_eq!(request_status(&mut client, "GET").await, 504);
+    }
+    let hedges = (requests.load(SeqCst) + other_requests.load(SeqCst)).saturating_sub(15);
+    // The budget has a fixed allowance of ten hedges per ten seconds.
+    let allowance = 10 * (1 + started.elapsed().as_secs() / 10);
+    assert!(hedges > 0, "no request was hedged");
+    assert!(hedges as u64 <= allowance, "{hedges} of {allowance}");
 }
 
 #[tokio::test]

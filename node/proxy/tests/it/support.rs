@@ -3,7 +3,7 @@
 use std::{
     env,
     future::Future,
-    io::{self, Write as _},
+    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::Pin,
     sync::{
@@ -97,27 +97,6 @@ pub(crate) async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
         assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         sleep(Duration::from_millis(5)).await;
     }
-}
-
-/// Runs an experiment in which something must happen before a real timer expires. A stall of the machine can break
-/// that, so a failed experiment is repeated with a longer timer. It must scale its own pauses with the timer, so that a
-/// fault of the proxy fails every run. Only returned errors are repeated, not panics, and CI lists them.
-pub(crate) async fn retry_with_longer_timer(
-    first: Duration,
-    mut experiment: impl AsyncFnMut(Duration) -> anyhow::Result<()>,
-) {
-    for timer in [first, first * 3, first * 9] {
-        match experiment(timer).await {
-            Ok(()) => return,
-            Err(error) => {
-                let test = std::thread::current();
-                let test = test.name().unwrap_or_default();
-                // Not `eprintln!`, whose output the harness drops when the test passes.
-                writeln!(io::stderr(), "TOO SLOW {test}, with a timer of {timer:?}: {error:#}").unwrap();
-            }
-        }
-    }
-    panic!("the experiment failed with each timer");
 }
 
 /// Runs the current test in a process of its own, for tests that measure process-wide memory or metrics. Returns `true`

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
 use bytes::Bytes;
 use flotilla_proxy::config::{
     CheckConfig, CheckKind, HashOn, Protocol, RouteConfig, RouteTo, SplitConfig, UpstreamProtocol,
@@ -242,21 +241,18 @@ async fn an_upload_continues_after_an_early_success() {
 
 #[tokio::test]
 async fn a_client_that_stalls_after_an_early_success_is_closed_without_a_reset() {
-    retry_with_longer_timer(Duration::from_millis(500), async |timer| {
-        let (report, mut reports) = mpsc::channel(1);
-        let origin = Origin::new(move |stream| Box::pin(accept_early(stream, 9, report.clone()))).await;
-        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
-        app.timeouts.request_body = timer;
-        serve(&proxy, &app).await;
-        let mut client = connect(listen).await;
-        send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nabc").await;
-        let response = read_to_end(&mut client).await.unwrap();
-        ensure!(!response.starts_with(b"HTTP/1.1 408"), "the target did not respond in time");
-        assert!(response.ends_with(b"ok"));
-        assert_eq!(timeout(TIMEOUT, reports.recv()).await, Ok(Some(3)));
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_millis(1500);
+    let (report, mut reports) = mpsc::channel(1);
+    let origin = Origin::new(move |stream| Box::pin(accept_early(stream, 9, report.clone()))).await;
+    let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
+    app.timeouts.request_body = timer;
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nabc").await;
+    let response = read_to_end(&mut client).await.unwrap();
+    assert!(!response.starts_with(b"HTTP/1.1 408"), "the target did not respond in time");
+    assert!(response.ends_with(b"ok"));
+    assert_eq!(timeout(TIMEOUT, reports.recv()).await, Ok(Some(3)));
 }
 
 #[tokio::test]
@@ -305,27 +301,24 @@ async fn a_stalled_upload_is_a_504_if_the_target_stalls_and_a_408_if_the_client_
 
 #[tokio::test]
 async fn a_busy_target_may_pause_for_longer_than_the_request_body_timeout() {
-    retry_with_longer_timer(Duration::from_millis(500), async |timer| {
-        let origin = Origin::new(move |stream| {
-            Box::pin(async move {
-                let mut stream = skip_head(stream).await;
-                sleep(2 * timer).await;
-                stream.read_exact(&mut vec![0; LARGE]).await.unwrap();
-                stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
-            })
+    let timer = Duration::from_millis(1500);
+    let origin = Origin::new(move |stream| {
+        Box::pin(async move {
+            let mut stream = skip_head(stream).await;
+            sleep(2 * timer).await;
+            stream.read_exact(&mut vec![0; LARGE]).await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
         })
-        .await;
-        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
-        app.timeouts.request_body = timer;
-        serve(&proxy, &app).await;
-        let mut client = connect(listen).await;
-        let head = format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {LARGE}\r\n\r\n");
-        client.write_all(&[head.into_bytes(), vec![0; LARGE]].concat()).await?;
-        let (head, _) = read_response(&mut client).await;
-        ensure!(status(&head) == 200, "{head}");
-        Ok(())
     })
     .await;
+    let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
+    app.timeouts.request_body = timer;
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    let head = format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {LARGE}\r\n\r\n");
+    client.write_all(&[head.into_bytes(), vec![0; LARGE]].concat()).await.unwrap();
+    let (head, _) = read_response(&mut client).await;
+    assert!(status(&head) == 200, "{head}");
 }
 
 /// A test upstream server that responds to health checks with the status code `check`. To other requests it responds

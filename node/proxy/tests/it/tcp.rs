@@ -5,7 +5,6 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
 use flotilla_proxy::config::{CheckConfig, CheckKind, Protocol::Tcp};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -138,24 +137,21 @@ async fn a_client_is_reset_when_no_endpoint_can_be_reached() {
 #[tokio::test]
 async fn an_idle_session_is_reset_after_the_idle_timeout() {
     let origin = Origin::echo().await;
-    retry_with_longer_timer(Duration::from_millis(400), async |timer| {
-        let proxy = proxy();
-        let (mut app, listen) = app(Tcp, &[origin.address]);
-        app.timeouts.tcp_idle = timer;
-        serve(&proxy, &app).await;
-        let mut client = connect(listen).await;
-        let start = tokio::time::Instant::now();
-        for _ in 0..6 {
-            client.write_all(b"x").await?;
-            tokio::time::timeout(TIMEOUT, client.read_u8()).await??;
-            tokio::time::sleep(timer / 4).await;
-        }
-        assert_reset(&mut client).await;
-        let elapsed = start.elapsed();
-        ensure!(elapsed > timer * 17 / 8, "traffic must restart the idle timer: {elapsed:?}");
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_millis(1500);
+    let proxy = proxy();
+    let (mut app, listen) = app(Tcp, &[origin.address]);
+    app.timeouts.tcp_idle = timer;
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    let start = tokio::time::Instant::now();
+    for _ in 0..6 {
+        client.write_all(b"x").await.unwrap();
+        tokio::time::timeout(TIMEOUT, client.read_u8()).await.unwrap().unwrap();
+        tokio::time::sleep(timer / 4).await;
+    }
+    assert_reset(&mut client).await;
+    let elapsed = start.elapsed();
+    assert!(elapsed > timer * 17 / 8, "traffic must restart the idle timer: {elapsed:?}");
 }
 
 #[tokio::test]

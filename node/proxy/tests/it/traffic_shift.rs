@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
 use flotilla_proxy::{
     AppConfig, Phase, PortState, PrepareError, Proxy,
     config::{
@@ -232,23 +231,20 @@ async fn an_unused_port_accepts_until_the_close_horizon_and_then_refuses() {
 #[tokio::test]
 async fn a_port_that_is_reused_within_the_close_horizon_is_never_closed() {
     let origin = Origin::greeter("hi").await;
-    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
-        let proxy = proxy_with(|config| config.close_horizon = Some(timer));
-        let (first, listen) = app(Tcp, &[origin.address]);
-        serve(&proxy, &first).await;
-        let start = Instant::now();
-        proxy.remove("web", 1, None).unwrap();
-        let second = next_generation(&first, &[origin.address]);
-        serve(&proxy, &second).await;
-        ensure!(start.elapsed() < timer, "the port was reused only after the horizon");
-        while start.elapsed() < timer * 2 {
-            assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"hi");
-        }
-        assert_eq!(proxy.status()[0].ports[0].state, PortState::Listening);
-        assert_eq!(phases(&proxy), [(2, Phase::Serving)]);
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(1);
+    let proxy = proxy_with(|config| config.close_horizon = Some(timer));
+    let (first, listen) = app(Tcp, &[origin.address]);
+    serve(&proxy, &first).await;
+    let start = Instant::now();
+    proxy.remove("web", 1, None).unwrap();
+    let second = next_generation(&first, &[origin.address]);
+    serve(&proxy, &second).await;
+    assert!(start.elapsed() < timer, "the port was reused only after the horizon");
+    while start.elapsed() < timer * 2 {
+        assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"hi");
+    }
+    assert_eq!(proxy.status()[0].ports[0].state, PortState::Listening);
+    assert_eq!(phases(&proxy), [(2, Phase::Serving)]);
 }
 
 #[tokio::test]
@@ -276,32 +272,29 @@ async fn a_generation_that_is_served_again_before_its_ports_close_is_not_interru
 #[tokio::test]
 async fn a_shift_closes_only_the_ports_its_generation_does_not_have() {
     let origin = Origin::greeter("hi").await;
-    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
-        let proxy = proxy_with(|config| config.close_horizon = Some(timer));
-        let (mut first, keep_alive) = app(Tcp, &[origin.address]);
-        let (dropped, added) = (free_addr(), free_addr());
-        first.ports.push(PortConfig::new(dropped, Tcp));
-        serve(&proxy, &first).await;
-        let mut second = next_generation(&first, &[origin.address]);
-        second.ports[1] = PortConfig::new(added, Tcp);
-        proxy.prepare(second).await.unwrap();
-        assert!(is_refused(added).await, "bound, and not yet listening");
-        proxy.serve("web", 2).unwrap();
-        ensure!(greeting(dropped).await? == b"hi", "the dropped port accepts until the close horizon");
-        for address in [keep_alive, added] {
-            assert_eq!(read_to_end(&mut connect(address).await).await.unwrap(), b"hi", "{address}");
-        }
-        let deadline = Instant::now() + TIMEOUT;
-        while !is_refused(dropped).await {
-            assert!(Instant::now() < deadline, "the dropped port never closed");
-        }
-        assert_eq!(read_to_end(&mut connect(keep_alive).await).await.unwrap(), b"hi");
-        // Rolling back to the first generation reopens its port.
-        proxy.serve("web", 1).unwrap();
-        assert_eq!(read_to_end(&mut connect(dropped).await).await.unwrap(), b"hi");
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(1);
+    let proxy = proxy_with(|config| config.close_horizon = Some(timer));
+    let (mut first, keep_alive) = app(Tcp, &[origin.address]);
+    let (dropped, added) = (free_addr(), free_addr());
+    first.ports.push(PortConfig::new(dropped, Tcp));
+    serve(&proxy, &first).await;
+    let mut second = next_generation(&first, &[origin.address]);
+    second.ports[1] = PortConfig::new(added, Tcp);
+    proxy.prepare(second).await.unwrap();
+    assert!(is_refused(added).await, "bound, and not yet listening");
+    proxy.serve("web", 2).unwrap();
+    assert!(greeting(dropped).await.unwrap() == b"hi", "the dropped port accepts until the close horizon");
+    for address in [keep_alive, added] {
+        assert_eq!(read_to_end(&mut connect(address).await).await.unwrap(), b"hi", "{address}");
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_refused(dropped).await {
+        assert!(Instant::now() < deadline, "the dropped port never closed");
+    }
+    assert_eq!(read_to_end(&mut connect(keep_alive).await).await.unwrap(), b"hi");
+    // Rolling back to the first generation reopens its port.
+    proxy.serve("web", 1).unwrap();
+    assert_eq!(read_to_end(&mut connect(dropped).await).await.unwrap(), b"hi");
 }
 
 #[tokio::test]

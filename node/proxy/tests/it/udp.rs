@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
 use flotilla_proxy::{
     AppConfig, PortState, PrepareError,
     config::{AccessConfig, CheckConfig, CheckKind, LogConfig, LogFormat, LogTo, Protocol},
@@ -87,32 +86,28 @@ async fn recv_response(client: &UdpSocket) -> String {
 
 #[tokio::test]
 async fn a_client_has_one_session_until_the_idle_timeout() {
-    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
-        let target = Target::new("a:").await;
-        let (mut app, listen) = udp(&[target.address], 0);
-        app.timeouts.udp_idle = timer;
-        let proxy = proxy();
-        serve(&proxy, &app).await;
-        let one = client(listen).await;
-        // A response is lost if its session expires first.
-        let exchanges = async {
-            assert_eq!(round_trip(&one, "1").await, "a:1");
-            assert_eq!(round_trip(&one, "").await, "a:", "an empty datagram is forwarded too");
-            assert_eq!(round_trip(&one, &"x".repeat(20_000)).await.len(), 20_002);
-            ensure!((target.clients(), proxy.connections()) == (1, 1));
-            assert_eq!(round_trip(&client(listen).await, "2").await, "a:2");
-            Ok(())
-        };
-        timeout(timer, exchanges).await??;
-        assert_eq!(target.clients(), 2);
-        eventually("the sessions have ended", || proxy.connections() == 0).await;
-        assert_eq!(timeout(timer, round_trip(&one, "3")).await?, "a:3");
-        assert_eq!(target.clients(), 3);
-        let stats = &proxy.status()[0].tally;
-        assert_eq!((stats.requests, stats.unreached, stats.resets), (3, 0, 0));
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(1);
+    let target = Target::new("a:").await;
+    let (mut app, listen) = udp(&[target.address], 0);
+    app.timeouts.udp_idle = timer;
+    let proxy = proxy();
+    serve(&proxy, &app).await;
+    let one = client(listen).await;
+    // A response is lost if its session expires first.
+    let exchanges = async {
+        assert_eq!(round_trip(&one, "1").await, "a:1");
+        assert_eq!(round_trip(&one, "").await, "a:", "an empty datagram is forwarded too");
+        assert_eq!(round_trip(&one, &"x".repeat(20_000)).await.len(), 20_002);
+        assert_eq!((target.clients(), proxy.connections()), (1, 1));
+        assert_eq!(round_trip(&client(listen).await, "2").await, "a:2");
+    };
+    timeout(timer, exchanges).await.unwrap();
+    assert_eq!(target.clients(), 2);
+    eventually("the sessions have ended", || proxy.connections() == 0).await;
+    assert_eq!(timeout(timer, round_trip(&one, "3")).await.unwrap(), "a:3");
+    assert_eq!(target.clients(), 3);
+    let stats = &proxy.status()[0].tally;
+    assert_eq!((stats.requests, stats.unreached, stats.resets), (3, 0, 0));
 }
 
 #[tokio::test]
@@ -244,24 +239,21 @@ async fn a_shift_loses_no_datagram_and_applies_to_requests_immediately() {
 
 #[tokio::test]
 async fn a_session_stays_on_its_generation_until_it_is_aborted() {
-    retry_with_longer_timer(Duration::from_millis(300), async |timer| {
-        let (old, new) = (Target::new("old:").await, Target::new("new:").await);
-        let (first, listen) = udp(&[old.address], 0);
-        let proxy = proxy();
-        serve(&proxy, &first).await;
-        let early = client(listen).await;
-        assert_eq!(round_trip(&early, "1").await, "old:1");
-        let pools = [("default".to_owned(), pool(&[new.address]))].into();
-        serve(&proxy, &AppConfig { generation: 2, pools, ..first.clone() }).await;
-        assert_eq!(round_trip(&early, "2").await, "old:2");
-        assert_eq!(round_trip(&client(listen).await, "3").await, "new:3");
-        proxy.remove("web", 1, Some(timer)).unwrap();
-        ensure!(timeout(timer, round_trip(&early, "4")).await? == "old:4");
-        eventually("the old session is aborted", || proxy.connections() == 1).await;
-        assert_eq!(round_trip(&early, "5").await, "new:5");
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(1);
+    let (old, new) = (Target::new("old:").await, Target::new("new:").await);
+    let (first, listen) = udp(&[old.address], 0);
+    let proxy = proxy();
+    serve(&proxy, &first).await;
+    let early = client(listen).await;
+    assert_eq!(round_trip(&early, "1").await, "old:1");
+    let pools = [("default".to_owned(), pool(&[new.address]))].into();
+    serve(&proxy, &AppConfig { generation: 2, pools, ..first.clone() }).await;
+    assert_eq!(round_trip(&early, "2").await, "old:2");
+    assert_eq!(round_trip(&client(listen).await, "3").await, "new:3");
+    proxy.remove("web", 1, Some(timer)).unwrap();
+    assert_eq!(round_trip(&early, "4").await, "old:4");
+    eventually("the old session is aborted", || proxy.connections() == 1).await;
+    assert_eq!(round_trip(&early, "5").await, "new:5");
 }
 
 #[tokio::test]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use flotilla_proxy::{Proxy, config::Protocol};
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
@@ -24,19 +23,14 @@ async fn echo(stream: &mut TcpStream) {
 #[tokio::test]
 async fn few_connections_are_spread_evenly() {
     let origin = Origin::echo().await;
-    retry_with_longer_timer(Duration::from_secs(1), async |timer| {
-        let (proxy, address) = serve_targets(Protocol::Tcp, &[origin.address]).await;
-        let mut streams = join_all((0..16).map(|_| connect(address))).await;
-        join_all(streams.iter_mut().map(echo)).await;
-        stall_second_worker(&proxy, timer * 2).await;
-        let answered = streams.iter_mut().map(|stream| tokio::time::timeout(timer, echo(stream)));
-        let on_first_worker = join_all(answered).await.into_iter().flatten().count();
-        // Only a slow machine is a reason to try again, and it makes none or all of them respond in time.
-        ensure!((1..16).contains(&on_first_worker), "{on_first_worker} responses");
-        assert_eq!(on_first_worker, 8);
-        Ok(())
-    })
-    .await;
+    let timer = Duration::from_secs(2);
+    let (proxy, address) = serve_targets(Protocol::Tcp, &[origin.address]).await;
+    let mut streams = join_all((0..16).map(|_| connect(address))).await;
+    join_all(streams.iter_mut().map(echo)).await;
+    stall_second_worker(&proxy, timer * 2).await;
+    let answered = streams.iter_mut().map(|stream| tokio::time::timeout(timer, echo(stream)));
+    let on_first_worker = join_all(answered).await.into_iter().flatten().count();
+    assert_eq!(on_first_worker, 8);
 }
 
 #[tokio::test]
