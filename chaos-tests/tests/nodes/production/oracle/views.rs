@@ -60,6 +60,13 @@ pub(super) fn should_serve(node: &Machine) -> bool {
     }
 }
 
+/// Whether the rollout that may run beside a step came after a node's disk had failed.
+fn has_missed_overlap(nodes: &[Machine], health: &Value) -> bool {
+    let reason = |node: &Machine| format!("{}: the node cannot apply changes because of its disk", node.name);
+    health["name"] == "docs"
+        && nodes.iter().any(|node| matches!(node.state, State::BadDisk) && health["reason"] == reason(node))
+}
+
 async fn json(arguments: &str) -> Result<Value> {
     let output = try_flotilla(&format!("{arguments} -o json")).await;
     ensure!(output.code == Some(0), "{output}");
@@ -187,7 +194,7 @@ async fn app_list(nodes: &[Machine], placement: &Placement, expected: &ExpectedS
         let state = match name {
             "shop" if expected.canary.is_some() => "rolling out",
             "shop" if expected.is_rolled_back => "rolled back",
-            _ if serving < placement[name].len() => "degraded",
+            _ if serving < placement[name].len() || has_missed_overlap(nodes, &app["health"]) => "degraded",
             _ => "serving",
         };
         ensure!(
@@ -261,7 +268,11 @@ async fn status_command(nodes: &[Machine], placement: &Placement, expected: &Exp
     for app in items(&status["apps"]) {
         let name = text(&app["name"]);
         let serving = serving_nodes(nodes, placement, name).len();
-        let state = if expected.in_maintenance == Some(name) { "maintenance" } else { "healthy" };
+        let state = match name {
+            _ if expected.in_maintenance == Some(name) => "maintenance",
+            _ if has_missed_overlap(nodes, app) => "degraded",
+            _ => "healthy",
+        };
         ensure!(
             app["state"] == state && app["nodesServing"] == serving,
             "expected {state} on {serving} nodes: {app}"
