@@ -186,8 +186,11 @@ impl WindowShare {
         }
     }
 
+    /// Most bodies of unknown length are small, so these are charged only after their first [`STEP_BYTES`].
     pub(crate) fn reserve_granted(&mut self, memory: &Rc<Account>) -> bool {
-        self.granted == 0 || self.memory.insert(memory.reservation()).grow(self.granted, Need::Required)
+        self.memory = (self.granted > 0).then(|| memory.reservation());
+        self.remaining == u64::MAX
+            || self.memory.as_mut().is_none_or(|memory| memory.grow(self.granted, Need::Required))
     }
 
     /// Records that `n` bytes of the request body were read; 0 at its end.
@@ -207,7 +210,7 @@ impl WindowShare {
         self.remaining = self.remaining.saturating_sub(read);
         let claimed = self.remaining.min(windows.stream_max).saturating_sub(windows.stream_initial);
         let before = std::mem::replace(&mut self.claimed, claimed);
-        self.memory.iter_mut().for_each(|memory| memory.resize(memory.bytes().min(claimed)));
+        self.memory.iter_mut().for_each(|memory| memory.resize(self.granted.min(claimed)));
         windows.claimed.update(|all| all - before + claimed);
         windows.adjust_receive_window(read);
     }

@@ -465,7 +465,7 @@ async fn only_new_connections_are_rejected_while_memory_is_low() {
 }
 
 #[tokio::test]
-async fn an_http3_upload_of_unknown_length_holds_its_window_only_until_it_has_been_read() {
+async fn a_small_http3_upload_of_unknown_length_takes_little_of_the_memory_budget() {
     if passed_in_own_process().await {
         return;
     }
@@ -473,10 +473,7 @@ async fn an_http3_upload_of_unknown_length_holds_its_window_only_until_it_has_be
     let origin = Origin::new(move |mut stream| {
         let report = report.clone();
         Box::pin(async move {
-            // The last chunk ends like a head.
-            for _ in 0..2 {
-                read_head(&mut stream).await.unwrap();
-            }
+            read_head(&mut stream).await.unwrap();
             report.send(()).await.unwrap();
             hold(stream).await;
         })
@@ -494,7 +491,6 @@ async fn an_http3_upload_of_unknown_length_holds_its_window_only_until_it_has_be
     for (number, client) in clients.iter().enumerate() {
         let mut stream = client.begin(h3::request("POST", "/")).await.unwrap();
         stream.send_data("a".into()).await.unwrap();
-        stream.finish().await.unwrap();
         assert!(timeout(TIMEOUT, reports.recv()).await.is_ok(), "request {number} was not forwarded");
         waiting.push(stream);
     }
