@@ -1,54 +1,86 @@
 //! Decides whether a rollout may be rolled back, and when its rollback has finished.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, Rollout, Transition};
-use flotilla_spec::AppName;
+use flotilla_spec::{AppName, AppSpec, Match};
 
 use super::{AppView, NodeLiveness, Plan, WaitReason};
 use crate::cluster::observed::{GenerationReport, ObservedState, Readiness, TargetReport};
 
-/// Says why the unfinished rollout of `app` must not be rolled back: the traffic of a pool is being served, and no node
-/// could serve it with the stable generation. `None` if it may.
+/// The share of the requests that a pool counts for if only some routes use it. Nodes report no traffic per pool.
+const SIDE_POOL_PERCENT: u64 = 25;
+
+/// Says why the unfinished rollout of `app` must not be rolled back: for lack of nodes or targets, the stable generation
+/// would fail more requests than the new one does. `None` if it may.
 pub fn rollback_obstacle(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Option<String> {
-    let (_, rollout) = fleet.newest_rollout(app)?;
+    let (record, (to, rollout)) = (fleet.apps.get(app)?, fleet.newest_rollout(app)?);
     let from = rollout.from.filter(|_| !rollout.state.is_finished())?;
-    let (record, spec) = (fleet.apps.get(app)?, &fleet.generation(app, from).ok()?.spec);
-    let (mut stable, mut new) = (Vec::new(), Vec::new());
+    let (mut stable, mut new, mut requests, mut failures) = (Vec::new(), Vec::new(), 0, 0);
     for &node in fleet.assignments.keys() {
         let Some(status) = observed.live(node).filter(|status| !status.stopping) else { continue };
         for (generation, assignment) in fleet.assignments_of(node, app) {
             let report = status.generations.get(&(app.clone(), generation));
             let Some(report) = report.filter(|_| assignment.desired == Desired::Serve) else { continue };
+            let replica = (&*fleet.generation(app, generation).ok()?.spec, &**report);
             if generation == from {
-                stable.push(report);
+                stable.push(replica);
             } else if report.readiness == Readiness::Serving {
-                new.push(report);
+                new.push(replica);
             }
         }
+        if let Some(stats) = status.stats.get(&(app.clone(), to)) {
+            requests += stats.requests;
+            failures += stats.errors + stats.unreached;
+        }
     }
-    let cause = if stable.is_empty() {
-        new.iter().find(|report| report.can_respond)?;
-        format!("all nodes of the stable version are down; `flotilla app rollback {app}` uses other nodes")
-    } else {
-        let lost = spec.pools_with_traffic().into_iter().find(|pool| {
-            let serves = |report: &&Arc<GenerationReport>| can_serve(record, report, pool);
-            new.iter().any(serves) && !stable.iter().any(serves)
-        })?;
-        format!("the stable version's targets in pool `{lost}` are all down or drained")
+    let least_outage = |replicas: &[(&AppSpec, &GenerationReport)]| {
+        let outages = replicas.iter().map(|(spec, report)| outage_percent(record, spec, report));
+        outages.min().unwrap_or(100)
     };
-    Some(format!("a rollback would stop the app, because {cause}"))
+    let outage = least_outage(&stable);
+    let cause = match (stable.is_empty(), outage) {
+        (true, _) => "the app, because all nodes of the stable version are down",
+        (false, 100) => "the app, because the targets of the stable version are down or drained",
+        (false, _) => {
+            "a part of the app, because the targets of a pool of the stable version are down or drained"
+        }
+    };
+    (outage > least_outage(&new) && outage * requests >= failures.min(requests) * 100).then(|| {
+        format!("a rollback would stop {cause}; `flotilla app rollback {app}` waits until it is ready")
+    })
 }
 
-/// Whether a generation has a usable target for the traffic of `pool`. One without that pool may send it to any other.
-fn can_serve(app: &App, report: &GenerationReport, pool: &str) -> bool {
-    let has_pool = report.targets.iter().any(|target| target.pool == pool);
-    let is_usable = |target: &TargetReport| {
-        let weight = app.targets.get(&target.target).and_then(|setting| setting.weight_override());
-        target.available > target.failing && weight != Some(0)
+/// Estimates the share of the requests for which a generation has no usable target on a node.
+fn outage_percent(app: &App, spec: &AppSpec, report: &GenerationReport) -> u64 {
+    if report.targets.is_empty() {
+        return if report.can_respond { 0 } else { 100 };
+    }
+    let is_down = |pool: &str| {
+        let fails_open =
+            spec.pools().any(|one| one.name == pool && one.balance.effective_panic_threshold() > 0);
+        let is_usable = |target: &TargetReport| {
+            let weight = app.targets.get(&target.target).and_then(|setting| setting.weight_override());
+            (if fails_open { target.endpoints } else { target.available }) > target.failing
+                && weight != Some(0)
+        };
+        // Version 0.2 does not name the pool.
+        !report.targets.iter().filter(|target| target.pool == pool || target.pool.is_empty()).any(is_usable)
     };
-    let mut targets = report.targets.iter().filter(|target| target.pool == pool || !has_pool);
-    report.can_respond && (report.targets.is_empty() || targets.any(is_usable))
+    let mut pools = spec.pools_with_traffic();
+    pools.retain(|pool| spec.pools().any(|one| one.name == *pool && !one.targets.is_empty()));
+    let down: BTreeSet<&str> = pools.iter().copied().filter(|pool| is_down(pool)).collect();
+    if down.is_empty() {
+        return 0;
+    }
+    // Without the routes that select some requests, only the pools of all other traffic are left.
+    let mut main = spec.clone();
+    main.route.retain(|route| route.matches == Match::default());
+    for route in &mut main.route {
+        let heaviest = route.split.values().copied().max();
+        route.split.retain(|_, weight| Some(*weight) == heaviest);
+    }
+    if down == pools || !down.is_disjoint(&main.pools_with_traffic()) { 100 } else { SIDE_POOL_PERCENT }
 }
 
 /// Plans the next step of a rollback. It waits until each node serves the previous config generation again, for at most
@@ -102,6 +134,8 @@ fn describe_rollback_failure(view: &AppView<'_>, node: NodeId, detail: &str) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use flotilla_raft_store::{Change, TargetOverride};
 
     use super::*;
@@ -127,37 +161,53 @@ mod tests {
         states.split(' ').map(|entry| target(entry.split_once(':').unwrap())).collect()
     }
 
-    #[test]
-    fn a_rollback_never_leaves_a_served_pool_without_targets() {
-        let pools = r#","pool":{"static":{"targets":["10.0.0.3:80"]},"spare":{"targets":["10.0.0.4:80"]}},
-            "route":[{"match":{"path_prefix":"/static"},"pool":"static"}]"#;
-        let (mut scenario, listen) = (Scenario::default(), r#""http:80""#);
-        scenario.apply("web", listen, pools, &[NODE]);
+    /// Returns what a rollback would stop. Each version has its settings and the state of its targets.
+    fn stopped(stable: (&str, &str), new: (&str, &str), errors: u64) -> Option<String> {
+        let tables = |more: &str| format!(r#","pool":{{"other":{{"targets":["10.0.0.3:80"]}}}}{more}"#);
+        let (mut scenario, listen, web) = (Scenario::default(), r#""http:80""#, app("web"));
+        let from = scenario.apply("web", listen, &tables(stable.0), &[NODE]);
         scenario.roll_out("web");
-        let from = scenario.log.fleet.apps[&app("web")].wanted;
-        let to = scenario.apply("web", listen, "", &[NODE]);
+        let to = scenario.apply("web", listen, &(tables(new.0) + r#","description":"new""#), &[NODE]);
         scenario.shift("web", to, &[NODE]);
         scenario.report_assignments();
         let drain =
-            Change::SetTarget { app: app("web"), target: DRAINED.to_owned(), order: TargetOverride::Drain };
+            Change::SetTarget { app: web.clone(), target: DRAINED.to_owned(), order: TargetOverride::Drain };
         scenario.log.apply(drain).unwrap();
-        for (stable, new, lost) in [
-            ("default:up static:up spare:down", "default:up static:up spare:up", None),
-            ("default:down static:up", "default:up static:up", Some("default")),
-            ("default:drained static:up", "default:up static:up", Some("default")),
-            ("default:failing static:up", "default:up static:up", Some("default")),
-            ("default:up static:down", "default:up", Some("static")),
-            ("default:up static:down", "default:up static:down", None),
-            ("default:down static:down", "default:failing", None),
+        for (generation, states) in [(from, stable.1), (to, new.1)] {
+            let report = Arc::make_mut(&mut scenario.report(NODE).generations[&(web.clone(), generation)]);
+            // A generation that fails its rollout may still serve.
+            (report.targets, report.detail) = (targets(states), "a probe fails".to_owned());
+        }
+        let stats = scenario.report(NODE).stats.entry((web.clone(), to)).or_default();
+        (stats.requests, stats.errors) = (100, errors);
+        let obstacle = rollback_obstacle(&scenario.log.fleet, &scenario.observed, &web)?;
+        Some(obstacle.strip_prefix("a rollback would stop ")?.split_once(',')?.0.to_owned())
+    }
+
+    #[test]
+    fn a_rollback_is_held_only_if_the_stable_version_would_do_worse() {
+        let routed = r#","route":[{"match":{"path_prefix":"/static"},"pool":"other"}]"#;
+        let moved = r#","route":[{"pool":"other"}]"#;
+        let split = r#","route":[{"split":{"default":95,"other":5}}]"#;
+        let fails_open = r#","balance":{"panic_threshold":50}"#;
+        let (up, main_down, other_down) =
+            ("default:up other:up", "default:down other:up", "default:up other:down");
+        let (all, part) = (Some("the app"), Some("a part of the app"));
+        for (stable, new, errors, expected) in [
+            (("", other_down), ("", up), 0, None),
+            ((routed, main_down), (routed, up), 50, all),
+            ((routed, "default:drained other:up"), (routed, up), 0, all),
+            ((routed, "default:failing other:up"), (routed, up), 0, all),
+            (("", main_down), (moved, main_down), 14, all),
+            ((routed, other_down), (routed, up), 14, part),
+            ((routed, other_down), ("", other_down), 50, None),
+            ((routed, other_down), (routed, other_down), 0, None),
+            ((split, other_down), ("", up), 100, None),
+            ((split, main_down), ("", up), 50, all),
+            ((fails_open, main_down), ("", up), 0, None),
+            (("", main_down), ("", "default:failing other:up"), 100, None),
         ] {
-            for (generation, states) in [(from, stable), (to, new)] {
-                let report = &mut scenario.report(NODE).generations[&(app("web"), generation)];
-                // A generation that fails its rollout may still serve.
-                (Arc::make_mut(report).targets, Arc::make_mut(report).detail) =
-                    (targets(states), "a probe fails".to_owned());
-            }
-            let obstacle = rollback_obstacle(&scenario.log.fleet, &scenario.observed, &app("web"));
-            assert_eq!(obstacle.as_ref().and_then(|why| why.split('`').nth(1)), lost, "{stable} / {new}");
+            assert_eq!(stopped(stable, new, errors).as_deref(), expected, "{stable:?} {new:?} {errors}");
         }
     }
 }
