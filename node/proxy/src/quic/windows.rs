@@ -149,6 +149,7 @@ pub(crate) struct WindowShare {
     /// Bytes of the request body that had not been read at the last receive window adjustment; `u64::MAX` if the length
     /// is unknown.
     remaining: u64,
+    has_length: bool,
     /// Bytes of the HTTP/3 request body that were read since the last receive window adjustment.
     read: u64,
     /// How many bytes of the HTTP/3 connection's receive window this stream has reserved; included in the total for all
@@ -168,6 +169,7 @@ impl WindowShare {
         WindowShare {
             windows: Rc::clone(windows),
             remaining: 0,
+            has_length: false,
             read: 0,
             claimed: 0,
             granted: 0,
@@ -178,7 +180,7 @@ impl WindowShare {
 
     /// Extends the HTTP/3 connection's receive window for a request body of `length` bytes, or of unknown length.
     pub(crate) fn begin_upload(&mut self, length: Option<u64>) {
-        self.remaining = length.unwrap_or(u64::MAX);
+        (self.has_length, self.remaining) = (length.is_some(), length.unwrap_or(u64::MAX));
         if self.remaining > self.windows.stream_initial {
             let unclaimed = self.windows.initial_receive_window.saturating_sub(self.windows.claimed.get());
             self.claim();
@@ -186,10 +188,10 @@ impl WindowShare {
         }
     }
 
-    /// Most bodies of unknown length are small, so these are charged only after their first [`STEP_BYTES`].
+    /// Most bodies of unknown length are small or slow, so these are charged only while they are read in bulk.
     pub(crate) fn reserve_granted(&mut self, memory: &Rc<Account>) -> bool {
         self.memory = (self.granted > 0).then(|| memory.reservation());
-        self.remaining == u64::MAX
+        !self.has_length
             || self.memory.as_mut().is_none_or(|memory| memory.grow(self.granted, Need::Required))
     }
 
@@ -202,6 +204,11 @@ impl WindowShare {
         if self.read >= STEP_BYTES || n == 0 && self.claimed > 0 {
             self.claim();
         }
+    }
+
+    /// Records that all of the body that has arrived was read.
+    pub(crate) fn on_caught_up(&mut self) {
+        self.memory.iter_mut().filter(|_| !self.has_length).for_each(|memory| memory.resize(0));
     }
 
     fn claim(&mut self) {

@@ -465,7 +465,7 @@ async fn only_new_connections_are_rejected_while_memory_is_low() {
 }
 
 #[tokio::test]
-async fn a_small_http3_upload_of_unknown_length_takes_little_of_the_memory_budget() {
+async fn a_slow_http3_upload_of_unknown_length_takes_little_of_the_memory_budget() {
     if passed_in_own_process().await {
         return;
     }
@@ -490,7 +490,7 @@ async fn a_small_http3_upload_of_unknown_length_takes_little_of_the_memory_budge
     }
     for (number, client) in clients.iter().enumerate() {
         let mut stream = client.begin(h3::request("POST", "/")).await.unwrap();
-        stream.send_data("a".into()).await.unwrap();
+        stream.send_data(vec![0; 70_000].into()).await.unwrap();
         assert!(timeout(TIMEOUT, reports.recv()).await.is_ok(), "request {number} was not forwarded");
         waiting.push(stream);
     }

@@ -667,7 +667,10 @@ impl AsyncRead for StreamIo {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buffer.filled().len();
-        let read = ready!(this.input.poll_read(cx, buffer));
+        let Poll::Ready(read) = this.input.poll_read(cx, buffer) else {
+            this.window_share.on_caught_up();
+            return Poll::Pending;
+        };
         this.window_share.on_read(buffer.filled().len() - before);
         if read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
             this.output.reset(error_code::MESSAGE_ERROR);
