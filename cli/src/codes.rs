@@ -122,7 +122,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "A rollout can be paused, resumed, promoted or aborted only while it is in progress. Undo a completed rollout \
          with `flotilla app rollback APP`. A rollout that is already rolling back finishes automatically. A rollout \
          with automatic promotion can be promoted only with --full, which skips the remaining bake times and canary analysis. \
-         It cannot be aborted while the old version, for lack of nodes or targets, would fail more requests than the new one: bring those back, or apply a spec that works.",
+         It cannot be aborted while the new version serves, and the nodes or the targets of the old one are down: bring those back, or apply a spec that works.",
     ),
     explanation(
         "E0308",

@@ -1,86 +1,68 @@
 //! Decides whether a rollout may be rolled back, and when its rollback has finished.
 
-use std::collections::BTreeSet;
-
 use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, Rollout, Transition};
-use flotilla_spec::{AppName, AppSpec, Match};
+use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
 
 use super::{AppView, NodeLiveness, Plan, WaitReason};
 use crate::cluster::observed::{GenerationReport, ObservedState, Readiness, TargetReport};
 
-/// The share of the requests that a pool counts for if only some routes use it. Nodes report no traffic per pool.
-const SIDE_POOL_PERCENT: u64 = 25;
-
-/// Says why the unfinished rollout of `app` must not be rolled back: for lack of nodes or targets, the stable generation
-/// would fail more requests than the new one does. `None` if it may.
+/// Says why the unfinished rollout of `app` must not be rolled back: a new generation serves, and the stable one is down
+/// on all nodes. `None` if it may.
 pub fn rollback_obstacle(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Option<String> {
-    let (record, (to, rollout)) = (fleet.apps.get(app)?, fleet.newest_rollout(app)?);
-    let from = rollout.from.filter(|_| !rollout.state.is_finished())?;
-    let (mut stable, mut new, mut requests, mut failures) = (Vec::new(), Vec::new(), 0, 0);
+    let (record, (_, rollout)) = (fleet.apps.get(app)?, fleet.newest_rollout(app)?);
+    let stable = rollout.from.filter(|_| !rollout.state.is_finished())?;
+    let (mut is_served, mut cause) = (false, "all nodes of the stable version are down");
     for &node in fleet.assignments.keys() {
         let Some(status) = observed.live(node).filter(|status| !status.stopping) else { continue };
         for (generation, assignment) in fleet.assignments_of(node, app) {
             let report = status.generations.get(&(app.clone(), generation));
             let Some(report) = report.filter(|_| assignment.desired == Desired::Serve) else { continue };
-            let replica = (&*fleet.generation(app, generation).ok()?.spec, &**report);
-            if generation == from {
-                stable.push(replica);
-            } else if report.readiness == Readiness::Serving {
-                new.push(replica);
+            let is_up = is_up(record, &fleet.generation(app, generation).ok()?.spec, report);
+            match (generation == stable, is_up) {
+                (true, true) => return None,
+                (true, false) => cause = "the targets of the stable version are down or drained",
+                (false, _) => is_served |= is_up && report.readiness == Readiness::Serving,
             }
         }
-        if let Some(stats) = status.stats.get(&(app.clone(), to)) {
-            requests += stats.requests;
-            failures += stats.errors + stats.unreached;
-        }
     }
-    let least_outage = |replicas: &[(&AppSpec, &GenerationReport)]| {
-        let outages = replicas.iter().map(|(spec, report)| outage_percent(record, spec, report));
-        outages.min().unwrap_or(100)
-    };
-    let outage = least_outage(&stable);
-    let cause = match (stable.is_empty(), outage) {
-        (true, _) => "the app, because all nodes of the stable version are down",
-        (false, 100) => "the app, because the targets of the stable version are down or drained",
-        (false, _) => {
-            "a part of the app, because the targets of a pool of the stable version are down or drained"
-        }
-    };
-    (outage > least_outage(&new) && outage * requests >= failures.min(requests) * 100).then(|| {
-        format!("a rollback would stop {cause}; `flotilla app rollback {app}` waits until it is ready")
+    is_served.then(|| {
+        format!("a rollback would stop the app, because {cause}; `flotilla app rollback {app}` waits until it is ready")
     })
 }
 
-/// Estimates the share of the requests for which a generation has no usable target on a node.
-fn outage_percent(app: &App, spec: &AppSpec, report: &GenerationReport) -> u64 {
-    if report.targets.is_empty() {
-        return if report.can_respond { 0 } else { 100 };
-    }
-    let is_down = |pool: &str| {
-        let fails_open =
-            spec.pools().any(|one| one.name == pool && one.balance.effective_panic_threshold() > 0);
-        let is_usable = |target: &TargetReport| {
-            let weight = app.targets.get(&target.target).and_then(|setting| setting.weight_override());
-            (if fails_open { target.endpoints } else { target.available }) > target.failing
-                && weight != Some(0)
-        };
+/// Whether a generation has a usable target in one of its main pools. Nodes report no traffic per pool, so a rule about
+/// the others would be a guess, and could keep a broken version in service.
+fn is_up(app: &App, spec: &AppSpec, report: &GenerationReport) -> bool {
+    let is_usable = |pool: &PoolSettings<'_>, target: &TargetReport| {
+        let fails_open = pool.balance.effective_panic_threshold() > 0;
+        let weight = app.targets.get(&target.target).and_then(|setting| setting.weight_override());
         // Version 0.2 does not name the pool.
-        !report.targets.iter().filter(|target| target.pool == pool || target.pool.is_empty()).any(is_usable)
+        (target.pool == pool.name || target.pool.is_empty())
+            && (if fails_open { target.endpoints } else { target.available }) > target.failing
+            && weight != Some(0)
     };
-    let mut pools = spec.pools_with_traffic();
-    pools.retain(|pool| spec.pools().any(|one| one.name == *pool && !one.targets.is_empty()));
-    let down: BTreeSet<&str> = pools.iter().copied().filter(|pool| is_down(pool)).collect();
-    if down.is_empty() {
-        return 0;
+    let pools = main_pools(spec);
+    match report.targets.is_empty() {
+        true => report.can_respond,
+        false => {
+            pools.is_empty()
+                || pools.iter().any(|pool| report.targets.iter().any(|target| is_usable(pool, target)))
+        }
     }
-    // Without the routes that select some requests, only the pools of all other traffic are left.
-    let mut main = spec.clone();
-    main.route.retain(|route| route.matches == Match::default());
-    for route in &mut main.route {
-        let heaviest = route.split.values().copied().max();
-        route.split.retain(|_, weight| Some(*weight) == heaviest);
-    }
-    if down == pools || !down.is_disjoint(&main.pools_with_traffic()) { 100 } else { SIDE_POOL_PERCENT }
+}
+
+/// Returns the pools for the traffic that no route singles out, or if there are none, all pools with traffic.
+fn main_pools(spec: &AppSpec) -> Vec<PoolSettings<'_>> {
+    let with_traffic = |of: &AppSpec| -> Vec<_> {
+        let names = of.pools_with_traffic();
+        spec.pools().filter(|pool| names.contains(pool.name)).collect()
+    };
+    let mut unrouted = spec.clone();
+    unrouted.route.retain_mut(|route| {
+        route.matches.path_prefix.take_if(|prefix| prefix == "/");
+        route.matches == Match::default()
+    });
+    Some(with_traffic(&unrouted)).filter(|pools| !pools.is_empty()).unwrap_or_else(|| with_traffic(spec))
 }
 
 /// Plans the next step of a rollback. It waits until each node serves the previous config generation again, for at most
@@ -161,8 +143,8 @@ mod tests {
         states.split(' ').map(|entry| target(entry.split_once(':').unwrap())).collect()
     }
 
-    /// Returns what a rollback would stop. Each version has its settings and the state of its targets.
-    fn stopped(stable: (&str, &str), new: (&str, &str), errors: u64) -> Option<String> {
+    /// Whether a rollback is held. Each version has its settings and the state of its targets.
+    fn is_held(stable: (&str, &str), new: (&str, &str)) -> bool {
         let tables = |more: &str| format!(r#","pool":{{"other":{{"targets":["10.0.0.3:80"]}}}}{more}"#);
         let (mut scenario, listen, web) = (Scenario::default(), r#""http:80""#, app("web"));
         let from = scenario.apply("web", listen, &tables(stable.0), &[NODE]);
@@ -178,36 +160,31 @@ mod tests {
             // A generation that fails its rollout may still serve.
             (report.targets, report.detail) = (targets(states), "a probe fails".to_owned());
         }
-        let stats = scenario.report(NODE).stats.entry((web.clone(), to)).or_default();
-        (stats.requests, stats.errors) = (100, errors);
-        let obstacle = rollback_obstacle(&scenario.log.fleet, &scenario.observed, &web)?;
-        Some(obstacle.strip_prefix("a rollback would stop ")?.split_once(',')?.0.to_owned())
+        rollback_obstacle(&scenario.log.fleet, &scenario.observed, &web).is_some()
     }
 
     #[test]
-    fn a_rollback_is_held_only_if_the_stable_version_would_do_worse() {
+    fn a_rollback_is_held_only_if_it_would_stop_the_main_traffic() {
         let routed = r#","route":[{"match":{"path_prefix":"/static"},"pool":"other"}]"#;
         let moved = r#","route":[{"pool":"other"}]"#;
-        let split = r#","route":[{"split":{"default":95,"other":5}}]"#;
+        let moved_by_prefix = r#","route":[{"match":{"path_prefix":"/"},"pool":"other"}]"#;
+        let split = r#","route":[{"split":{"default":50,"other":50}}]"#;
         let fails_open = r#","balance":{"panic_threshold":50}"#;
         let (up, main_down, other_down) =
             ("default:up other:up", "default:down other:up", "default:up other:down");
-        let (all, part) = (Some("the app"), Some("a part of the app"));
-        for (stable, new, errors, expected) in [
-            (("", other_down), ("", up), 0, None),
-            ((routed, main_down), (routed, up), 50, all),
-            ((routed, "default:drained other:up"), (routed, up), 0, all),
-            ((routed, "default:failing other:up"), (routed, up), 0, all),
-            (("", main_down), (moved, main_down), 14, all),
-            ((routed, other_down), (routed, up), 14, part),
-            ((routed, other_down), ("", other_down), 50, None),
-            ((routed, other_down), (routed, other_down), 0, None),
-            ((split, other_down), ("", up), 100, None),
-            ((split, main_down), ("", up), 50, all),
-            ((fails_open, main_down), ("", up), 0, None),
-            (("", main_down), ("", "default:failing other:up"), 100, None),
+        for (stable, new, expected) in [
+            ((routed, main_down), (routed, up), true),
+            ((routed, "default:drained other:up"), (routed, up), true),
+            ((routed, "default:failing other:up"), (routed, up), true),
+            (("", main_down), (moved, main_down), true),
+            ((moved_by_prefix, other_down), ("", up), true),
+            ((moved_by_prefix, main_down), ("", up), false),
+            ((routed, other_down), ("", up), false),
+            ((split, main_down), ("", up), false),
+            ((fails_open, main_down), ("", up), false),
+            (("", main_down), ("", "default:failing other:up"), false),
         ] {
-            assert_eq!(stopped(stable, new, errors).as_deref(), expected, "{stable:?} {new:?} {errors}");
+            assert_eq!(is_held(stable, new), expected, "{stable:?} {new:?}");
         }
     }
 }
