@@ -86,7 +86,7 @@ spec:
       labels: { app: flotilla }
     spec:
       serviceAccountName: flotilla
-      # Longer than [traffic] drain.
+      # Longer than [traffic] drain plus twice balancer_delay.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true

@@ -703,6 +703,18 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          for a bug report. The warning lasts until the node is reloaded or restarted.",
     ),
     explanation(
+        "W0727",
+        "a load balancer checks too slowly",
+        "A node that stops closes its ports after `[traffic] balancer_delay`. A load balancer that needs longer to notice \
+         still sends it clients then. Raise the setting, or check more often. Monitoring should use `/livez`.",
+    ),
+    explanation(
+        "W0728",
+        "a health check has an unknown parameter",
+        "`/readyz` ignores the parameter, so the check is about the whole node instead of the port or app that was \
+         meant. The warning ends two minutes after the last such check.",
+    ),
+    explanation(
         "W0730",
         "the node's configuration file is invalid",
         "`flotilla check --pre -f FILE` shows every error in the file, with its location.",

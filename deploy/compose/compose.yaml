@@ -16,7 +16,7 @@ services:
       FLOTILLA_JOIN: n2,n3
     volumes: ["n1:/var/lib/flotilla"]
     restart: unless-stopped
-    # Longer than the node's drain timeout.
+    # Longer than [traffic] drain plus twice balancer_delay.
     stop_grace_period: 60s
   n2:
     image: flotilla

@@ -30,7 +30,10 @@ use crate::{
         wasm_modules,
     },
     api::context::{Components, ControlPlane, NodeContext},
-    balancer::{self, addresses, local::LocalReadiness},
+    balancer::{
+        self, addresses,
+        local::{LocalReadiness, Start},
+    },
     certificates::{self, RoutesTo},
     cluster::{
         handle::{MembershipHandle, MembershipRequest},
@@ -108,7 +111,8 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
     let settings = ProxyConfig {
         workers: config.workers,
         io_uring: config.io_uring,
-        close_horizon: None,
+        // A port that is removed fails its checks from then on.
+        close_horizon: Some(flotilla_proxy::default_close_horizon().max(config.balancer_delay)),
         max_connections: config.max_connections,
         max_connections_per_source: config.max_connections_per_source,
         source_bound_from: config.source_bound_from,
@@ -290,6 +294,7 @@ impl Node {
         let can_serve = outcome.is_ok() && !self.shared.removed.is_cancelled();
         let stop = async {
             let started = Instant::now();
+            systemd::extend_timeout(leave::time_limit(&self.shared.config));
             if can_serve {
                 leave::wait_for_replacements(&self.shared).await;
             }
@@ -309,10 +314,11 @@ impl Node {
     async fn shutdown(&mut self, started: Instant) {
         info!(sessions = self.shared.proxy.connections(), "stopping");
         self.shared.stopping.cancel();
+        let left_at = Instant::now();
         self.shared.limits.resign();
         self.transfer_leadership().await;
-        leave::wait_for_balancers(&self.shared, started).await;
-        let remaining = self.shared.config.drain.saturating_sub(started.elapsed());
+        leave::wait_for_balancers(&self.shared, started, left_at).await;
+        let remaining = leave::drain_left(&self.shared.config, started);
         self.closing.cancel();
         let drained =
             async { tokio::join!(self.shared.proxy.clone().shutdown(remaining), self.announce_shutdown()) };
@@ -406,7 +412,7 @@ impl Node {
     /// Starts the agent, the task that applies the cluster state to the local proxy, unless it is already running. The
     /// agent begins with `served`, the last known good cluster state. From then on the node serves traffic even if the
     /// Raft store fails.
-    fn start_agent(&mut self, served: LastKnownGood) -> ServingState {
+    fn start_agent(&mut self, served: LastKnownGood, start: Start) -> ServingState {
         if let Some(serving) = self.serving.borrow().clone() {
             return serving;
         }
@@ -419,8 +425,13 @@ impl Node {
             self.shared.secrets.clone(),
             CrashJournal::open(&config.data_dir),
         );
-        let readiness =
-            Arc::new(LocalReadiness::new(desired.subscribe(), running.clone(), self.shared.stopping.clone()));
+        let readiness = Arc::new(LocalReadiness::new(
+            desired.subscribe(),
+            running.clone(),
+            self.shared.stopping.clone(),
+            config.balancer_delay,
+            start,
+        ));
         self.spawn("balancer addresses", addresses::run(self.shared.proxy.clone(), readiness.clone()));
         self.spawn(
             "ticket keys",
@@ -527,8 +538,10 @@ impl Node {
         };
         credentials.track_fleet(replica.me(), &replica.fleet, &config);
         self.stop_replica().await;
-        let serving =
-            self.start_agent(LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() });
+        let serving = self.start_agent(
+            LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() },
+            Start::Cold,
+        );
         let control = Arc::new(ControlPlane::new(replica.clone(), serving.readiness.clone(), config.clone()));
         let ControlPlane { reports, balancers, .. } = &*control;
         let mut tasks = MemberTasks { tasks: JoinSet::new(), stop: self.stop.child_token() };
@@ -582,6 +595,7 @@ impl Node {
             balancers: balancers.observed.subscribe(),
             status: control.coordinator.clone(),
             lost_after: config.lost_after,
+            rebalances: config.rebalances,
             bootstrap_trust,
         };
         tasks.spawn("rollout", coordinator::run(coordinator));

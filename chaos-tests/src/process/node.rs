@@ -6,6 +6,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
+    time::Duration,
 };
 
 use nix::{
@@ -39,6 +40,10 @@ pub struct NodeSettings {
     pub data_dir: Option<PathBuf>,
     /// How long connections may drain: `[traffic] drain` in the node's config file.
     pub drain: String,
+    /// `[traffic] balancer_delay`; `None` = the node's default.
+    pub balancer_delay: Option<Duration>,
+    /// Extra lines for the `[cluster]` section of the node's config file.
+    pub extra_cluster_config: String,
     /// How long a node may be unreachable before it is considered lost: `[cluster] lost_after` in the node's config
     /// file.
     pub lost_after: String,
@@ -73,6 +78,12 @@ impl Default for NodeSettings {
             namespace: None,
             data_dir: None,
             drain: "5s".to_owned(),
+            // Most tests have no load balancer, and the released versions do not know the setting.
+            balancer_delay: ["FLOTILLA_RELEASED", "FLOTILLA_RELEASED_0_2"]
+                .iter()
+                .all(|name| std::env::var_os(name).is_none())
+                .then_some(Duration::ZERO),
+            extra_cluster_config: String::new(),
             lost_after: "1m".to_owned(),
             heartbeat_ms: 200,
             clock: None,
@@ -219,6 +230,7 @@ impl Node {
                     log_format,
                     extra_config,
                     extra_admin_config,
+                    extra_cluster_config,
                     ..
                 },
             ..
@@ -227,6 +239,9 @@ impl Node {
         let join: Vec<_> = join.iter().map(SocketAddr::to_string).collect();
         let token = token_file_setting(&self.settings);
         let data_dir = self.data_dir();
+        let delay =
+            self.settings.balancer_delay.map(|delay| format!("balancer_delay = '{}ms'", delay.as_millis()));
+        let delay = delay.unwrap_or_default();
         // The default is shorter than in production, so that elections are fast. An idle node's CPU time is
         // proportional to the rate of heartbeats, and a busy machine must not miss three of them.
         let heartbeat = self.settings.heartbeat_ms;
@@ -239,6 +254,7 @@ data_dir = {data_dir:?}
 [cluster]
 listen = "{address}:{CLUSTER_PORT}"
 lost_after = "{lost_after}"
+{extra_cluster_config}
 [admin]
 listen = "{address}:{ADMIN_PORT}"
 {extra_admin_config}
@@ -248,6 +264,7 @@ addresses = {join:?}
 [traffic]
 address = "{traffic}"
 drain = "{drain}"
+{delay}
 [raft]
 heartbeat = "{heartbeat}ms"
 election_min = "{}ms"

@@ -11,3 +11,4 @@ mod nginx;
 mod ownership;
 mod ports;
 pub(crate) mod support;
+mod withdrawal;

@@ -1,8 +1,11 @@
 //! `flotilla app apply`: creates and updates apps, and waits until they are serving.
 
-use flotilla_api::v1::{
-    AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, WatchRolloutRequest,
-    app_changed::Outcome,
+use flotilla_api::{
+    WARNING_KEY,
+    v1::{
+        AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, WatchRolloutRequest,
+        app_changed::Outcome,
+    },
 };
 use flotilla_spec::{AppSpec, Specs};
 use serde_json::{Value, json};
@@ -169,9 +172,13 @@ pub(crate) async fn send(
     apps: Vec<AppChange>,
 ) -> Result<ApplyAppsReply, Failure> {
     let request = ApplyAppsRequest { request: Some(client.request_id()), apps };
-    client
-        .write(globals.request_timeout(), async |channel| fleet(channel).apply_apps(request.clone()).await)
-        .await
+    let warn = |response: &tonic::Response<ApplyAppsReply>| {
+        for warning in response.metadata().get_all(WARNING_KEY).iter().filter_map(|text| text.to_str().ok()) {
+            globals.output.eprint(&format!("warning: {warning}"));
+        }
+    };
+    let call = async |channel| fleet(channel).apply_apps(request.clone()).await.inspect(warn);
+    client.write(globals.request_timeout(), call).await
 }
 
 pub(crate) async fn wait(

@@ -109,7 +109,7 @@ impl NodeLayout {
         format!(
             "name = \"{}\"\nregion = \"dev\"\nzone = \"dev-{}\"\ndata_dir = {:?}\n\n\
              [cluster]\nlisten = \"{}\"\n\n[admin]\nlisten = \"{}\"\n\n\
-             [traffic]\naddress = \"{}\"\ndrain = \"2s\"\n\n[ports]\npool = \"{}-{}\"\n\n\
+             [traffic]\naddress = \"{}\"\ndrain = \"2s\"\nbalancer_delay = \"0s\"\n\n[ports]\npool = \"{}-{}\"\n\n\
              [limits]\nworkers = 1\n\n\
              [raft]\nheartbeat = \"150ms\"\nelection_min = \"500ms\"\nelection_max = \"1s\"\n",
             self.name,

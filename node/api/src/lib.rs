@@ -63,6 +63,8 @@ pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> Str
 /// The response metadata key in which a write says whether it has changed anything: `true` or `false`. Nodes before
 /// version 0.4 do not set it.
 pub const CHANGED_KEY: &str = "flotilla-changed";
+/// Response metadata of `ApplyApps`, with one value for each warning about the change.
+pub const WARNING_KEY: &str = "flotilla-warning";
 
 /// The request metadata key with which a caller of `Backup` accepts the state of a node that has no leader.
 pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";

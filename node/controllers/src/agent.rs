@@ -5,14 +5,10 @@
 //! whenever the app changes in either, and does so for all apps periodically, so a missed event does no lasting harm.
 //! It acts only on state that the local Raft replica has applied, and needs neither a leader nor a quorum.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_proxy::{AppConfig, GenerationStatus, Phase, Proxy};
-use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, PortId, spec_digest};
+use flotilla_proxy::{AppConfig, GenerationStatus, Proxy};
+use flotilla_raft_store::{Desired, Fleet, GenerationId, LastKnownGood, NodeId, PortId, spec_digest};
 use flotilla_spec::{AppName, AppSpec};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -22,22 +18,25 @@ use self::translate::NodeSettings;
 use crate::{
     agent::{
         awaited::AwaitedApps,
-        paused_apps::PausedAppUpdater,
         plan::{Action, Assignments, CompiledDigests},
         probe::Probes,
-        state::{GenerationRecords, GenerationRejection, RuntimeInfo, app_range},
+        stand_in::{Loaded, StandIns},
+        standing::Standing,
+        state::{GenerationRecords, GenerationRejection},
         wasm_modules::ModuleCache,
     },
+    balancer::readiness::is_given_up,
     certificates,
-    cluster::observed::{Readiness, RunningState},
+    cluster::observed::RunningState,
     config::Config,
-    host::{clock, resync},
+    host::resync,
     security::{self, DecryptedSecrets, teams},
     telemetry::metrics,
+    withdrawal,
 };
 
 mod acme_challenges;
-mod awaited;
+pub(crate) mod awaited;
 mod crash_journal;
 mod drain;
 pub mod extensions;
@@ -47,7 +46,10 @@ mod path_prefixes;
 pub mod paused_apps;
 pub mod plan;
 mod probe;
+mod publish;
 mod report;
+pub(crate) mod stand_in;
+pub(crate) mod standing;
 mod state;
 pub mod translate;
 pub mod wasm_modules;
@@ -55,6 +57,7 @@ pub mod wasm_modules;
 pub use crash_journal::CrashJournal;
 pub(crate) use probe::ProbeSettings;
 pub use report::report;
+pub(crate) use state::app_range;
 
 /// Delay before a rejected config generation is retried; a port that was in use may be free by then.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,7 +106,15 @@ pub struct Agent {
     /// Apps whose desired state has changed and that this node has not yet reconciled with its running proxy.
     pending: BTreeSet<AppName>,
     awaited: AwaitedApps,
-    /// Shared ports that stay closed, unless they are open already, until the awaited apps are loaded.
+    /// Whether this process has taken over from another, whose clients must not wait for first checks.
+    is_upgrade: bool,
+    stand_ins: StandIns,
+    /// Generations that are assigned to serve, and may not take over yet.
+    premature: BTreeSet<GenerationKey>,
+    standing: Standing,
+    /// The hosts of apps that should serve on this node and do not.
+    unavailable_hosts: path_prefixes::Prefixes,
+    /// Ports that stay closed, unless they are open already, until the awaited apps are loaded.
     deferred_ports: BTreeSet<u16>,
     /// Apps that run on this node although some of their hosts have no TLS certificate yet.
     missing_certificates: BTreeSet<AppName>,
@@ -133,7 +144,6 @@ pub struct Agent {
     inherited_at: Instant,
     /// The ACME challenge responses that this node serves, and the ports that it serves them on.
     acme_challenges: acme_challenges::ChallengeResponder,
-    paused_apps: PausedAppUpdater,
     /// WebAssembly modules of the filters that run on this node.
     modules: ModuleCache,
     /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
@@ -160,6 +170,11 @@ impl Agent {
                 dirty: BTreeSet::new(),
                 pending: BTreeSet::new(),
                 awaited: AwaitedApps::default(),
+                is_upgrade: !proxy.apps().is_empty(),
+                stand_ins: StandIns::default(),
+                premature: BTreeSet::new(),
+                standing: Standing::new(config.balancer_delay),
+                unavailable_hosts: BTreeSet::new(),
                 deferred_ports: BTreeSet::new(),
                 missing_certificates: BTreeSet::new(),
                 reserved_prefixes: BTreeSet::new(),
@@ -169,7 +184,6 @@ impl Agent {
                 probes: Probes::new(proxy.clone(), probes),
                 inherited: BTreeSet::new(),
                 inherited_at: Instant::now(),
-                paused_apps: PausedAppUpdater::new(proxy.clone(), config, secrets.clone()),
                 proxy,
                 node_settings: NodeSettings::new(config, &secrets),
                 secrets,
@@ -247,24 +261,17 @@ impl Agent {
             let fleet = self.applied_fleet.clone();
             let mut apps: BTreeSet<AppName> =
                 std::iter::from_fn(|| self.pending.pop_first()).take(RECONCILE_BATCH_SIZE).collect();
-            let was_draining = self.draining.clone();
-            for app in was_draining.iter().filter(|app| self.proxy.is_suspended(app.as_str())) {
-                if self.paused_apps.update_leaving(&fleet, self.me, app).await {
-                    apps.insert(app.clone());
-                }
-            }
             self.reconcile(&fleet, &apps).await;
-            self.awaited.mark_loaded(&apps, Instant::now());
+            self.observe_awaited(&fleet, &apps);
             let mut released = self.update_deferred_ports();
             apps.append(&mut self.check_drift_batch(&fleet, std::mem::take(&mut drift_batch), &apps).await);
             apps.append(&mut released);
             let wanted = drain::desired_mode(fleet.members.get(&self.me).map(AsRef::as_ref));
             drain::apply(&self.proxy, wanted, &mut self.drain_mode);
             self.publish(&fleet, &apps);
-            // An app may have begun to drain just now, after its successor has started to serve on other nodes.
-            let is_paused = |app: &&AppName| self.proxy.is_suspended(app.as_str());
-            let began: Vec<_> = self.draining.difference(&was_draining).filter(is_paused).cloned().collect();
-            self.pending.extend(began);
+            let premature = self.premature.iter().filter(|(app, _)| apps.contains(app));
+            let matured: Vec<_> = premature.filter(|key| !self.is_premature(&fleet, key)).cloned().collect();
+            self.dirty.extend(matured.into_iter().map(|(app, _)| app));
             // Cancel-safe: watch channels and intervals keep their state.
             tokio::select! {
                 changed = self.desired_state.changed() => changed?,
@@ -272,7 +279,9 @@ impl Agent {
                 changed = probes.changed() => changed?,
                 _ = retry.tick() => {
                     self.clear_transient_rejections();
-                    self.dirty.extend(self.draining.iter().chain(self.awaited.resolving()).cloned());
+                    let (now, stand_ins) = (Instant::now(), self.stand_ins.apps());
+                    let timed = self.awaited.timed(now).chain(self.standing.risen(now)).chain(stand_ins);
+                    self.dirty.extend(self.draining.iter().chain(timed).cloned());
                     self.abort_if_stalled();
                 }
                 () = sleep_until_or_forever(self.next_bake_end) => self.finish_bakes(),
@@ -288,13 +297,15 @@ impl Agent {
     /// Finds the apps that this node should serve and does not yet, before any of the pending ones is loaded.
     fn track_awaited(&mut self, previous: &Fleet, is_starting: bool) {
         let (fleet, now) = (self.applied_fleet.clone(), Instant::now());
-        let reports = self.running.borrow().generations.clone();
+        let running = self.running.borrow().clone();
         let has_member_changed = fleet.members.get(&self.me) != previous.members.get(&self.me);
+        if is_given_up(&fleet, self.me) != is_given_up(previous, self.me) {
+            let affected = self.stand_ins.apps().chain(self.awaited.unassigned()).chain(&self.draining);
+            self.pending.extend(affected.cloned());
+        }
         let unchanged = has_member_changed.then(|| fleet.apps.keys()).into_iter().flatten();
         for app in self.pending.iter().chain(unchanged) {
-            let serves =
-                reports.range(app_range(app)).any(|(_, report)| report.readiness == Readiness::Serving);
-            if !serves || self.awaited.contains(app) {
+            if awaited::needs_start(&fleet, self.me, &running, app) || self.awaited.contains(app) {
                 self.awaited.track(&fleet, self.me, app, is_starting, now);
             }
         }
@@ -433,6 +444,10 @@ impl Agent {
     async fn reconcile(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> usize {
         let mut acted = 0;
         self.apply_target_weights(fleet, apps);
+        let loaded = |app: &AppName| {
+            Loaded::new(&self.proxy.status_of([app.as_str()]), self.proxy.is_suspended(app.as_str()))
+        };
+        self.stand_ins.update(fleet, self.me, apps, loaded, Instant::now());
         self.reject_crashed_generations(fleet);
         // Permanently rejected generations are hidden from the plan, so the previous generation keeps serving.
         let may_try =
@@ -441,6 +456,11 @@ impl Agent {
             self.desired(fleet, apps).into_iter().filter(|(key, _)| may_try(key)).collect();
         self.wait_for_certificates(fleet, apps, &mut desired);
         self.adopt_inherited(fleet, &desired, apps).await;
+        self.premature.retain(|(app, _)| !apps.contains(app));
+        let to_serve = desired.iter().filter(|(_, assignment)| assignment.desired == Desired::Serve);
+        let premature: Vec<_> =
+            to_serve.map(|(key, _)| key).filter(|key| self.is_premature(fleet, key)).collect();
+        self.premature.extend(premature.into_iter().cloned());
         let index = |key: &GenerationKey| desired.get(key).map_or(0, |assignment| assignment.index);
         self.records.update(apps, |key, record| {
             record.rejection.take_if(|rejection| !rejection.is_permanent && rejection.index != index(key));
@@ -450,7 +470,7 @@ impl Agent {
             let actions: Vec<_> = plan::plan(
                 &desired,
                 &plan::running(&status),
-                |key| self.records.rejection(key).is_some(),
+                |key| self.records.rejection(key).is_some() || self.premature.contains(key),
                 |key| plan::drain_timeout(fleet, key),
             )
             .into_iter()
@@ -492,6 +512,13 @@ impl Agent {
                 }
             }
         }
+    }
+
+    fn is_premature(&self, fleet: &Fleet, key: &GenerationKey) -> bool {
+        // A paused app that has left may resume at any time, and its held requests must not reach the old targets.
+        let is_urgent =
+            self.stand_ins.assignments.contains_key(key) && self.proxy.is_suspended(key.0.as_str());
+        !is_urgent && withdrawal::is_premature(fleet, &self.running.borrow().generations, key)
     }
 
     /// Passes the weights and drains that operators have set on upstream targets to the proxy. Runs before a config
@@ -552,15 +579,16 @@ impl Agent {
         }
     }
 
-    /// Returns the config generations of the given apps that the cluster has assigned to this node, with their desired
-    /// states.
+    /// Returns the config generations of the given apps that this node should run, with their desired states.
     fn desired(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> Assignments {
         let assignments = |app| {
             let assignments = fleet.assignments_of(self.me, app);
             assignments
                 .map(move |(generation, assignment)| ((AppName::clone(app), generation), assignment.clone()))
         };
-        apps.iter().flat_map(assignments).collect()
+        let stand_ins = apps.iter().flat_map(|app| self.stand_ins.assignments.range(app_range(app)));
+        let stand_ins = stand_ins.map(|(key, assignment)| (key.clone(), assignment.clone()));
+        apps.iter().flat_map(assignments).chain(stand_ins).collect()
     }
 
     fn status(&self, apps: &BTreeSet<AppName>) -> Vec<GenerationStatus> {
@@ -604,9 +632,8 @@ impl Agent {
     }
 
     async fn prepare(&mut self, fleet: &Fleet, key: GenerationKey) -> Result<(), GenerationRejection> {
-        let (Some(generation), Some(assignment)) =
-            (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1))
-        else {
+        let assignment = self.stand_ins.assignments.get(&key).or(fleet.assignment(self.me, &key.0, key.1));
+        let (Some(generation), Some(assignment)) = (fleet.generations.get(&key), assignment.cloned()) else {
             return Err("the generation was not found in the fleet".to_owned().into());
         };
         let code = self.modules.load(fleet, &generation.spec).await?;
@@ -732,132 +759,6 @@ impl Agent {
             if let Ok(app) = AppName::parse(&drift.app) {
                 self.records.get_or_default((app, GenerationId(drift.generation))).runtime.repairs += 1;
             }
-        }
-    }
-
-    /// Updates the state of the given apps in the status report that this node sends to the Raft leader.
-    fn publish(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
-        let status = self.status(apps);
-        let running: BTreeMap<GenerationKey, &GenerationStatus> =
-            status.iter().filter_map(|status| Some((plan::key(status)?, status))).collect();
-        let assigned = self.desired(fleet, apps);
-        let desired = |key: &GenerationKey| assigned.get(key).map(|assignment| assignment.desired);
-        self.records.update(apps, |key, record| {
-            if !running.contains_key(key) {
-                record.runtime = RuntimeInfo::default();
-            }
-            record.rejection.take_if(|_| desired(key).is_none());
-        });
-        // At start-up the fleet may be older than the last activated generation; generation ids are log indexes.
-        self.crash_journal.retain_assigned(apps, |key| desired(key).is_some() || key.1.0 > fleet.index);
-        let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
-        let spec = |key: &GenerationKey| fleet.generations.get(key).map(|generation| &*generation.spec);
-        self.probes.reconcile(apps, plan::probes(&assigned, &phases, spec));
-        let warning = |key: &'_ GenerationKey| {
-            certificates::missing_certificates_warning(fleet, spec(key)?)
-                .map(|warning| (key.clone(), warning))
-        };
-        let warnings: BTreeMap<GenerationKey, String> = running.keys().filter_map(warning).collect();
-        self.missing_certificates.retain(|app| !apps.contains(app));
-        self.missing_certificates.extend(warnings.keys().map(|(app, _)| app.clone()));
-        let (previous, now) = (self.running.borrow().clone(), clock::now());
-        let build_report = |key: &GenerationKey| {
-            let (record, rejection) = (self.records.get(key), self.records.rejection(key));
-            let known = record.map(|record| record.runtime).unwrap_or_default();
-            let app = fleet.apps.get(&key.0).map(|app| &**app);
-            let replaced =
-                app.and_then(|app| app.serving).filter(|serving| *serving < key.1).and_then(|serving| {
-                    let key = (key.0.clone(), serving);
-                    Some(plan::ReplacedGeneration {
-                        spec: spec(&key)?,
-                        targets: &running.get(&key).copied()?.targets,
-                    })
-                });
-            let mut report = plan::report(
-                fleet.generations.get(key)?,
-                desired(key),
-                running.get(key).copied(),
-                plan::ReportInputs {
-                    rejected: rejection.map(|rejection| rejection.reason.as_str()),
-                    compiled: known.compiled,
-                    probes: self.probes.reports_for(key),
-                    repairs: known.repairs,
-                    app,
-                    replaced,
-                },
-            );
-            if let Some(reason) = record.and_then(|record| record.waiting.as_ref()) {
-                report.detail.clone_from(reason);
-            }
-            if let Some(status) = running.get(key).filter(|_| report.readiness == Readiness::Serving) {
-                report.can_respond = report.can_respond
-                    || self.proxy.is_suspended(&status.app)
-                    || self.proxy.caches().has_fallback(&status.app);
-                if let Some(port) = plan::deferred_port(status, &self.deferred_ports) {
-                    report.readiness = Readiness::Preparing;
-                    report.detail =
-                        format!("port {port} stays closed until the other apps that share it are loaded");
-                }
-            }
-            report.warnings.extend(warnings.get(key).cloned());
-            report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
-            let reported = previous.generations.range(app_range(&key.0));
-            let reported: Vec<_> = reported.flat_map(|(_, report)| &report.targets).collect();
-            plan::set_failure_times(&mut report.targets, &reported, now.0);
-            Some(report)
-        };
-        let mut generations = previous.generations.clone();
-        let current: BTreeSet<&GenerationKey> = assigned.keys().chain(running.keys()).collect();
-        let known =
-            apps.iter().flat_map(|app| previous.generations.range(app_range(app))).map(|(key, _)| key);
-        for key in known.filter(|key| !current.contains(key)) {
-            generations.remove(key);
-        }
-        for &key in &current {
-            match build_report(key).map(Arc::new) {
-                Some(report) if generations.get(key) == Some(&report) => {}
-                Some(report) => drop(generations.insert(key.clone(), report)),
-                None => drop(generations.remove(key)),
-            }
-        }
-        let mut unserved = previous.unserved.clone();
-        for app in apps {
-            match generations.range(app_range(app)).any(|(_, report)| report.readiness == Readiness::Draining)
-            {
-                true => self.draining.insert(app.clone()),
-                false => self.draining.remove(app),
-            };
-            let was_unserved = unserved.contains_key(app);
-            let running = || running.range(app_range(app)).map(|(_, status)| *status);
-            let serving = || running().filter(|status| status.phase == Phase::Serving);
-            let mut failed_ports = Vec::new();
-            match plan::unserved(&assigned, app, running(), was_unserved) {
-                Some(generation) => {
-                    let report = generations.get(&(app.clone(), generation));
-                    unserved
-                        .insert(app.clone(), report.map(|report| report.detail.clone()).unwrap_or_default());
-                    failed_ports = awaited::assigned_ports(fleet, self.me, app, generation);
-                    failed_ports.retain(|port| {
-                        serving().flat_map(|status| &status.ports).all(|open| open.port != port.number)
-                    });
-                }
-                None if was_unserved => drop(unserved.remove(app)),
-                None => {}
-            }
-            let mut targets = serving().flat_map(|status| &status.targets);
-            let is_resolving = targets.any(|target| target.resolution == flotilla_proxy::Resolution::Pending);
-            self.awaited.observe(app, failed_ports, is_resolving, Instant::now());
-        }
-        let state = RunningState {
-            // The applied index advances only when no apps are pending.
-            applied: if self.pending.is_empty() { fleet.index } else { previous.applied },
-            generations,
-            unserved,
-            incomplete_ports: Arc::new(self.awaited.incomplete_ports()),
-            awaited: self.awaited.reason(Instant::now()),
-        };
-        if state != previous {
-            self.running.send_replace(state);
         }
     }
 }

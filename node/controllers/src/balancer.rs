@@ -48,6 +48,8 @@ pub mod names;
 pub(crate) mod nginx;
 pub mod pollers;
 pub mod readiness;
+#[cfg(test)]
+mod simulation;
 mod state;
 pub mod status;
 pub mod sync;

@@ -22,7 +22,7 @@ use tracing::{debug, info, warn};
 mod autoscale;
 pub mod change;
 mod dirty_set;
-mod liveness;
+pub(crate) mod liveness;
 pub mod pace;
 pub mod placement;
 pub mod plan;
@@ -83,6 +83,7 @@ pub struct CoordinatorContext {
     pub suspended: watch::Receiver<Arc<SuspendedApps>>,
     /// How long a node may go without sending a status report to the leader before it counts as lost.
     pub lost_after: Duration,
+    pub rebalances: bool,
     /// The initial CA, keys and users of a cluster with mTLS. Set only on the node that creates the cluster.
     pub bootstrap_trust: Option<Trust>,
 }
@@ -195,6 +196,14 @@ struct RebalanceInputs {
     index: u64,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
+    balanced: placement::BalancedNodes,
+}
+
+impl RebalanceInputs {
+    fn moves(&self, fleet: &Fleet) -> Vec<Transition> {
+        let Self { live, lost, balanced, .. } = self;
+        placement::rebalance(fleet, placement::LivenessSets { live, lost, balanced })
+    }
 }
 
 impl Coordinator {
@@ -248,7 +257,7 @@ impl Coordinator {
             plan.commands.extend(autoscale::scale(&fleet, &observed, &self.demands, now));
         }
         let is_idle = plan.commands.is_empty() && observed.grace_period_elapsed();
-        if is_idle {
+        if is_idle && context.rebalances {
             plan.commands = self.rebalance(&fleet, &observed).await;
         } else {
             self.rebalance_task = None;
@@ -349,20 +358,19 @@ impl Coordinator {
         if self.rebalance_task.is_none() && self.rebalanced_at.elapsed() >= REBALANCE_INTERVAL {
             self.rebalanced_at = Instant::now();
             let (live, lost) = (observed.live_members(fleet), observed.lost_members(fleet));
-            let inputs = RebalanceInputs { index: fleet.index, live, lost };
+            let balanced = placement::BalancedNodes::of(observed);
+            let inputs = RebalanceInputs { index: fleet.index, live, lost, balanced };
             if self.last_balanced.as_ref() == Some(&inputs) {
                 return Vec::new();
             }
             if fleet.apps.len() <= INLINE_REBALANCE_APPS_MAX {
-                let RebalanceInputs { live, lost, .. } = &inputs;
-                let moves = placement::rebalance(fleet, placement::LivenessSets { live, lost });
+                let moves = inputs.moves(fleet);
                 self.last_balanced = moves.is_empty().then_some(inputs);
                 return moves;
             }
             let fleet = Arc::clone(fleet);
             self.rebalance_task = Some(tokio::task::spawn_blocking(move || {
-                let RebalanceInputs { live, lost, .. } = &inputs;
-                let moves = placement::rebalance(&fleet, placement::LivenessSets { live, lost });
+                let moves = inputs.moves(&fleet);
                 (inputs, moves)
             }));
         }

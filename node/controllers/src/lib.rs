@@ -24,6 +24,7 @@ pub mod discovery;
 pub mod limits;
 pub mod oidc_sessions;
 pub mod restrictions;
+pub mod withdrawal;
 
 pub mod health;
 

@@ -28,6 +28,7 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 use crate::{
     cluster::{
         admission,
+        observed::Rotation,
         reports::{GenerationReports, Report, Reports},
     },
     config::{Config, ConfigFile},
@@ -242,6 +243,7 @@ impl Member {
             balancers: balancers.subscribe(),
             status: Arc::default(),
             lost_after: self.lost_after,
+            rebalances: true,
             bootstrap_trust: None,
         };
         self.tasks.spawn(async move {
@@ -336,7 +338,7 @@ impl Member {
             load: Arc::default(),
             stopping: false,
             disk: DiskStatus::default(),
-            rotation: Default::default(),
+            rotation: Rotation { has_clients: true, ..Rotation::default() },
             extensions: Arc::default(),
             stats: Default::default(),
             baselines: Default::default(),

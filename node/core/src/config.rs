@@ -80,6 +80,9 @@ pub struct ClusterSection {
     /// until it returns. The leader's setting applies. Default: 1 minute.
     #[serde(with = "duration")]
     pub lost_after: Option<Duration>,
+    /// Whether apps with a number of replicas are moved to even out the load of nodes and zones. The leader's setting
+    /// applies. Default: true.
+    pub rebalance: Option<bool>,
 }
 
 /// The `[admin]` section of the node config: the HTTP port for health checks, metrics, the dashboard and the HTTP API.
@@ -122,6 +125,9 @@ pub struct TrafficSection {
     /// How long a stopping node waits for open connections to drain. Default: 30 seconds.
     #[serde(with = "duration")]
     pub drain: Option<Duration>,
+    /// How long the slowest load balancer needs to notice that the node is ready, or no longer is. Default: 5 seconds.
+    #[serde(with = "duration")]
+    pub balancer_delay: Option<Duration>,
 }
 
 /// The `[certificates]` section of the node config: the TLS certificates that apps refer to by name.
@@ -270,6 +276,7 @@ pub struct Config {
     /// `host:port` at which other cluster members connect to this node.
     pub cluster_advertise: String,
     pub lost_after: Duration,
+    pub rebalances: bool,
     pub admin_listen: SocketAddr,
     /// Whether unauthenticated clients of the admin port get the viewer role.
     pub admin_public: bool,
@@ -291,6 +298,7 @@ pub struct Config {
     pub is_traffic_advertise_derived: bool,
     pub nginx: Option<NginxConfig>,
     pub drain: Duration,
+    pub balancer_delay: Duration,
     pub port_pool: (u16, u16),
     pub reserved_ports: Vec<u16>,
     pub max_connections: usize,
@@ -406,6 +414,7 @@ impl ConfigFile {
             cluster_listen,
             cluster_advertise,
             lost_after: self.cluster.lost_after.unwrap_or(Duration::from_secs(60)),
+            rebalances: self.cluster.rebalance.unwrap_or(true),
             admin_listen,
             admin_public: self.admin.public,
             admin_certificate: self.admin.certificate,
@@ -422,6 +431,7 @@ impl ConfigFile {
                 pid: nginx.pid.unwrap_or_else(|| PathBuf::from("/run/nginx.pid")),
             }),
             drain: self.traffic.drain.unwrap_or(Duration::from_secs(30)),
+            balancer_delay: self.traffic.balancer_delay.unwrap_or(Duration::from_secs(5)),
             port_pool: problems.value_or(port_pool, (20_000, 29_999)),
             reserved_ports: self.ports.reserved.unwrap_or_else(|| vec![22]),
             max_connections,

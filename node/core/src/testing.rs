@@ -92,6 +92,7 @@ pub fn report(fleet: &Fleet, key: &(AppName, GenerationId), readiness: Readiness
         in_use: 0,
         targets: Vec::new(),
         can_respond: true,
+        is_rising: false,
         taken_ports: Vec::new(),
         probes: Vec::new(),
         repairs: 0,

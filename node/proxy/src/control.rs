@@ -60,7 +60,7 @@ pub(crate) use compile::{AppResources, Compiler, check};
 pub use drift::{Drift, DriftKind};
 use handoff::{ClientPolicies, HandedOffPorts, SocketSource};
 pub use limit_usage::{LimitKind, LimitUsage, PermitUsage, RateUsage};
-use port_owners::{ClaimRank, OwnerStage, Port, PortStage, ServingClaims};
+use port_owners::{ClaimRank, Departure, OwnerStage, Port, PortStage, ServingClaims};
 pub use probe_listener::ProbeListenerError;
 pub(crate) use probe_listener::{PROBE_WORKER, ProbeSocket};
 pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, UnknownGeneration};
@@ -101,6 +101,7 @@ pub(crate) struct ControlState {
     /// The path prefixes on each listen address that are reserved for a specific app. Requests under such a prefix are
     /// never routed to another app, even while the owning app is not serving it.
     reserved_prefixes: BTreeMap<SocketAddr, BTreeSet<HostClaim>>,
+    unavailable_hosts: BTreeMap<SocketAddr, BTreeSet<HostClaim>>,
     /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
     /// Weak references to the TLS settings that are reloaded from files. Settings that several config generations share
@@ -592,12 +593,16 @@ impl ControlState {
     /// While no app serves a reserved prefix, its requests get a 503 instead of going to the app that serves the rest
     /// of the host.
     pub(crate) fn reserve_path_prefixes(&mut self, prefixes: &BTreeSet<(SocketAddr, String)>) {
-        self.reserved_prefixes.clear();
-        for (address, claim) in prefixes {
-            self.reserved_prefixes.entry(*address).or_default().insert(HostClaim::parse(claim));
-        }
+        self.reserved_prefixes = claims_by_address(prefixes);
         for (key, port) in &mut self.ports {
             port.set_reserved(reserved_on(&self.reserved_prefixes, *key));
+        }
+    }
+
+    pub(crate) fn set_unavailable_hosts(&mut self, hosts: &BTreeSet<(SocketAddr, String)>) {
+        self.unavailable_hosts = claims_by_address(hosts);
+        for (key, port) in &mut self.ports {
+            port.set_unavailable(reserved_on(&self.unavailable_hosts, *key));
         }
     }
 
@@ -770,8 +775,12 @@ impl ControlState {
             }
         }
         let is_evicted = self.apps.get(app).is_some_and(|app| app.is_evicted);
-        let closes =
-            port.reconcile(app, now, if is_evicted { horizon.min(EVICTED_HORIZON) } else { horizon });
+        let departure = if is_evicted {
+            Departure::Urgent(horizon.min(EVICTED_HORIZON))
+        } else {
+            Departure::Graceful(horizon)
+        };
+        let closes = port.reconcile(app, now, departure);
         update_closing_set(&mut self.closing, key, port);
         let listener_id = port.listener.id;
         if port.owners.is_empty() && port.stage == PortStage::Bound {
@@ -1014,6 +1023,7 @@ impl ControlState {
             };
             let mut port = Box::new(Port::new(listener, sockets));
             port.set_reserved(reserved_on(&self.reserved_prefixes, key));
+            port.set_unavailable(reserved_on(&self.unavailable_hosts, key));
             self.ports.insert(key, port);
         }
         for http3 in
@@ -1116,6 +1126,14 @@ impl ControlState {
 
 fn port_keys(config: &AppSettings) -> impl Iterator<Item = PortKey> + '_ {
     config.ports.iter().map(PortKey::from_config)
+}
+
+fn claims_by_address(claims: &BTreeSet<(SocketAddr, String)>) -> BTreeMap<SocketAddr, BTreeSet<HostClaim>> {
+    let mut by_address = BTreeMap::<_, BTreeSet<_>>::new();
+    for (address, claim) in claims {
+        by_address.entry(*address).or_default().insert(HostClaim::parse(claim));
+    }
+    by_address
 }
 
 fn reserved_on(reserved: &BTreeMap<SocketAddr, BTreeSet<HostClaim>>, key: PortKey) -> BTreeSet<HostClaim> {

@@ -86,7 +86,10 @@ pub use generation::{
 };
 pub use hot_restart::InheritedPort;
 #[doc(hidden)]
-pub use net::socket::mark::Mark;
+pub use net::{
+    proxy_protocol::{ProxyHeaderLength, proxy_header_length},
+    socket::{default_close_horizon, mark::Mark},
+};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
 pub use rules::validate::validate;
 pub use suspension::{Activity, Maintenance, Pause, Suspension};

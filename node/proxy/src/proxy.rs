@@ -436,6 +436,12 @@ impl Proxy {
         self.0.state().reserve_path_prefixes(prefixes);
     }
 
+    /// Replaces the hosts of apps that have failed to start, each with a listen address. While no app serves such a
+    /// host, its requests get a 503 instead of the 404 for unknown hosts.
+    pub fn set_unavailable_hosts(&self, hosts: &BTreeSet<(SocketAddr, String)>) {
+        self.0.state().set_unavailable_hosts(hosts);
+    }
+
     /// Allows apps that share a listening port to have different socket options, PROXY protocol modes and trusted
     /// proxies, so that these settings can be changed one app at a time. While the settings differ, a new connection
     /// may get those of any of the apps, so the caller must make sure that they end up equal.

@@ -4,8 +4,8 @@
 
 use axum::{
     Router,
-    extract::{ConnectInfo, Query, State as AxumState},
-    http::{HeaderMap, StatusCode, header},
+    extract::{ConnectInfo, Path, Query, RawQuery, State as AxumState},
+    http::{StatusCode, header},
     response::IntoResponse,
     routing::get,
 };
@@ -18,7 +18,7 @@ use crate::{
     agent::last_known_good::ServingState,
     api::{context::NodeContext, http, scrape::scrape},
     balancer::{
-        local::{Subject, Verdict, parse_port},
+        local::{Subject, parse_port},
         pollers::Check,
         readiness::Health,
     },
@@ -36,8 +36,11 @@ pub(crate) async fn serve(
     let listener = AdminListener::new(listener, &shared)?;
     let api = http::router(&shared, stop.clone());
     let router = Router::new()
-        .route("/livez", get(async || "ok\n"))
-        .route("/readyz", get(readyz))
+        .route("/livez", get(livez).options(livez))
+        // HAProxy checks with OPTIONS by default.
+        .route("/readyz", get(readyz).options(readyz))
+        // The checks of some cloud load balancers cannot have a query.
+        .route("/readyz/{port}", get(readyz).options(readyz))
         .route("/metrics", get(metrics))
         .with_state(shared)
         .merge(api)
@@ -46,13 +49,17 @@ pub(crate) async fn serve(
     Ok(())
 }
 
+async fn livez() -> &'static str {
+    "ok\n"
+}
+
 #[derive(Deserialize)]
 struct ReadyQuery {
     /// Restricts the check to one app.
     app: Option<String>,
     /// Restricts the check to one port: `443` or `udp:53`.
     port: Option<String>,
-    /// With `ok`, a draining node still counts as ready. This is only for load balancers that reset a server's open
+    /// With `ok`, a draining node counts as ready until its ports are about to close. This is only for load balancers that reset a server's open
     /// sessions when its health check fails.
     draining: Option<String>,
     /// If present, the response also has the status of the leader, the disk and each app.
@@ -62,11 +69,13 @@ struct ReadyQuery {
 async fn readyz(
     AxumState(shared): AxumState<NodeContext>,
     ConnectInfo(addresses): ConnectInfo<http::ConnectionAddrs>,
+    path: Option<Path<String>>,
     Query(query): Query<ReadyQuery>,
-    headers: HeaderMap,
+    RawQuery(raw_query): RawQuery,
 ) -> (StatusCode, String) {
     let not_ready = |reason: &str| (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"));
-    let port = match query.port.as_deref().map(|text| parse_port(text).ok_or(text)).transpose() {
+    let port = path.map(|Path(port)| port).or(query.port);
+    let port = match port.as_deref().map(|text| parse_port(text).ok_or(text)).transpose() {
         Ok(port) => port,
         Err(text) => {
             return (StatusCode::BAD_REQUEST, format!("{text:?} is not a port: write `443` or `udp:53`\n"));
@@ -86,27 +95,24 @@ async fn readyz(
     let verdict = serving.readiness.evaluate(&subject);
     let drain_is_ok = query.draining.as_deref() == Some("ok");
     let (status, mut text) = match verdict.health {
-        Some(Health::Ready) => (StatusCode::OK, "ready\n".to_owned()),
+        Some(Health::Ready) if verdict.reason.is_empty() => (StatusCode::OK, "ready\n".to_owned()),
+        Some(Health::Ready) => (
+            StatusCode::OK,
+            format!("ready, because no other node is known to do better: {}\n", verdict.reason),
+        ),
         Some(Health::Drain) if drain_is_ok => (StatusCode::OK, "ready\n".to_owned()),
         Some(Health::Challenge) => {
             (StatusCode::OK, format!("ready for ACME challenges: {}\n", verdict.reason))
         }
-        Some(Health::Drain | Health::Down) | None => not_ready(&verdict.reason),
+        Some(Health::Outdated | Health::Down | Health::Starting | Health::Drain | Health::Closing) | None => {
+            not_ready(&verdict.reason)
+        }
     };
     if query.verbose.is_some() {
         text += &details(&shared, &serving);
     }
-    // A stopping node must not wait for a balancer whose check keeps passing.
-    if !drain_is_ok {
-        let check = Check::http(headers.get("x-haproxy-server-state").and_then(|state| state.to_str().ok()));
-        serving.readiness.pollers.record(
-            addresses.remote.ip(),
-            subject,
-            check,
-            verdict.is_ready(),
-            Instant::now(),
-        );
-    }
+    let check = Check::http(&raw_query.unwrap_or_default());
+    serving.readiness.pollers.record(addresses.remote.ip(), subject, check, Instant::now());
     (status, text)
 }
 
@@ -124,13 +130,14 @@ fn details(shared: &NodeContext, serving: &ServingState) -> String {
     lines.extend(running.unserved.iter().map(|(app, reason)| format!("app {app}: not serving: {reason}\n")));
     let apps: std::collections::BTreeSet<_> = running.generations.keys().map(|(app, _)| app).collect();
     for app in apps {
-        let Verdict { health, .. } = serving.readiness.evaluate(&Subject::App(app.clone()));
-        let summary = match health {
-            Some(Health::Ready) => "ready",
-            Some(Health::Challenge) => "waiting for a certificate",
-            Some(Health::Drain) => "draining",
-            Some(Health::Down) => "has no available target",
+        let summary = match serving.readiness.evaluate(&Subject::App(app.clone())).health {
             None => continue,
+            Some(Health::Drain | Health::Closing) => "draining",
+            Some(Health::Starting) => "starting",
+            Some(Health::Challenge) => "waiting for a certificate",
+            Some(_) if running.impaired.down.contains(app) => "has no available target",
+            Some(_) if running.impaired.outdated.contains(app) => "serves an outdated version",
+            Some(Health::Ready | Health::Outdated | Health::Down) => "ready",
         };
         lines.push(format!("app {app}: {summary}\n"));
     }

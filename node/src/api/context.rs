@@ -83,6 +83,8 @@ pub(crate) struct ControlPlane {
     /// The apps for which this node exports rollout metrics.
     pub(crate) tracked_rollouts: TrackedRollouts,
     pub(crate) certificate_cache: CertificateCache,
+    /// Held from the check that a pool keeps a target until the change is committed.
+    pub(crate) target_changes: tokio::sync::Mutex<()>,
 }
 
 impl ControlPlane {
@@ -95,6 +97,7 @@ impl ControlPlane {
             balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), readiness, &config)),
             tracked_rollouts: TrackedRollouts::default(),
             certificate_cache: CertificateCache::default(),
+            target_changes: tokio::sync::Mutex::default(),
             replica,
             config,
             reports,

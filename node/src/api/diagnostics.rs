@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::{
     api::{context::NodeContext, convert},
+    balancer::pollers::CheckFault,
     certificates,
     host::clock,
     raft::replica::Replica,
@@ -148,7 +149,31 @@ fn add_health(shared: &NodeContext, fleet: &Fleet, me: Option<NodeId>, survey: &
         survey.ports_open = open.count;
         findings.extend(open.missing);
     }
+    if let Some(serving) = shared.serving.borrow().as_ref() {
+        let faults = serving.readiness.pollers.faults(tokio::time::Instant::now());
+        findings.extend(faults.into_iter().map(|fault| check_finding(fault, shared.config.balancer_delay)));
+    }
     survey.findings = findings.into_iter().map(convert::finding_to_pb).collect();
+}
+
+fn check_finding(fault: CheckFault, delay: std::time::Duration) -> Finding {
+    let (code, message, help) = match fault {
+        CheckFault::Slow { source, interval } => (
+            "W0727",
+            format!(
+                "{source} checks the node every {:.0} s, too slowly for a `balancer_delay` of {}",
+                interval.as_secs_f64(),
+                humantime::format_duration(delay)
+            ),
+            "if it is a load balancer, set `[traffic] balancer_delay` to its interval times its threshold, plus its timeout",
+        ),
+        CheckFault::UnknownParameter { source, parameter } => (
+            "W0728",
+            format!("{source} checks /readyz with {parameter:?}, which is ignored"),
+            "correct the check: the parameters are `port`, `app` and `draining=ok`",
+        ),
+    };
+    Finding { is_problem: false, code, message, help: help.to_owned() }
 }
 
 fn order_finding(

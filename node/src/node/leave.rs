@@ -1,21 +1,29 @@
 //! Takes a stopping node out of the load balancers: it waits until other nodes can take its clients, and then until the
-//! balancers send it none. Each wait takes at most half of what is left of `[traffic] drain`.
+//! balancers send it none. Each wait may take `[traffic] balancer_delay`; any time beyond that comes out of `drain`.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::systemd;
-use crate::{
-    api::context::NodeContext,
-    balancer::{Balancers, leaving::UNOBSERVED_DELAY},
-};
+use crate::{api::context::NodeContext, config::Config};
 
 /// Grace period for in-flight connections that a load balancer opened just before it stopped routing to this node. It
 /// allows for a lost SYN, which is retransmitted after one second (RFC 6298 §2).
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(1_200);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for a node that has just started to report, and for the leader to reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a stop may take until the last session is closed.
+pub(super) fn time_limit(config: &Config) -> Duration {
+    config.balancer_delay.saturating_mul(2).saturating_add(config.drain)
+}
+
+/// Returns how long open sessions may still take, in a stop that began at `started`.
+pub(super) fn drain_left(config: &Config, started: Instant) -> Duration {
+    time_limit(config).saturating_sub(started.elapsed()).min(config.drain)
+}
 
 /// Keeps the node ready until the leader has seen another node of each of its apps up in the balancers.
 pub(super) async fn wait_for_replacements(shared: &NodeContext) {
@@ -24,13 +32,14 @@ pub(super) async fn wait_for_replacements(shared: &NodeContext) {
     let is_alone = shared
         .fleet()
         .is_none_or(|fleet| fleet.members.values().filter(|one| one.wants_traffic()).count() < 2);
-    let limit = match has_managed_balancer(shared) || balancers.local.pollers.any_up(Instant::now()).is_some()
-    {
+    let is_checked = balancers.local.pollers.checked_since(Instant::now()).is_some();
+    let extra = match has_managed_balancer(shared) || is_checked {
         _ if is_alone => return,
         true => half,
-        false if shared.proxy.sessions_started() > 0 => half.min(UNOBSERVED_DELAY),
+        false if shared.proxy.sessions_started() > 0 => half.min(REPLY_TIMEOUT),
         false => return,
     };
+    let limit = shared.config.balancer_delay.saturating_add(extra);
     let mut blockers = balancers.stop_blockers.subscribe();
     balancers.local.wants_to_stop.cancel();
     let mut reason = "no leader has responded".to_owned();
@@ -54,35 +63,24 @@ pub(super) async fn wait_for_replacements(shared: &NodeContext) {
     systemd::set_status("stopping");
 }
 
-/// Keeps the ports open until the balancers that the fleet manages, and those that poll this node, have stopped sending
-/// it new sessions. Any other balancer finds the ports closed, and has to try another node.
-pub(super) async fn wait_for_balancers(shared: &NodeContext, started: Instant) {
-    let Ok(control) = shared.control_plane() else { return };
-    let has_managed = has_managed_balancer(shared);
-    let blocker = || blocker(&control.balancers, has_managed);
-    if !has_managed && blocker().is_none() {
-        return;
-    }
-    let limit = shared.config.drain.saturating_sub(started.elapsed()) / 2;
-    let left = async {
-        while blocker().is_some() {
-            sleep(POLL_INTERVAL).await;
+/// Keeps the ports open for `balancer_delay` after `left_at`, since when the node fails its checks, and until the
+/// balancers that the fleet manages have stopped sending it new sessions.
+pub(super) async fn wait_for_balancers(shared: &NodeContext, started: Instant, left_at: Instant) {
+    if let Some(control) = shared.control_plane().ok().filter(|_| has_managed_balancer(shared)) {
+        let (mut drained, limit) =
+            (control.balancers.drained.subscribe(), drain_left(&shared.config, started) / 2);
+        if timeout(limit, drained.wait_for(|is_drained| *is_drained)).await.is_ok() {
+            info!("all managed balancers have stopped sending new sessions");
+            sleep_until(Instant::now() + IN_FLIGHT_GRACE.min(limit)).await;
+        } else {
+            warn!(timeout = ?limit, "timed out waiting for the managed balancers to stop sending new sessions");
         }
-    };
-    if timeout(limit, left).await.is_ok() {
-        info!("all balancers have stopped sending new sessions");
-        sleep(IN_FLIGHT_GRACE.min(limit)).await;
-    } else {
-        warn!(reason = blocker(), timeout = ?limit, "timed out waiting for the balancers to stop sending new sessions");
     }
-}
-
-fn blocker(balancers: &Balancers, has_managed: bool) -> Option<String> {
-    if has_managed && !*balancers.drained.borrow() {
-        return Some("the leader has not confirmed it for the managed balancers".to_owned());
+    let left = shared.config.balancer_delay.saturating_sub(left_at.elapsed());
+    if !left.is_zero() && !shared.proxy.apps().is_empty() {
+        info!(?left, "accepting clients until the balancers have noticed the stop, for `balancer_delay`");
+        sleep_until(Instant::now() + left).await;
     }
-    let (source, subject) = balancers.local.pollers.any_up(Instant::now())?;
-    Some(format!("{source} may still have {subject} up"))
 }
 
 fn has_managed_balancer(shared: &NodeContext) -> bool {

@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     api::{admin, context::Components, grpc, scrape::scrape},
+    balancer::local::Start,
     cluster::{join, rejoin::Rejoin},
     config::Config,
     host::{data_dir, sockets},
@@ -193,7 +194,7 @@ impl Node {
                 shared.restrictions.fetch(&last_known_good, shared.membership.connector.clone()).await;
             }
             info!(index = last_known_good.fleet.index, "serving the last known good state");
-            self.start_agent(last_known_good);
+            self.start_agent(last_known_good, if is_upgrade { Start::Upgrade } else { Start::Cold });
         }
 
         // Before the store is checked: other members that start now query this one for their own progress.

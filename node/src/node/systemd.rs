@@ -23,6 +23,8 @@ use crate::api::context::NodeContext;
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of pings sent to the systemd watchdog per watchdog timeout.
 const PINGS_PER_TIMEOUT: u32 = 3;
+/// Time for the node to exit after its last session has closed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether systemd expects notifications, because the unit has `Type=notify` or `NotifyAccess=`.
 pub(super) fn is_enabled() -> bool {
@@ -47,6 +49,11 @@ pub(super) async fn run(shared: NodeContext) -> anyhow::Result<()> {
             notify("WATCHDOG=1");
         }
     }
+}
+
+/// Keeps systemd from killing a node whose settings let its stop take `limit`, whatever the unit's `TimeoutStopSec`.
+pub(super) fn extend_timeout(limit: Duration) {
+    notify(&format!("EXTEND_TIMEOUT_USEC={}", limit.saturating_add(EXIT_TIMEOUT).as_micros()));
 }
 
 /// Sets the line that `systemctl status` shows.

@@ -32,6 +32,7 @@ impl Fleet {
             absences: self.absences.clone(),
             recovery: self.recovery.clone(),
             balancers: self.balancers.clone(),
+            deferred_balancers: self.deferred_balancers.clone(),
             ports: self
                 .ports
                 .range((node, *PortId::all().start())..=(node, *PortId::all().end()))

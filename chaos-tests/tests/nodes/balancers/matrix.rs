@@ -1,7 +1,10 @@
 //! Runs every operation behind every load balancer, under traffic. No request may fail or reach the wrong app.
 
+mod cloud;
 mod front;
 mod traffic;
+
+use std::time::Duration;
 
 use flotilla_chaos_tests::{
     client::get,
@@ -12,6 +15,7 @@ use flotilla_chaos_tests::{
 };
 
 use self::{
+    cloud::{Cloud, Recipe},
     front::{Front, Kind},
     traffic::{Route, Traffic},
 };
@@ -54,9 +58,44 @@ async fn no_operation_costs_a_request_behind_envoy() {
     Box::pin(run(Kind::Envoy)).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long scenario"]
+async fn no_operation_costs_a_request_with_the_recipe_for_aws() {
+    Box::pin(run_in_cloud("AWS")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long scenario"]
+async fn no_operation_costs_a_request_with_the_recipe_for_google_cloud() {
+    Box::pin(run_in_cloud("Google Cloud")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long scenario"]
+async fn no_operation_costs_a_request_with_the_recipe_for_azure() {
+    Box::pin(run_in_cloud("Azure")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long scenario"]
+async fn no_operation_costs_a_request_with_the_recipe_for_hetzner() {
+    Box::pin(run_in_cloud("Hetzner")).await;
+}
+
+async fn run_in_cloud(provider: &str) {
+    let recipe = Recipe::of(provider);
+    let start = async |fleet: &TestFleet| Balancer::Cloud(Cloud::start(recipe, fleet).await);
+    let mut site = Site::start(Some(recipe.balancer_delay), start).await;
+    site.add_and_delete_an_app().await;
+    site.move_an_app().await;
+    site.restart_the_nodes().await;
+    site.join_drain_and_undrain().await;
+}
+
 async fn run(kind: Kind) {
     let Some(program) = kind.program() else { return };
-    let mut site = Site::start(kind, program).await;
+    let start = async |fleet: &TestFleet| Balancer::Program(Front::start(kind, program, fleet).await);
+    let mut site = Site::start(None, start).await;
     site.add_and_delete_an_app().await;
     site.change_ports().await;
     site.move_an_app().await;
@@ -69,14 +108,45 @@ async fn run(kind: Kind) {
 
 struct Site {
     traffic: Traffic,
-    front: Front,
+    balancer: Balancer,
+    balancer_delay: Option<Duration>,
     fleet: TestFleet,
     origins: Vec<(&'static str, origin::Http)>,
 }
 
+enum Balancer {
+    Program(Front),
+    Cloud(Cloud),
+}
+
+impl Balancer {
+    /// Gives it the current nodes and ports.
+    async fn update(&mut self, fleet: &TestFleet) {
+        match self {
+            Self::Program(front) => {
+                front.export(fleet).await;
+                front.reload().await;
+            }
+            Self::Cloud(cloud) => cloud.register(fleet),
+        }
+    }
+
+    fn program(&mut self) -> &mut Front {
+        match self {
+            Self::Program(front) => front,
+            Self::Cloud(_) => panic!("a cloud's load balancer cannot be restarted"),
+        }
+    }
+}
+
 /// The default time to stop, because half of it limits the wait for the other nodes.
-fn node_settings(number: usize) -> NodeSettings {
-    NodeSettings { region: format!("r{number}"), drain: "30s".to_owned(), ..NodeSettings::default() }
+fn node_settings(number: usize, balancer_delay: Option<Duration>) -> NodeSettings {
+    NodeSettings {
+        region: format!("r{number}"),
+        drain: "30s".to_owned(),
+        balancer_delay,
+        ..NodeSettings::default()
+    }
 }
 
 fn app(origins: &[(&str, origin::Http)], routes: &[Route]) -> String {
@@ -99,10 +169,13 @@ fn app(origins: &[(&str, origin::Http)], routes: &[Route]) -> String {
 }
 
 impl Site {
-    async fn start(kind: Kind, program: std::path::PathBuf) -> Self {
+    async fn start(
+        balancer_delay: Option<Duration>,
+        start: impl AsyncFnOnce(&TestFleet) -> Balancer,
+    ) -> Self {
         let mut fleet = TestFleet::empty(PROGRAM);
         for number in 1..=3 {
-            fleet.add(node_settings(number)).await;
+            fleet.add(node_settings(number, balancer_delay)).await;
         }
         fleet.init(0).await;
         fleet.join(1, 0).await;
@@ -112,12 +185,12 @@ impl Site {
             ["shop", "blog", "wiki", "pair", "solo", "mixed"].map(|app| (app, origin::Http::start(app)));
         let routes = [SHOP, WIKI, PAIR, SOLO, MIXED_HTTP];
         fleet.apply(&routes.map(|route| app(&origins, &[route])).concat()).await.assert_exit(0);
-        let front = Front::start(kind, program, &fleet).await;
-        let mut traffic = Traffic::new(front.address);
+        let balancer = start(&fleet).await;
+        let mut traffic = Traffic::new(fleet.spare_address(9));
         for route in routes {
             traffic.add_once_it_works(route).await;
         }
-        Self { traffic, front, fleet, origins: origins.into() }
+        Self { traffic, balancer, balancer_delay, fleet, origins: origins.into() }
     }
 
     async fn apply(&self, routes: &[Route]) {
@@ -153,8 +226,7 @@ impl Site {
         self.traffic.check("a rollout that adds a port failed").await;
 
         self.apply(&[MIXED_TCP, MIXED_HTTP]).await;
-        self.front.export(&self.fleet).await;
-        self.front.reload().await;
+        self.balancer.update(&self.fleet).await;
         self.traffic.add_once_it_works(MIXED_TCP).await;
         self.traffic.check("a port was added before another").await;
 
@@ -179,11 +251,11 @@ impl Site {
     }
 
     async fn reload_and_restart_the_balancer(&mut self) {
-        self.front.reload().await;
+        self.balancer.program().reload().await;
         self.traffic.check("the balancer was reloaded").await;
         // Clients have nothing to connect to meanwhile, but the first ones that can must be served.
         let paused = self.traffic.pause().await;
-        self.front.restart(self.traffic.ports()).await;
+        self.balancer.program().restart(self.traffic.ports()).await;
         drop(paused);
         self.traffic.check("the balancer was restarted").await;
     }
@@ -219,7 +291,7 @@ impl Site {
         self.cli(&format!("cluster backup {backup}")).await;
         let mut spare = TestFleet::start(PROGRAM, 1).await;
         let restored = spare.cli(["cluster", "restore", &backup, "--trial", "--yes"]).await.assert_exit(0);
-        if self.front.kind == Kind::ManagedHaproxy {
+        if self.balancer.program().kind == Kind::ManagedHaproxy {
             restored.assert_contains("flotilla balancer activate edge");
             assert_eq!(status(&spare, "edge").await["state"], "inactive");
         }
@@ -232,10 +304,9 @@ impl Site {
     }
 
     async fn join_drain_and_undrain(&mut self) {
-        let new = self.fleet.add(node_settings(4)).await;
+        let new = self.fleet.add(node_settings(4, self.balancer_delay)).await;
         self.fleet.join(new, 0).await;
-        self.front.export(&self.fleet).await;
-        self.front.reload().await;
+        self.balancer.update(&self.fleet).await;
         self.traffic.check("a node has joined").await;
 
         let ports = self.fleet.cli(["app", "ports", "pair", "-o", "json"]).await.assert_exit(0).json();

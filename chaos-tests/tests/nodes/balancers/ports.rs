@@ -18,10 +18,10 @@ use super::{
 };
 use crate::PROGRAM;
 
-async fn wait_for_readyz(fleet: &TestFleet, query: &str, expected: u16) {
+async fn wait_for_readyz(fleet: &TestFleet, query: &str, expected: &str) {
     eventually(&format!("/readyz?{query} is {expected}"), SOON, async || {
         match get(fleet.node(0).admin_address(), &format!("/readyz?{query}")).await? {
-            (status, _) if status == expected => Ok(()),
+            (status, reason) if format!("{} {reason}", status.as_str()).starts_with(expected) => Ok(()),
             (status, reason) => Err(format!("{status}: {reason}")),
         }
     })
@@ -29,7 +29,7 @@ async fn wait_for_readyz(fleet: &TestFleet, query: &str, expected: u16) {
 }
 
 #[tokio::test]
-async fn a_shared_port_is_ready_while_one_of_its_apps_can_respond() {
+async fn a_port_is_ready_while_no_other_node_would_do_better() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let [shop, blog] = ["shop", "blog"].map(origin::Http::start);
     let app = |name: &str, origin: &origin::Http| {
@@ -38,18 +38,19 @@ async fn a_shared_port_is_ready_while_one_of_its_apps_can_respond() {
     };
     fleet.apply(&(app("shop", &shop) + &app("blog", &blog))).await.assert_exit(0);
     for (query, expected) in
-        [("port=8080", 200), ("port=8081", 503), ("port=udp:8080", 503), ("port=https", 400)]
+        [("port=8080", "200"), ("port=8081", "503"), ("port=udp:8080", "503"), ("port=https", "400")]
     {
         wait_for_readyz(&fleet, query, expected).await;
     }
 
+    let (intact, shared_outage) = ("200 ready\n", "200 ready, because no other node is known to do better");
     shop.fail_with(StatusCode::INTERNAL_SERVER_ERROR);
-    wait_for_readyz(&fleet, "port=8080&app=shop", 503).await;
-    wait_for_readyz(&fleet, "port=8080", 200).await;
+    wait_for_readyz(&fleet, "port=8080&app=shop", shared_outage).await;
+    wait_for_readyz(&fleet, "port=8080", intact).await;
     blog.fail_with(StatusCode::INTERNAL_SERVER_ERROR);
-    wait_for_readyz(&fleet, "port=8080", 503).await;
+    wait_for_readyz(&fleet, "port=8080", shared_outage).await;
     fleet.cli(["app", "maintenance", "blog", "on"]).await.assert_exit(0);
-    wait_for_readyz(&fleet, "port=8080", 200).await;
+    wait_for_readyz(&fleet, "port=8080", intact).await;
 }
 
 #[tokio::test]

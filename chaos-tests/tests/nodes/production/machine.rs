@@ -90,6 +90,10 @@ impl Machine {
     /// binary.
     pub(super) async fn install(&mut self, release: &'static str) {
         self.release = release;
+        if release.starts_with("0.") {
+            let settings = "/^.traffic.$/,/^$/d; /^rebalance/d";
+            sh(&format!("sed -Ei '{settings}' {}/etc/node.toml", self.root())).await;
+        }
         sh(&format!("ln -sfn {} {}/flotilla", binary(release), self.root())).await;
     }
 

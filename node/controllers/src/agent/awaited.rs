@@ -2,7 +2,7 @@
 //!
 //! A node gets its apps one by one: after a start it loads them in the order of their names, and after a join or an
 //! undrain the leader assigns them one at a time. If a shared port accepted connections as soon as its first app was
-//! loaded, clients of the other apps would get a 404 or a TLS alert. While the port stays closed, clients connect to
+//! loaded, clients of the other apps would get a 404 or a TLS alert, and before the first health checks a 503. While the port stays closed, clients connect to
 //! another node or, during a hot restart, to the old process.
 
 use std::{
@@ -14,7 +14,14 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, Replicas};
 use tokio::time::Instant;
 
-use crate::{balancer::readiness::ports_of, cluster::eligibility::may_run};
+use super::app_range;
+use crate::{
+    balancer::readiness::ports_of,
+    cluster::{
+        eligibility::may_run,
+        observed::{Readiness, RunningState},
+    },
+};
 
 /// How long a shared port stays closed for an app that the leader has not assigned. There may be no leader, or no free
 /// port for the app.
@@ -22,30 +29,40 @@ const ASSIGNMENT_WAIT: Duration = Duration::from_secs(30);
 /// How long a node waits for the first lookups of an app's targets. The limit keeps one unresponsive source from
 /// blocking traffic to all apps.
 const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(3);
+/// The same, for the first lookups and health checks together.
+const FIRST_CHECK_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct AwaitedApps(BTreeMap<AppName, AwaitedApp>);
+pub(crate) struct AwaitedApps(BTreeMap<AppName, AwaitedApp>);
 
 struct AwaitedApp {
     ports: Vec<PortId>,
     stage: Stage,
     since: Instant,
+    /// Whether balancers send the node the app's clients together with those of the other apps on its ports.
+    is_expected: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Unassigned,
     Loading,
-    /// The app serves, but may have no endpoint yet.
-    Resolving,
-    Failed,
+    /// The app serves, but has no endpoint yet.
+    Warming,
+}
+
+/// What a loaded app still needs before it has an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pending {
+    Lookup,
+    Check,
 }
 
 impl AwaitedApps {
     /// Follows a change of the fleet for an app that does not serve on this node. While the node is starting, every app
-    /// that it is assigned is awaited. Later that holds only for apps that already serve on the other nodes, so that
+    /// that it is assigned is expected. Later that holds only for apps that already serve on all other nodes, so that
     /// adding an app takes no port out of the load balancers.
-    pub(super) fn track(
+    pub(crate) fn track(
         &mut self,
         fleet: &Fleet,
         me: NodeId,
@@ -53,101 +70,120 @@ impl AwaitedApps {
         is_starting: bool,
         now: Instant,
     ) {
-        let assigned = fleet
-            .newest_serving_generation(me, app)
-            .map(|generation| assigned_ports(fleet, me, app, generation));
-        let required = required_ports(fleet, me, app);
-        match (assigned, required, self.0.get(app).map(|awaited| awaited.stage)) {
-            (Some(_), _, Some(Stage::Resolving | Stage::Failed)) => {}
-            (Some(ports), required, stage) if is_starting || required.is_some() || stage.is_some() => {
-                self.set(app, ports, Stage::Loading, now);
+        let generation = fleet.newest_serving_generation(me, app);
+        let (required, known) = (required_ports(fleet, me, app), self.0.get(app));
+        let is_expected = is_starting || required.is_some() || known.is_some_and(|known| known.is_expected);
+        // A rollout has checked the targets of its generation before it assigns it to serve.
+        let is_placed = || fleet.apps.get(app).is_some_and(|record| record.serving == generation);
+        let (stage, ports) = match (generation, required) {
+            (Some(_), _) if known.is_some_and(|known| known.stage == Stage::Warming) => return,
+            (Some(generation), _) if is_expected || is_placed() => {
+                (Stage::Loading, assigned_ports(fleet, me, app, generation))
             }
-            (None, Some(ports), _) => self.set(app, ports, Stage::Unassigned, now),
-            (Some(_) | None, _, _) => drop(self.0.remove(app)),
-        }
+            (None, Some(ports)) => (Stage::Unassigned, ports),
+            (Some(_) | None, _) => return drop(self.0.remove(app)),
+        };
+        let since = known.filter(|known| known.stage == stage).map_or(now, |known| known.since);
+        self.0.insert(app.clone(), AwaitedApp { ports, stage, since, is_expected });
     }
 
-    pub(super) fn contains(&self, app: &AppName) -> bool {
+    pub(crate) fn contains(&self, app: &AppName) -> bool {
         self.0.contains_key(app)
     }
 
-    /// Records that the node has processed the assignments of these apps, whether it accepted or rejected them.
-    pub(super) fn mark_loaded(&mut self, apps: &BTreeSet<AppName>, now: Instant) {
-        for app in apps {
-            if let Some(awaited) = self.0.get_mut(app).filter(|awaited| awaited.stage == Stage::Loading) {
-                (awaited.stage, awaited.since) = (Stage::Resolving, now);
-            }
-        }
+    pub(crate) fn is_warming(&self, app: &AppName) -> bool {
+        self.0.get(app).is_some_and(|awaited| awaited.stage == Stage::Warming)
     }
 
-    /// Records the state of an app in the proxy. `failed_ports` are those that it should serve and does not.
-    pub(super) fn observe(
+    /// Records that the node has processed the assignments of an app, whether it accepted or rejected them. An app that
+    /// has failed is no longer awaited, so that it does not keep the others from their port.
+    pub(crate) fn observe(
         &mut self,
         app: &AppName,
-        failed_ports: Vec<PortId>,
-        is_resolving: bool,
+        is_serving: bool,
+        pending: Option<Pending>,
         now: Instant,
     ) {
-        match self.0.get(app).map(|awaited| (awaited.stage, awaited.since)) {
-            Some((Stage::Unassigned | Stage::Loading, _)) => {}
-            Some(_) | None if !failed_ports.is_empty() => self.set(app, failed_ports, Stage::Failed, now),
-            Some((Stage::Resolving, since)) if is_resolving && now - since < FIRST_LOOKUP_WAIT => {}
-            Some((Stage::Resolving | Stage::Failed, _)) => drop(self.0.remove(app)),
-            None => {}
+        let Some(awaited) = self.0.get_mut(app) else { return };
+        match awaited.stage {
+            Stage::Unassigned if !is_serving => return,
+            Stage::Unassigned | Stage::Loading => (awaited.stage, awaited.since) = (Stage::Warming, now),
+            Stage::Warming => {}
+        }
+        let limit = match pending {
+            Some(Pending::Lookup) => FIRST_LOOKUP_WAIT,
+            Some(Pending::Check) => FIRST_CHECK_WAIT,
+            None => Duration::ZERO,
+        };
+        if now - awaited.since >= limit {
+            self.0.remove(app);
         }
     }
 
-    /// Returns the apps whose wait for their first lookups ends by time.
-    pub(super) fn resolving(&self) -> impl Iterator<Item = &AppName> {
-        self.0.iter().filter(|(_, awaited)| awaited.stage == Stage::Resolving).map(|(app, _)| app)
+    /// Returns the apps whose wait may end by time.
+    pub(super) fn timed(&self, now: Instant) -> impl Iterator<Item = &AppName> {
+        self.coming(now).map(|(app, _)| app)
     }
 
-    /// Returns the ports that must not start to accept connections, because another app would open them too early.
-    pub(super) fn deferred_ports(&self, fleet: &Fleet, me: NodeId, now: Instant) -> BTreeSet<u16> {
+    /// Returns the ports that must not start to accept connections, because a client would arrive before its app.
+    pub(crate) fn deferred_ports(&self, fleet: &Fleet, me: NodeId, now: Instant) -> BTreeSet<u16> {
         let is_shared = |app: &AppName, port: PortId| {
             fleet.ports.get(&(me, port)).is_some_and(|owners| owners.apps.iter().any(|owner| owner != app))
         };
-        let unloaded = self.0.iter().filter(|(_, awaited)| awaited.is_coming(now));
-        let ports = unloaded
-            .flat_map(|(app, awaited)| awaited.ports.iter().filter(move |port| is_shared(app, **port)));
+        let ports = self.coming(now).flat_map(|(app, awaited)| {
+            awaited
+                .ports
+                .iter()
+                .filter(move |port| awaited.stage != Stage::Unassigned || is_shared(app, **port))
+        });
         ports.map(|port| port.number).collect()
     }
 
-    pub(super) fn incomplete_ports(&self) -> BTreeSet<PortId> {
-        self.0.values().flat_map(|awaited| &awaited.ports).copied().collect()
+    pub(crate) fn incomplete_ports(&self, now: Instant) -> BTreeSet<PortId> {
+        let expected = self.coming(now).filter(|(_, awaited)| awaited.is_expected);
+        expected.flat_map(|(_, awaited)| &awaited.ports).copied().collect()
     }
 
     /// Says what the node as a whole is still waiting for, if anything.
-    pub(super) fn reason(&self, now: Instant) -> Option<&'static str> {
-        if self.0.values().any(|awaited| awaited.is_coming(now)) {
-            return Some("has not loaded all of its apps yet");
-        }
-        self.resolving().next().map(|_| "has not resolved all of its targets yet")
+    pub(crate) fn reason(&self, now: Instant) -> Option<&'static str> {
+        let expected = self.coming(now).filter(|(_, awaited)| awaited.is_expected);
+        expected.map(|(_, awaited)| awaited.stage == Stage::Warming).min().map(
+            |is_warming| match is_warming {
+                true => "has not resolved and checked all of its targets yet",
+                false => "has not loaded all of its apps yet",
+            },
+        )
     }
 
-    fn set(&mut self, app: &AppName, ports: Vec<PortId>, stage: Stage, now: Instant) {
-        let same = self.0.get(app).filter(|awaited| awaited.stage == stage);
-        let since = same.map_or(now, |awaited| awaited.since);
-        self.0.insert(app.clone(), AwaitedApp { ports, stage, since });
+    /// Returns the apps that should serve here and that the leader has not assigned.
+    pub(super) fn unassigned(&self) -> impl Iterator<Item = &AppName> {
+        self.0.iter().filter(|(_, awaited)| awaited.stage == Stage::Unassigned).map(|(app, _)| app)
     }
-}
 
-impl AwaitedApp {
-    fn is_coming(&self, now: Instant) -> bool {
-        match self.stage {
-            Stage::Loading => true,
-            Stage::Unassigned => now - self.since < ASSIGNMENT_WAIT,
-            Stage::Resolving | Stage::Failed => false,
-        }
+    fn coming(&self, now: Instant) -> impl Iterator<Item = (&AppName, &AwaitedApp)> {
+        self.0
+            .iter()
+            .filter(move |(_, one)| one.stage != Stage::Unassigned || now - one.since < ASSIGNMENT_WAIT)
     }
 }
 
-pub(super) fn assigned_ports(
-    fleet: &Fleet,
-    me: NodeId,
-    app: &AppName,
-    generation: GenerationId,
-) -> Vec<PortId> {
+/// Whether a change of an app may make this node start it: it does not serve, or it cannot respond and is assigned a
+/// generation that no rollout has checked here. An app that has failed to start is retried without being awaited.
+pub(crate) fn needs_start(fleet: &Fleet, me: NodeId, running: &RunningState, app: &AppName) -> bool {
+    let reports = running.generations.range(app_range(app)).map(|(_, report)| report);
+    let is_unchecked = |generation| !running.generations.contains_key(&(app.clone(), generation));
+    match reports
+        .filter(|report| report.readiness == Readiness::Serving)
+        .map(|report| report.can_respond)
+        .max()
+    {
+        None => !running.unserved.contains_key(app),
+        Some(false) => fleet.newest_serving_generation(me, app).is_some_and(is_unchecked),
+        Some(true) => false,
+    }
+}
+
+fn assigned_ports(fleet: &Fleet, me: NodeId, app: &AppName, generation: GenerationId) -> Vec<PortId> {
     let (Ok(record), Some(assignment)) =
         (fleet.generation(app, generation), fleet.assignment(me, app, generation))
     else {
@@ -163,7 +199,7 @@ pub(super) fn assigned_ports(
 }
 
 /// Returns the fixed ports of an app that serves on all nodes like this one; `None` for any other app.
-fn required_ports(fleet: &Fleet, me: NodeId, app: &AppName) -> Option<Vec<PortId>> {
+pub(super) fn required_ports(fleet: &Fleet, me: NodeId, app: &AppName) -> Option<Vec<PortId>> {
     let spec = fleet.serving_spec(fleet.apps.get(app).filter(|app| !app.deleted)?)?;
     let is_required = fleet.replicas(spec) == Replicas::All && may_run(fleet, spec, me, false);
     let fixed = spec.listen.iter().filter(|listen| listen.port != 0);

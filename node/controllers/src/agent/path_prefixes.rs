@@ -81,12 +81,17 @@ fn reserved_by(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) 
     }
 }
 
-fn prefixes(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings) -> Prefixes {
+/// Returns the hosts and prefixes of an app on the HTTP ports that it can share.
+pub(super) fn claims(spec: &AppSpec, settings: &NodeSettings) -> impl Iterator<Item = (SocketAddr, String)> {
     let shared = spec.listen.iter().filter(|listen| listen.port != 0 && listen.protocol == Protocol::Http);
-    let claims = shared.flat_map(|listen| {
+    shared.flat_map(|listen| {
         let address = SocketAddr::new(listen_address(listen, settings), listen.port);
         flotilla_spec::claims(spec, listen).into_iter().map(move |claim| (address, claim))
-    });
+    })
+}
+
+fn prefixes(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings) -> Prefixes {
+    let claims = claims(spec, settings);
     let has_hosts = runs_on_some_nodes(fleet, spec, node);
     claims.filter(|(_, claim)| !split_claim(claim).1.is_empty() || has_hosts && claim != ANY_HOST).collect()
 }

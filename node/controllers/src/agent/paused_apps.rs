@@ -1,16 +1,16 @@
-//! Applies new versions of paused apps in two cases that a rollout does not cover. One is a process that is draining
-//! after a stop signal or a binary upgrade; the other is a node from which the app is being removed.
+//! Applies new versions of paused apps in a process that is draining after a stop signal or a binary upgrade, which
+//! rollouts do not cover.
 //!
-//! In both cases, open sessions finish with their current configuration. However, a paused app also has queued requests
-//! that have not started yet. The app may have been paused to switch to other upstream servers, as in a failover. When
-//! it resumes, the queued requests must therefore go to the new version's targets, not to the old ones.
+//! Open sessions finish with their current configuration. However, a paused app also has queued requests that have not
+//! started yet. The app may have been paused to switch to other upstream servers, as in a failover. When it resumes, the
+//! queued requests must therefore go to the new version's targets, not to the old ones.
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_proxy::{AppConfig, Phase, Proxy};
+use flotilla_proxy::{AppConfig, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId};
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_spec::AppName;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
 
@@ -67,42 +67,6 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Switches a paused app that is being moved off this node, but still has open ports here, to the config generation
-    /// that the other nodes serve. Returns true if the switch was attempted, even if it failed. The caller must then
-    /// drain that generation.
-    pub(super) async fn update_leaving(&mut self, fleet: &Fleet, me: NodeId, app: &AppName) -> bool {
-        let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { return false };
-        let (key, loaded) = ((app.clone(), generation), self.proxy.status_of([app.as_str()]));
-        let is_outdated = |loaded: &flotilla_proxy::GenerationStatus| {
-            loaded.generation < generation.0 && loaded.phase != Phase::Prepared
-        };
-        let open: Vec<u16> = loaded.iter().flat_map(|loaded| &loaded.ports).map(|port| port.port).collect();
-        if open.is_empty()
-            || !loaded.iter().all(is_outdated)
-            || fleet.assignment(me, app, generation).is_some()
-            || self.attempted.contains(&key)
-        {
-            return false;
-        }
-        self.attempted.push(key);
-        let switch = async {
-            let ports = same_ports(&fleet.generation(app, generation)?.spec, &open)
-                .context("its ports have changed")?;
-            let started = Instant::now();
-            self.proxy.prepare(self.config(fleet, app, generation, &ports).await?).await?;
-            self.proxy.serve(app.as_str(), generation.0)?;
-            self.warm_up(app, generation, started).await;
-            anyhow::Ok(())
-        };
-        match switch.await {
-            Ok(()) => info!(%app, %generation, "held requests will use the new generation"),
-            Err(error) => {
-                error!(%app, %generation, error = format!("{error:#}"), "failed to update a paused app")
-            }
-        }
-        true
-    }
-
     async fn switch(
         &self,
         fleet: &Fleet,
@@ -148,16 +112,4 @@ impl PausedAppUpdater {
         targets.all(|target| !target.endpoints.is_empty())
             && self.proxy.recheck_pools(app.as_str(), generation.0, since).is_empty()
     }
-}
-
-/// Picks a port for each listener of `spec` from the already open ports in `open`; `None` if a listener needs a port
-/// that is not open.
-fn same_ports(spec: &AppSpec, open: &[u16]) -> Option<Vec<u16>> {
-    let mut allocated =
-        open.iter().copied().filter(|port| spec.listen.iter().all(|listen| listen.port != *port));
-    let port = |listen: &flotilla_spec::Listen| match listen.port {
-        0 => allocated.next(),
-        port => open.contains(&port).then_some(port),
-    };
-    spec.listen.iter().map(port).collect()
 }

@@ -2,9 +2,8 @@
 //! take and the status reports for the leader. Performs no I/O.
 //!
 //! Applying a plan twice changes nothing. After a restart, the config generations that were serving before are prepared
-//! and serve again in one step, without waiting for health checks. A serving generation is removed only after its
-//! successor has taken over the traffic. So if a node was down during a rollout and cannot prepare the new generation,
-//! it keeps serving the old one.
+//! and serve again in one step. A serving generation is removed only after its successor has taken over the traffic. So
+//! if a node was down during a rollout and cannot make the new generation ready, it keeps serving the old one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,9 +17,15 @@ use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
 use super::{GenerationKey, state::app_range};
-use crate::cluster::observed::{
-    GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
+use crate::{
+    cluster::observed::{
+        GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
+    },
+    withdrawal::{Targets, fails_open},
 };
+
+/// Maximum number of addresses that are reported for one target. The leader counts the others as not drained.
+const ADDRESSES_MAX: usize = 32;
 
 pub(crate) type Assignments = OrdMap<GenerationKey, Arc<Assignment>>;
 
@@ -78,12 +83,12 @@ pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<GenerationKey, Ge
 /// Returns the actions that make the config generations running on this node match those that the cluster has assigned
 /// to it. The order is prepare, shift traffic, drain, remove, so that an app never stops serving.
 ///
-/// If the node has rejected a generation (`is_rejected`), that generation's share of the traffic goes to the next
-/// generation that is assigned to serve.
+/// If a generation must get no traffic (`is_barred`), because the node has rejected it or by the rule in `withdrawal`, its
+/// share goes to the next generation that is assigned to serve, or stays where it is.
 pub fn plan(
     assigned: &Assignments,
     running: &BTreeMap<GenerationKey, GenerationPhase>,
-    is_rejected: impl Fn(&GenerationKey) -> bool,
+    is_barred: impl Fn(&GenerationKey) -> bool,
     drain: impl Fn(&GenerationKey) -> Duration,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
@@ -99,7 +104,7 @@ pub fn plan(
     }
     for key in assigned.keys() {
         let of = |generation| (key.0.clone(), generation);
-        let traffic = traffic(assigned, &key.0, |generation| !is_rejected(&of(generation)));
+        let traffic = traffic(assigned, &key.0, |generation| !is_barred(&of(generation)));
         let Some(Traffic { newest, percent, rest }) = traffic.filter(|traffic| traffic.newest == key.1)
         else {
             continue;
@@ -222,6 +227,7 @@ pub fn report(
         in_use: 0,
         targets: Vec::new(),
         can_respond: false,
+        is_rising: false,
         taken_ports: Vec::new(),
         probes: Vec::new(),
         repairs,
@@ -239,10 +245,13 @@ pub fn report(
     let is_drained = |target: &&TargetStatus| app.is_some_and(|app| app.is_drained(&target.target));
     let wanted: Vec<&TargetStatus> = status.targets.iter().filter(|target| !is_drained(target)).collect();
     let (missing, warnings) = evaluate_targets(&wanted, generation.spec.rollout.min_healthy_targets);
-    let missing = match replaced {
-        Some(replaced) if missing.is_empty() => describe_unhealthy_pools(&generation.spec, &wanted, replaced),
+    let targets = target_reports(&generation.spec, &status.targets);
+    let usable = app.map(|app| Targets { app, spec: &generation.spec, reports: &targets });
+    let missing = match usable.zip(replaced) {
+        Some((usable, replaced)) if missing.is_empty() => describe_unhealthy_pools(usable, &wanted, replaced),
         Some(_) | None => missing,
     };
+    let can_respond = usable.is_some_and(|usable| usable.can_respond());
     let unready = if missing.is_empty() { describe_blocking_probes(&probes, status.phase) } else { missing };
     let (readiness, detail) = match status.phase {
         Phase::Prepared if unready.is_empty() => (Readiness::Ready, unready),
@@ -251,8 +260,6 @@ pub fn report(
         Phase::Draining => (Readiness::Draining, String::new()),
         Phase::Removing => (Readiness::Draining, describe_closing_ports(status)),
     };
-    let targets = status.targets.iter().map(target_report).collect();
-    let can_respond = has_usable_endpoint(status);
     GenerationReport {
         warnings,
         in_use: status.pins,
@@ -261,13 +268,6 @@ pub fn report(
         probes,
         ..empty(readiness, &detail)
     }
-}
-
-/// Whether a generation can forward a request, or has no targets and so needs none. An endpoint gets no traffic before
-/// its first health check has passed.
-fn has_usable_endpoint(status: &GenerationStatus) -> bool {
-    let mut endpoints = status.targets.iter().flat_map(|target| &target.endpoints);
-    status.targets.is_empty() || endpoints.any(|endpoint| endpoint.available == Some(true))
 }
 
 /// Returns a port of the generation that does not accept connections yet, because it is one of `deferred`.
@@ -358,26 +358,35 @@ fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<Stri
     (format!("{healthy} of {needed} targets are healthy: {}", reasons.join("; ")), warnings)
 }
 
-/// Describes the upstream pools of a new config generation that would receive traffic without having a healthy target;
+/// Describes the upstream pools of a new config generation that would receive traffic without having a usable target;
 /// empty if there are none. A pool with the same problem in the previous generation is skipped, so that an outage of
 /// one pool does not block every change to the app.
 fn describe_unhealthy_pools(
-    spec: &AppSpec,
+    new: Targets<'_>,
     targets: &[&TargetStatus],
     replaced: ReplacedGeneration<'_>,
 ) -> String {
-    let needed = spec.rollout.min_healthy_targets.min(1);
-    let evaluate = |pool: &str, targets: &[&TargetStatus]| {
-        let in_pool: Vec<_> = targets.iter().copied().filter(|target| target.pool == pool).collect();
-        evaluate_targets(&in_pool, needed).0
+    let needed = new.spec.rollout.min_healthy_targets.min(1);
+    let evaluate = |of: Targets<'_>, targets: &[&TargetStatus], name: &str| {
+        let in_pool: Vec<_> = targets.iter().copied().filter(|target| target.pool == name).collect();
+        let (missing, _) = evaluate_targets(&in_pool, needed);
+        let is_drained = of.spec.pools().any(|pool| pool.name == name && !of.has_endpoint(&pool));
+        match missing.is_empty() && needed > 0 && is_drained {
+            true => "its healthy targets are drained or have weight 0".to_owned(),
+            false => missing,
+        }
     };
     let (old_pools, old_targets) = (replaced.spec.pools_with_traffic(), Vec::from_iter(replaced.targets));
     let describe = |pool: &str| {
-        let missing = evaluate(pool, targets);
-        let is_unchanged = || old_pools.contains(pool) && !evaluate(pool, &old_targets).is_empty();
+        let missing = evaluate(new, targets, pool);
+        let is_unchanged = || {
+            let reports = &target_reports(replaced.spec, replaced.targets);
+            old_pools.contains(pool)
+                && !evaluate(Targets { spec: replaced.spec, reports, ..new }, &old_targets, pool).is_empty()
+        };
         (!missing.is_empty() && !is_unchanged()).then(|| format!("pool `{pool}`: {missing}"))
     };
-    spec.pools_with_traffic().into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+    new.spec.pools_with_traffic().into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
 }
 
 fn describe_closing_ports(status: &GenerationStatus) -> String {
@@ -388,7 +397,20 @@ fn describe_closing_ports(status: &GenerationStatus) -> String {
     ports.collect::<Vec<_>>().join("; ")
 }
 
-fn target_report(target: &TargetStatus) -> TargetReport {
+pub(super) fn target_reports(spec: &AppSpec, targets: &[TargetStatus]) -> Vec<TargetReport> {
+    let failing_open: Vec<&str> = spec.pools().filter(fails_open).map(|pool| pool.name).collect();
+    let report = |target: &TargetStatus| {
+        let may_be_picked = |endpoint: &&EndpointStatus| {
+            endpoint.available.is_some_and(|passes| passes || failing_open.contains(&target.pool.as_str()))
+        };
+        let addresses = target.endpoints.iter().filter(may_be_picked).map(|one| one.address.to_string());
+        let addresses = addresses.filter(|address| **address != *target.target).take(ADDRESSES_MAX).collect();
+        target_report(target, addresses)
+    };
+    targets.iter().map(report).collect()
+}
+
+fn target_report(target: &TargetStatus, addresses: Vec<String>) -> TargetReport {
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let (resolution, reason) = match &target.resolution {
         flotilla_proxy::Resolution::Pending => (Resolution::Pending, None),
@@ -409,6 +431,7 @@ fn target_report(target: &TargetStatus) -> TargetReport {
         ejected: count(target.endpoints.iter().filter(|endpoint| endpoint.ejected).count()),
         failing: count(target.endpoints.iter().filter(|endpoint| endpoint.is_failing()).count()),
         terminating: count(target.endpoints.iter().filter(|endpoint| endpoint.is_terminating).count()),
+        addresses,
         failing_since_ms: 0,
         detail: reason.or(error).or(terminating).unwrap_or_default().to_owned(),
     }
@@ -456,6 +479,7 @@ mod tests {
             ejected,
             failing: 0,
             terminating: 0,
+            addresses: Vec::new(),
             failing_since_ms,
             detail: detail.to_owned(),
         };

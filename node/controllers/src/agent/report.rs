@@ -19,9 +19,10 @@ use crate::{
     balancer::Balancers,
     cluster::{
         convert,
-        observed::{Baseline, Generations, RunningState},
+        observed::{Baseline, Generations, NodeLoad, RunningState},
         reports::{GenerationReports, Report, Reports},
     },
+    coordinator::traffic_window::delta,
     raft::{
         peer::channel::{PeerChannel, response_timeout},
         replica::Replica,
@@ -30,6 +31,9 @@ use crate::{
 
 /// How often a node measures the size of its store on disk, which takes a walk through the directory.
 const STORE_SIZE_INTERVAL: Duration = Duration::from_secs(10);
+/// The recent traffic of a generation spans at least this time and this many requests, if it has had them.
+const MARK_INTERVAL: Duration = Duration::from_secs(2);
+const MARK_REQUESTS_MIN: u64 = 200;
 
 /// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
 pub async fn report(
@@ -55,7 +59,7 @@ pub async fn report(
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
         let state = running.borrow_and_update().clone();
-        let rotation = balancers.local.rotation(&state);
+        let rotation = balancers.local.rotation(&state, proxy.sessions_started() > 0);
         let RunningState { applied, generations, .. } = state;
         let leader = metrics.borrow_and_update().current_leader;
         // The leader must not rely on a node that rejects its log entries.
@@ -102,6 +106,7 @@ pub async fn report(
             // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
                 load = Arc::new(meter.measure(&proxy));
+                comparisons.mark_recent(&load, &proxy);
                 if Instant::now() >= store_size_due {
                     store_bytes = replica.store.size_bytes().unwrap_or(0);
                     store_size_due = Instant::now() + STORE_SIZE_INTERVAL;
@@ -141,9 +146,30 @@ struct RolloutComparisons {
     /// For each config generation being rolled out: its current percentage of the app's traffic on this node, and the
     /// app's load just before that percentage took effect. That load serves as a baseline for comparison.
     baselines: BTreeMap<GenerationKey, (u8, Baseline)>,
+    /// Two earlier readings of the counters of each serving generation, older first. A rollout gets the traffic since the
+    /// older one, so that it compares with what the old generation does now, and not with its whole life.
+    marks: BTreeMap<GenerationKey, [GenerationStats; 2]>,
+    marked_at: Option<Instant>,
 }
 
 impl RolloutComparisons {
+    fn mark_recent(&mut self, load: &NodeLoad, proxy: &Proxy) {
+        if self.marked_at.is_some_and(|at| at.elapsed() < MARK_INTERVAL) {
+            return;
+        }
+        self.marked_at = Some(Instant::now());
+        let busy = load.apps.iter().filter(|(_, load)| load.requests_per_second > 0);
+        // During a rollout, the leader subtracts one reading from another.
+        for app in busy.map(|(app, _)| app).filter(|app| !self.pairs.contains_key(*app)) {
+            let Some(serving) = self.fleet.apps.get(app).and_then(|record| record.serving) else { continue };
+            let Some(now) = proxy.generation_stats(app.as_str(), serving.0) else { continue };
+            let [older, newer] = self.marks.entry((app.clone(), serving)).or_default();
+            if now.requests.abs_diff(newer.requests) >= MARK_REQUESTS_MIN {
+                *older = std::mem::replace(newer, now);
+            }
+        }
+    }
+
     fn generation_stats(
         &mut self,
         me: NodeId,
@@ -159,8 +185,10 @@ impl RolloutComparisons {
         }
         self.fleet = fleet.clone();
         // Cache hits count, as they do in the baseline.
-        let tally =
-            |key: &GenerationKey| Some((key.clone(), proxy.generation_stats(key.0.as_str(), key.1.0)?));
+        let tally = |key: &GenerationKey| {
+            let total = proxy.generation_stats(key.0.as_str(), key.1.0)?;
+            Some((key.clone(), self.marks.get(key).map_or(total.clone(), |[older, _]| delta(&total, older))))
+        };
         self.pairs.values().flatten().filter_map(tally).collect()
     }
 
@@ -169,6 +197,7 @@ impl RolloutComparisons {
         let current: Vec<GenerationId> =
             record.into_iter().flat_map(|record| record.serving.into_iter().chain([record.wanted])).collect();
         retain_for_apps(&mut self.first_seen, &[app.clone()].into(), |key, _| current.contains(&key.1));
+        retain_for_apps(&mut self.marks, &[app.clone()].into(), |key, _| current.contains(&key.1));
         for generation in current {
             self.first_seen.entry((app.clone(), generation)).or_insert_with(Instant::now);
         }
@@ -229,8 +258,12 @@ async fn send(
     report: Report,
 ) -> anyhow::Result<Option<ReportAck>> {
     let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
+    let record_reply =
+        |index, outranked| balancers.local.record_reply(index, outranked, replica.liveness.timeout);
     if leader == replica.me() {
+        let rotation = report.rotation.clone();
         let accepted = reports.insert(leader, report, Instant::now());
+        record_reply(replica.fleet().index, balancers.outranked(leader, &rotation));
         balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
         let blockers = balancers.stop_blockers_of(leader, wants_to_stop && !stopping);
         balancers.stop_blockers.send_replace(Some(blockers).filter(|_| accepted && wants_to_stop));
@@ -249,6 +282,12 @@ async fn send(
             anyhow::ensure!(!reply.is_double, replica.duplicate_identity_error());
             if !reply.lacks_quorum {
                 replica.record_report_ack(sent_at);
+            }
+            if reply.leader == 0 {
+                record_reply(
+                    reply.applied,
+                    convert::outranked(reply.outranked.unwrap_or_default()).unwrap_or_default(),
+                );
             }
             balancers.drained.send_replace(reply.let_go);
             let is_decided = wants_to_stop && reply.accepted && reply.leader == 0;

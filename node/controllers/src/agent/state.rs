@@ -131,6 +131,6 @@ pub(super) fn retain_for_apps<T>(
 }
 
 /// Returns the range of map keys (app name and generation id) that covers all config generations of an app.
-pub(super) fn app_range(app: &AppName) -> RangeInclusive<GenerationKey> {
+pub(crate) fn app_range(app: &AppName) -> RangeInclusive<GenerationKey> {
     (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX))
 }

@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 
 use super::*;
 use crate::{
-    cluster::observed::{GenerationReport, ProbeState},
+    cluster::observed::{GenerationReport, ProbeState, Readiness},
     config::ConfigFile,
     testing::member,
 };

@@ -33,7 +33,8 @@ pub async fn run(proxy: Proxy, local: Arc<LocalReadiness>) -> anyhow::Result<()>
             _ = ticker.tick() => true,
         };
         let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
-        if !is_due && last_balancers.as_ref() == Some(&fleet.balancers) {
+        let balancers = Some((fleet.balancers.clone(), fleet.deferred_balancers.clone()));
+        if !is_due && last_balancers == balancers {
             continue;
         }
         let mut addresses = local.pollers.agent_check_sources(Instant::now());
@@ -41,7 +42,7 @@ pub async fn run(proxy: Proxy, local: Arc<LocalReadiness>) -> anyhow::Result<()>
             addresses.extend(resolve(&host).await);
         }
         proxy.set_balancer_addresses(addresses);
-        last_balancers = Some(fleet.balancers.clone());
+        last_balancers = balancers;
     }
 }
 
@@ -51,7 +52,7 @@ fn hosts(fleet: &Fleet, me: NodeId) -> BTreeSet<String> {
         true => Some("127.0.0.1".to_owned()),
         false => fleet.members.get(node).map(|member| member.traffic_address.clone()),
     };
-    let hosts_of = |balancer: &Arc<Balancer>| -> Vec<String> {
+    let hosts_of = |balancer: &Balancer| -> Vec<String> {
         match &balancer.kind {
             BalancerKind::Haproxy(haproxy) => {
                 let node_address = haproxy.node.as_ref().and_then(node_address);
@@ -63,7 +64,9 @@ fn hosts(fleet: &Fleet, me: NodeId) -> BTreeSet<String> {
             BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => Vec::new(),
         }
     };
-    fleet.balancers.values().flat_map(hosts_of).collect()
+    // A balancer that was restored as inactive may still have the nodes, and send them clients.
+    let deferred = fleet.deferred_balancers.values().map(|deferred| &deferred.balancer);
+    fleet.balancers.values().map(Arc::as_ref).chain(deferred).flat_map(hosts_of).collect()
 }
 
 /// Resolves a host name or address, with or without a port, to IP addresses. Returns an empty list if that fails.
@@ -84,7 +87,7 @@ pub(crate) async fn resolve(host: &str) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_raft_store::Haproxy;
+    use flotilla_raft_store::{DeferredBalancer, Haproxy};
 
     use super::*;
     use crate::testing::member;
@@ -111,9 +114,14 @@ mod tests {
         ] {
             let mut fleet = Fleet::default();
             let balancer = Balancer { apps: BTreeSet::new(), min_interval: Duration::ZERO, kind };
-            fleet.balancers.insert("edge".to_owned(), Arc::new(balancer));
             fleet.members.insert(other, Arc::new(member("n2")));
+            let mut restored = fleet.clone();
+            restored
+                .deferred_balancers
+                .insert("edge".to_owned(), DeferredBalancer::inactive(balancer.clone(), None));
+            fleet.balancers.insert("edge".to_owned(), Arc::new(balancer));
             assert_eq!(hosts(&fleet, me), want.into_iter().map(str::to_owned).collect());
+            assert_eq!(hosts(&restored.node_view(me), me), hosts(&fleet, me));
         }
     }
 

@@ -138,7 +138,9 @@ async fn listen_while_healthy(
         loop {
             // Cancel-safe: a pending connection is accepted in the next iteration, or reset when the port closes.
             tokio::select! {
-                accepted = listener.accept() => drop(accepted?),
+                accepted = listener.accept() => {
+                    state.local.pollers.record(accepted?.1.ip(), subject.clone(), Check::Tcp, Instant::now());
+                }
                 () = &mut closed => break,
             }
         }
@@ -150,7 +152,7 @@ fn should_listen(health: Option<Health>, closes_on_drain: bool) -> bool {
     match health {
         Some(Health::Ready | Health::Challenge) => true,
         Some(Health::Drain) => !closes_on_drain,
-        Some(Health::Down) | None => false,
+        Some(Health::Outdated | Health::Down | Health::Starting | Health::Closing) | None => false,
     }
 }
 
@@ -199,8 +201,8 @@ async fn handle_agent_check(
     };
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
-    if let Some((subject, verdict)) = subject.zip(verdict) {
-        state.local.pollers.record(source, subject, Check::Agent, verdict.is_ready(), Instant::now());
+    if let Some(subject) = subject {
+        state.local.pollers.record(source, subject, Check::Agent, Instant::now());
     }
     // Closing with unread data would reset the connection, and the response could be lost.
     let _ignored = tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
@@ -256,8 +258,8 @@ const NO_SUCH_APP: &str = "down #no such app\n";
 fn agent_check_response(health: Option<Health>, weight: u32) -> String {
     match health {
         Some(Health::Ready | Health::Challenge) => format!("ready up {weight}%\n"),
-        Some(Health::Drain) => "up drain\n".to_owned(),
-        Some(Health::Down) => "ready down #no target answers\n".to_owned(),
+        Some(Health::Outdated | Health::Drain | Health::Closing) => "up drain\n".to_owned(),
+        Some(Health::Down | Health::Starting) => "ready down #no target answers\n".to_owned(),
         None => "maint\n".to_owned(),
     }
 }
@@ -305,6 +307,7 @@ mod tests {
             (Some(Health::Ready), true, true),
             (Some(Health::Challenge), true, true),
             (Some(Health::Drain), true, false),
+            (Some(Health::Closing), false, false),
             (Some(Health::Down), false, false),
             (None, false, false),
         ] {

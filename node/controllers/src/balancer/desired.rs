@@ -14,10 +14,10 @@ use flotilla_spec::{AppName, AppSpec, Listen, Protocol, ProxyMode};
 
 use super::{
     names,
-    readiness::{Health, Listener, NodeReadiness, NodeStatus, ports_of},
+    readiness::{Health, Listener, NodeReadiness, NodeStatus, outranked, ports_of},
     status::Server,
 };
-use crate::cluster::observed::ObservedState;
+use crate::cluster::observed::{ImpairedApps, ObservedState};
 
 /// Maximum endpoint weight that is sent to external load balancers. It is the highest that HAProxy accepts.
 const WEIGHT_MAX: u32 = 256;
@@ -169,8 +169,21 @@ impl Services {
 pub fn desired(fleet: &Fleet, observed: &ObservedState) -> Services {
     let unreported =
         if observed.grace_period_elapsed() { EndpointState::Silent } else { EndpointState::Unknown };
+    // An outdated version is as good as any while no node can answer with the current one.
+    let with_outdated = observed.reports.iter().filter(|(_, one)| !one.rotation.impaired.outdated.is_empty());
+    let outdated = with_outdated.map(|(&node, report)| {
+        let (outranked, outdated) =
+            (outranked(fleet, observed, node), report.rotation.impaired.outdated.iter());
+        let outdated = outdated.filter(|app| outranked.apps.contains(*app)).cloned().collect();
+        (node, ImpairedApps { outdated, ..ImpairedApps::default() })
+    });
+    let impaired: BTreeMap<NodeId, ImpairedApps> = outdated.collect();
     // A node whose store is not writable still serves traffic, so its report counts.
-    compute(fleet, |node| observed.recent_report(node).map(Into::into), unreported)
+    let status_of = |node| {
+        let status = NodeStatus::from(observed.recent_report(node)?);
+        Some(NodeStatus { impaired: impaired.get(&node).unwrap_or(status.impaired), ..status })
+    };
+    compute(fleet, status_of, unreported)
 }
 
 /// Computes the services. `unreported` is the state of the endpoints of nodes without a status.
@@ -299,8 +312,8 @@ impl<'a> Builder<'a> {
 impl OnNode<'_> {
     fn endpoint(&self, health: Health, unreported: EndpointState) -> Option<Endpoint> {
         let state = match (health, self.readiness.status) {
-            (Health::Drain, _) => EndpointState::Drain,
-            (Health::Down, _) => EndpointState::Down,
+            (Health::Drain | Health::Closing, _) => EndpointState::Drain,
+            (Health::Outdated | Health::Down | Health::Starting, _) => EndpointState::Down,
             (Health::Ready | Health::Challenge, Some(_)) => EndpointState::Ready,
             (Health::Ready, None) => unreported,
             (Health::Challenge, None) => Some(unreported).filter(|state| *state == EndpointState::Unknown)?,

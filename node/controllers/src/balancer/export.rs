@@ -21,9 +21,11 @@ mod haproxy;
 mod layout;
 pub(super) mod nginx;
 mod prometheus;
+mod routing;
 
 use layout::Layout;
 pub use prometheus::prometheus_sd;
+pub use routing::export_warnings;
 
 /// A configuration exported for an external system such as a load balancer, with notes for the user.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -12,8 +12,10 @@ use tracing::{debug, info};
 use super::{
     Balancers,
     desired::{self, EndpointState, Service, Services},
+    readiness::NodeStatus,
     sync::Authority,
 };
+use crate::cluster::observed::ImpairedApps;
 
 /// Number of heartbeats without a leader after which a node acts. An election takes fewer.
 const DELAY_HEARTBEATS: u32 = 8;
@@ -63,6 +65,8 @@ fn presume(state: &Balancers) -> Option<Presumed> {
     let (status, LastKnownGood { identity, fleet: served }) = (snapshot.status()?, &snapshot.served);
     let has_all_nodes = applied.index >= served.index && applied.cluster.id == served.cluster.id;
     let fleet = if has_all_nodes { &applied } else { served };
+    // Without a leader, no other node is known to have a newer version.
+    let status = NodeStatus { impaired: &ImpairedApps::default(), ..status };
     let services =
         desired::compute(fleet, |node| (node == identity.node).then_some(status), EndpointState::Ready);
     Some(Presumed { services: Arc::new(services), has_all_nodes })

@@ -1,17 +1,22 @@
-//! Decides when a node that stops or drains may leave the load balancers, and when it has left them. Performs no I/O.
+//! Decides when a node that stops, drains or gives up an app may leave the load balancers, and when it has left them.
+//! Performs no I/O.
 //!
 //! Each function returns the reasons to wait, for the user. The callers have the deadlines.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use flotilla_raft_store::{Desired, Fleet, NodeId};
 use flotilla_spec::AppName;
 
-use super::readiness::{Health, NodeReadiness};
-use crate::cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route};
+use super::{
+    names,
+    readiness::{Health, NodeReadiness, ports_of},
+};
+use crate::{
+    agent::app_range,
+    cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route},
+};
 
-/// How long a balancer that cannot be observed may take to use a node that has started.
-pub const UNOBSERVED_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of reasons to wait that are listed; the rest are only counted.
 const REASONS_SHOWN_MAX: usize = 3;
 
@@ -25,25 +30,44 @@ impl LeavingNode<'_> {
     /// Returns why the node should stay in the balancers before it drains. `is_placeable` says whether another node can
     /// be given an app.
     pub(crate) fn drain_blockers(&self, is_placeable: impl Fn(&AppName) -> bool) -> Vec<String> {
-        // A draining node accepts until no sessions arrive, so it can wait for an unobserved balancer afterwards.
-        self.blockers(is_placeable, |_, _| true)
+        let apps = self.apps().into_iter().filter(|app| is_placeable(app));
+        let mut blockers: Vec<String> = apps.filter_map(|app| self.handover_blocker(app, |_| true)).collect();
+        blockers.dedup();
+        blockers
     }
 
     /// Returns why the node should stay in the balancers before it stops.
-    pub(super) fn stop_blockers(&self) -> Vec<String> {
-        let has_replica = |app: &AppName| {
+    pub(crate) fn stop_blockers(&self) -> Vec<String> {
+        self.drain_blockers(|app| {
             let mut others = self.others().filter(|other| !self.observed.is_lost(*other));
             others.any(|other| self.fleet.newest_serving_generation(other, app).is_some())
+        })
+    }
+
+    /// Returns why the node should keep an app: none of its successors can answer as well, and is up in the balancers.
+    pub(crate) fn handover_blocker(
+        &self,
+        app: &AppName,
+        is_successor: impl Fn(NodeId) -> bool,
+    ) -> Option<String> {
+        let own = self.observed.recent_report(self.node)?;
+        // A node that cannot answer has nothing to hand over.
+        let health = self.readiness(self.node).of_app(app).filter(|health| *health < Health::Down)?;
+        let ready: Vec<_> = self.others_with(app, health).filter(|(node, _)| is_successor(*node)).collect();
+        let known = || ready.iter().filter(|(_, other)| other.rotation.is_polled || !own.rotation.is_polled);
+        let has_risen = |other: &ObservedNode| {
+            !other.rotation.is_rising
+                && other.generations.range(app_range(app)).all(|(_, one)| !one.is_rising)
         };
-        let report = self.observed.recent_report(self.node);
-        let is_polled = report.is_some_and(|report| report.rotation.is_polled);
-        let has_clients =
-            report.is_some_and(|report| report.connections > 0 || report.load.quiet_for < UNOBSERVED_DELAY);
-        let is_observed = |app: &AppName| is_polled || self.balancers_of(app).next().is_some();
-        self.blockers(
-            |app| (has_clients || is_observed(app)) && has_replica(app),
-            |app, other| is_observed(app) || other.live_for >= UNOBSERVED_DELAY,
-        )
+        if ready.is_empty() {
+            Some(format!("no other node serves `{app}` yet"))
+        } else if known().next().is_none() {
+            Some(format!("no balancer checks another node of `{app}`"))
+        } else if !known().any(|(_, other)| has_risen(other)) {
+            Some(format!("no other node of `{app}` has been ready for `balancer_delay` yet"))
+        } else {
+            self.balancers_of(app).find_map(|balancer| self.backend_without_replacement(balancer, app))
+        }
     }
 
     /// Returns why the node may still get new sessions from a managed balancer.
@@ -83,50 +107,22 @@ impl LeavingNode<'_> {
 
     /// Whether another node that stays serves the app.
     pub(crate) fn is_served_elsewhere(&self, app: &AppName) -> bool {
-        self.ready_others(app).next().is_some()
+        self.others_with(app, Health::Outdated).next().is_some()
     }
 
-    fn blockers(
-        &self,
-        needs_replacement: impl Fn(&AppName) -> bool,
-        has_settled: impl Fn(&AppName, &ObservedNode) -> bool,
-    ) -> Vec<String> {
-        let is_polled =
-            self.observed.recent_report(self.node).is_some_and(|report| report.rotation.is_polled);
-        let mut apps = self.apps();
-        apps.retain(|app| {
-            self.readiness(self.node).of_app(app) == Some(Health::Ready) && needs_replacement(app)
-        });
-        let mut blockers = Vec::new();
-        for app in &apps {
-            let is_up = |other: &ObservedNode| {
-                (!is_polled || other.rotation.is_polled && !other.rotation.is_rising)
-                    && has_settled(app, other)
-            };
-            if !self.is_served_elsewhere(app) {
-                blockers.push(format!("no other node serves `{app}` yet"));
-            } else if !self.ready_others(app).any(is_up) {
-                blockers.push(format!("no other node of `{app}` is seen to be up in the balancers yet"));
-            }
-        }
-        if blockers.is_empty() && !apps.is_empty() {
-            blockers
-                .extend(self.balancers().flat_map(|balancer| self.backends_without_replacement(balancer)));
-        }
-        blockers
-    }
-
-    /// Describes the services of a managed balancer in which this node is up, and the others are not yet.
-    fn backends_without_replacement(&self, balancer: &ObservedBalancer) -> Vec<String> {
-        let Some(routes) = &balancer.routes else { return vec![unknown(balancer)] };
-        let waiting = routes.iter().filter(|(_, nodes)| {
-            let others: Vec<Route> =
-                nodes.iter().filter(|(other, _)| self.stays(**other)).map(|(_, route)| *route).collect();
-            nodes.get(&self.node) == Some(&Route::Up) && !others.is_empty() && !others.contains(&Route::Up)
-        });
-        waiting
-            .map(|(service, _)| format!("balancer {} has no other node of `{service}` up yet", balancer.name))
-            .collect()
+    /// Describes a backend of the app in a managed balancer in which this node is up, and the others are not yet.
+    fn backend_without_replacement(&self, balancer: &ObservedBalancer, app: &AppName) -> Option<String> {
+        let Some(routes) = &balancer.routes else { return Some(unknown(balancer)) };
+        let is_waiting = |service: &String| {
+            let Some(nodes) = routes.get(service) else { return false };
+            let mut others = nodes.iter().filter(|(other, _)| self.stays(**other)).peekable();
+            nodes.get(&self.node) == Some(&Route::Up)
+                && others.peek().is_some()
+                && others.all(|(_, route)| *route != Route::Up)
+        };
+        let listeners = self.readiness(self.node).listeners(app).into_iter();
+        let service = listeners.flat_map(|one| names::of_listener(one.spec, one.entry)).find(is_waiting)?;
+        Some(format!("balancer {} has no other node of `{service}` up yet", balancer.name))
     }
 
     fn balancers_of<'b>(&'b self, app: &'b AppName) -> impl Iterator<Item = &'b ObservedBalancer> {
@@ -136,17 +132,20 @@ impl LeavingNode<'_> {
             .filter(move |balancer| balancer.apps.is_empty() || balancer.apps.contains(app))
     }
 
-    /// Returns the reports of the other nodes that stay, and are ready for the app on all of its ports.
-    fn ready_others<'b>(&'b self, app: &'b AppName) -> impl Iterator<Item = &'b ObservedNode> {
+    /// Returns the other nodes that stay, and serve the app at least as well as `health` on all of its ports.
+    fn others_with<'b>(
+        &'b self,
+        app: &'b AppName,
+        health: Health,
+    ) -> impl Iterator<Item = (NodeId, &'b ObservedNode)> {
         self.others().filter(|other| self.stays(*other)).filter_map(move |other| {
             let (report, readiness) = (self.observed.recent_report(other)?, self.readiness(other));
             let incomplete = &report.rotation.incomplete_ports;
             let is_complete = incomplete.is_empty()
                 || readiness.listeners(app).iter().all(|listener| {
-                    super::readiness::ports_of(listener.listen(), listener.port)
-                        .all(|port| !incomplete.contains(&port))
+                    ports_of(listener.listen(), listener.port).all(|port| !incomplete.contains(&port))
                 });
-            (readiness.of_app(app) == Some(Health::Ready) && is_complete).then_some(report)
+            (readiness.of_app(app)? <= health && is_complete).then_some((other, report))
         })
     }
 

@@ -1,7 +1,11 @@
 //! This node's own readiness, as `/readyz`, agent checks and check ports report it. It lives as long as the process, and
 //! does not depend on the Raft store.
 
-use std::fmt;
+use std::{
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use flotilla_raft_store::{LastKnownGood, PortId};
 use flotilla_spec::AppName;
@@ -12,7 +16,14 @@ use super::{
     pollers::Pollers,
     readiness::{Health, NodeReadiness, NodeStatus},
 };
-use crate::cluster::observed::{Rotation, RunningState};
+use crate::cluster::observed::{Outranked, Rotation, RunningState};
+
+/// How long a node that has started stays unready while it finds no leader, which would show what it has missed.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// How long a node that has started stays unready while it applies what it has missed.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
+/// How often a check port follows the changes that come with time or with the leader's replies.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct LocalReadiness {
     pub(super) served: watch::Receiver<LastKnownGood>,
@@ -21,6 +32,28 @@ pub struct LocalReadiness {
     pub wants_to_stop: CancellationToken,
     stopping: CancellationToken,
     pub pollers: Pollers,
+    delay: Duration,
+    history: Mutex<History>,
+}
+
+/// How a process came to serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    Cold,
+    /// It has taken over the ports of another, so the node was never away.
+    Upgrade,
+}
+
+struct History {
+    /// `None` after an upgrade.
+    started_at: Option<Instant>,
+    /// The log index that the leader had applied at its first reply.
+    leader_index: Option<u64>,
+    /// From the leader's last reply, with the time at which it expires.
+    outranked: Option<(Arc<Outranked>, Instant)>,
+    /// Whether the node neither starts nor leaves, and when that last changed.
+    is_present: bool,
+    changed_at: Option<Instant>,
 }
 
 /// What a balancer checks.
@@ -35,7 +68,7 @@ pub enum Subject {
 pub struct Verdict {
     /// `None` if the subject is not served here.
     pub health: Option<Health>,
-    /// Empty if the subject is ready.
+    /// What is wrong, also if the subject is ready because no other node would do better; empty otherwise.
     pub reason: String,
 }
 
@@ -43,6 +76,8 @@ pub struct Verdict {
 pub(super) struct Snapshot {
     pub served: LastKnownGood,
     running: RunningState,
+    outranked: Option<Arc<Outranked>>,
+    is_catching_up: bool,
     is_stopping: bool,
 }
 
@@ -94,13 +129,25 @@ impl LocalReadiness {
         served: watch::Receiver<LastKnownGood>,
         running: watch::Receiver<RunningState>,
         stopping: CancellationToken,
+        delay: Duration,
+        start: Start,
     ) -> Self {
+        let started_at = (start == Start::Cold).then(Instant::now);
+        let history = History {
+            started_at,
+            leader_index: None,
+            outranked: None,
+            is_present: true,
+            changed_at: started_at,
+        };
         Self {
             served,
             running,
             wants_to_stop: CancellationToken::new(),
             stopping,
-            pollers: Pollers::default(),
+            pollers: Pollers::new(delay),
+            delay,
+            history: Mutex::new(history),
         }
     }
 
@@ -123,37 +170,81 @@ impl LocalReadiness {
                 Ok(()) = served.changed() => {}
                 Ok(()) = running.changed() => {}
                 () = self.stopping.cancelled(), if !is_stopping => {}
-                else => return std::future::pending().await,
+                () = tokio::time::sleep(RECHECK_INTERVAL) => {}
             }
         }
     }
 
+    /// Records the leader's reply to a report. What other nodes can do is forgotten after `valid_for`.
+    pub(crate) fn record_reply(&self, leader_index: u64, outranked: Outranked, valid_for: Duration) {
+        let mut history = self.history();
+        history.leader_index.get_or_insert(leader_index);
+        history.outranked = Some((Arc::new(outranked), Instant::now() + valid_for));
+    }
+
     /// Returns what the leader needs to know beside `running`, of which the report must be the same state.
-    pub(crate) fn rotation(&self, running: &RunningState) -> Rotation {
-        let snapshot = Snapshot { running: running.clone(), ..self.snapshot() };
-        let now = Instant::now();
-        let not_up = self.pollers.not_up(now);
+    pub(crate) fn rotation(&self, running: &RunningState, has_clients: bool) -> Rotation {
+        let (snapshot, now) = (self.snapshot_of(running.clone()), Instant::now());
+        let is_present =
+            snapshot.evaluate(&Subject::Node).health.is_some_and(|health| health < Health::Starting);
+        let mut history = self.history();
+        // The first apps of an upgrade load while the old process still serves.
+        if is_present != history.is_present && running.applied > 0 {
+            (history.is_present, history.changed_at) = (is_present, Some(now));
+        }
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < self.delay);
+        let checked_since = self.pollers.checked_since(now);
         Rotation {
             incomplete_ports: running.incomplete_ports.clone(),
-            is_polled: self.pollers.any_up(now).is_some(),
-            is_rising: not_up.iter().any(|subject| snapshot.evaluate(subject).is_ready()),
+            impaired: running.impaired.clone(),
+            is_catching_up: snapshot.is_catching_up,
+            has_clients,
+            is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
+            is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),
             wants_to_stop: self.wants_to_stop.is_cancelled(),
         }
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {
-        // In this order, the fleet has every generation of the report that is still assigned.
         let running = self.running.borrow().clone();
-        Snapshot { served: self.served.borrow().clone(), running, is_stopping: self.stopping.is_cancelled() }
+        self.snapshot_of(running)
+    }
+
+    /// The fleet is read after `running`, so it has every generation of the report that is still assigned.
+    fn snapshot_of(&self, running: RunningState) -> Snapshot {
+        let (history, now) = (self.history(), Instant::now());
+        let is_catching_up = history.started_at.is_some_and(|at| match history.leader_index {
+            Some(index) => running.applied < index && now - at < CATCH_UP_WAIT,
+            None => now - at < LEADER_WAIT,
+        });
+        let outranked = history.outranked.as_ref().filter(|(_, until)| now < *until);
+        Snapshot {
+            served: self.served.borrow().clone(),
+            running,
+            outranked: outranked.map(|(outranked, _)| outranked.clone()),
+            is_catching_up,
+            is_stopping: self.stopping.is_cancelled(),
+        }
+    }
+
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Snapshot {
     /// Returns `None` until the node has loaded its apps.
     pub(super) fn status(&self) -> Option<NodeStatus<'_>> {
-        let RunningState { applied, generations, incomplete_ports, .. } = &self.running;
-        let status =
-            NodeStatus { generations, incomplete_ports, applied: *applied, is_stopping: self.is_stopping };
+        let RunningState { applied, generations, incomplete_ports, impaired, .. } = &self.running;
+        let Self { is_catching_up, is_stopping, .. } = *self;
+        let status = NodeStatus {
+            generations,
+            incomplete_ports,
+            impaired,
+            applied: *applied,
+            is_catching_up,
+            is_stopping,
+        };
         (*applied > 0).then_some(status)
     }
 
@@ -164,53 +255,74 @@ impl Snapshot {
         let LastKnownGood { identity, fleet } = &self.served;
         let readiness = NodeReadiness { fleet, node: identity.node, status: Some(status) };
         let health = match subject {
-            Subject::Node => return self.evaluate_node(),
-            Subject::App(app) => match self.unserved(app) {
-                Some(reason) => return Verdict::absent(reason),
-                None => readiness.of_app(app),
-            },
-            Subject::Port(port) if status.incomplete_ports.contains(port) => {
-                return Verdict { health: readiness.of_port(*port), reason: self.missing_app(*port) };
+            Subject::Node if self.running.awaited.is_some() => {
+                Some(readiness.of_node().max(Health::Starting))
             }
+            Subject::Node => Some(readiness.of_node()),
+            Subject::App(app) if self.running.unserved.contains_key(app) => None,
+            Subject::App(app) => readiness.of_app(app),
             Subject::Port(port) => readiness.of_port(*port),
             Subject::AppOnPort(app, port) => readiness.of_app_on(app, *port),
         };
-        let reason = match health {
-            Some(Health::Ready) => String::new(),
-            Some(Health::Challenge) => format!("{subject} is waiting for a certificate"),
-            Some(Health::Drain) => format!("{subject} is draining on this node"),
-            Some(Health::Down) => format!("{subject} has no available target"),
-            None => format!("{subject} is not serving on this node"),
-        };
-        Verdict { health, reason }
+        let reason = self.describe(subject, health);
+        match health {
+            Some(health) if health.is_relative() && !self.is_outranked(subject) => {
+                Verdict { health: Some(Health::Ready), reason }
+            }
+            Some(_) | None => Verdict { health, reason },
+        }
     }
 
-    fn evaluate_node(&self) -> Verdict {
-        if let Some(reason) = self.running.unserved.get_min().and_then(|(app, _)| self.unserved(app)) {
-            return Verdict::absent(reason);
-        }
-        if let Some(reason) = &self.running.awaited {
-            return Verdict::absent(format!("the node is starting and {reason}"));
-        }
+    fn is_outranked(&self, subject: &Subject) -> bool {
+        self.outranked.as_ref().is_some_and(|outranked| match subject {
+            Subject::Node => outranked.node,
+            Subject::App(app) | Subject::AppOnPort(app, _) => outranked.apps.contains(app),
+            Subject::Port(port) => outranked.ports.contains(port),
+        })
+    }
+
+    fn describe(&self, subject: &Subject, health: Option<Health>) -> String {
         let member = self.served.fleet.members.get(&self.served.identity.node);
-        let drain = member.filter(|member| member.is_out_of_rotation()).and_then(|member| member.drain);
-        let (health, reason) = match drain {
-            _ if self.is_stopping => (Health::Drain, "the node is stopping".to_owned()),
-            Some(drain) => (Health::Drain, format!("the node is draining: {}", drain.phase)),
-            None => (Health::Ready, String::new()),
+        let drain = member.and_then(|member| member.drain);
+        match (health, subject, drain) {
+            (Some(Health::Ready), ..) => String::new(),
+            (Some(Health::Challenge), ..) => format!("{subject} is waiting for a certificate"),
+            (Some(Health::Outdated), ..) => format!("{subject} serves an outdated version"),
+            (Some(Health::Down), ..) => format!("{subject} has no available target"),
+            (Some(Health::Starting), ..) => {
+                let reason = self.running.awaited.unwrap_or("has not caught up with the leader yet");
+                format!("the node is starting and {reason}")
+            }
+            (Some(Health::Drain | Health::Closing), Subject::Node, Some(drain)) if !self.is_stopping => {
+                format!("the node is draining: {}", drain.phase)
+            }
+            (Some(Health::Drain | Health::Closing), Subject::Node, _) if self.is_stopping => {
+                "the node is stopping".to_owned()
+            }
+            (Some(Health::Drain | Health::Closing), ..) => format!("{subject} is draining on this node"),
+            (None, ..) => {
+                self.unserved(subject).unwrap_or_else(|| format!("{subject} is not serving on this node"))
+            }
+        }
+    }
+
+    /// Says why an app of `subject` has failed to start.
+    fn unserved(&self, subject: &Subject) -> Option<String> {
+        let describe = |app: &AppName| {
+            Some(format!("app `{app}` is not serving on this node: {}", self.running.unserved.get(app)?))
         };
-        Verdict { health: Some(health), reason }
-    }
-
-    fn unserved(&self, app: &AppName) -> Option<String> {
-        let reason = self.running.unserved.get(app)?;
-        Some(format!("app `{app}` is not serving on this node: {reason}"))
-    }
-
-    fn missing_app(&self, port: PortId) -> String {
-        let owners = self.served.fleet.ports.get(&(self.served.identity.node, port));
-        let failed = owners.and_then(|owners| owners.apps.iter().find_map(|app| self.unserved(app)));
-        failed.unwrap_or_else(|| format!("not all apps of port {port} are serving on this node"))
+        match subject {
+            Subject::Node => None,
+            Subject::App(app) | Subject::AppOnPort(app, _) => describe(app),
+            Subject::Port(port) => self
+                .served
+                .fleet
+                .ports
+                .get(&(self.served.identity.node, *port))?
+                .apps
+                .iter()
+                .find_map(describe),
+        }
     }
 }
 

@@ -54,12 +54,17 @@ pub(super) fn is_legacy(name: &str) -> bool {
     !name.contains('_')
 }
 
+/// Returns all names of the listener `spec.listen[entry]`.
+pub(super) fn of_listener(spec: &AppSpec, entry: usize) -> [String; 3] {
+    let port = PortId::of(&spec.listen[entry], spec.listen[entry].port);
+    [of_port(port), of_app_port(spec, entry, port), legacy(spec, entry)]
+}
+
 /// Returns all names of the TCP ports of an app that take no PROXY header.
 pub(crate) fn without_proxy_header(spec: &AppSpec) -> Vec<String> {
     let plain = spec.listen.iter().enumerate().filter(|(_, listen)| listen.proxy_protocol == ProxyMode::Off);
-    let ports = plain.map(|(entry, listen)| (entry, PortId::of(listen, listen.port)));
-    let names = |(entry, port)| [of_port(port), of_app_port(spec, entry, port), legacy(spec, entry)];
-    ports.filter(|(_, port)| !port.is_udp).flat_map(names).collect()
+    let tcp = plain.filter(|(_, listen)| listen.protocol != Protocol::Udp);
+    tcp.flat_map(|(entry, _)| of_listener(spec, entry)).collect()
 }
 
 /// Returns what a name stands for. It need not be served.

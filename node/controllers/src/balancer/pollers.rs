@@ -1,7 +1,7 @@
-//! Infers from their health checks whether the load balancers that poll this node have it up. Performs no I/O.
+//! Records which load balancers check this node, and how often. Performs no I/O.
 //!
-//! Such a balancer need not be known to the fleet. HAProxy states its view in each check if it has `http-check
-//! send-state`; for any other, the view follows from the responses that it has received.
+//! This shows that a balancer knows the node. What it concludes from the responses, and when, is not inferred: the user
+//! declares that with `[traffic] balancer_delay`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,78 +14,111 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::local::Subject;
 
-/// Number of equal responses in a row after which a balancer is taken to have changed its view. It covers the defaults
-/// of HAProxy, Kubernetes and most cloud load balancers.
-const THRESHOLD: u32 = 3;
-/// How long checks must have continued before they count, so that a script that awaits readiness is no balancer.
+/// How long checks must have continued before they count, so that a single request is no balancer.
 const SPAN_MIN: Duration = Duration::from_secs(2);
-/// A poller is forgotten after three of its intervals, but within these bounds.
-const SILENCE_MIN: Duration = Duration::from_secs(2);
-const SILENCE_MAX: Duration = Duration::from_secs(12);
-/// Maximum number of pairs of a source address and a subject. Further checks are answered, but not waited for.
+/// How long a poller is remembered. It covers the slowest checks that a cloud load balancer has by default.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// Maximum number of pairs of a source address and a subject. Further checks are answered, but not recorded.
 const POLLERS_MAX: usize = 65_536;
+/// Maximum length of a parameter that is kept for a warning, in characters.
+const PARAMETER_CHARS_MAX: usize = 40;
 
-#[derive(Default)]
 pub struct Pollers {
+    delay: Duration,
     pollers: Mutex<BTreeMap<(IpAddr, Subject), Poller>>,
     has_new_agent: Notify,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// An HAProxy agent check, whose response takes effect at once.
     Agent,
-    /// A request for `/readyz`, with the balancer's own view if it has sent one.
-    Http { is_up: Option<bool> },
+    Tcp,
+    Http {
+        /// A part of the query that `/readyz` does not understand.
+        unknown: Option<String>,
+    },
+}
+
+/// A fault in the settings of a load balancer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckFault {
+    /// Two checks, which is the fewest that most balancers need, take longer than `balancer_delay`.
+    Slow {
+        source: IpAddr,
+        interval: Duration,
+    },
+    UnknownParameter {
+        source: IpAddr,
+        parameter: String,
+    },
 }
 
 struct Poller {
     check: Check,
-    first_at: Instant,
+    /// Since when it has checked without a gap that is longer than the delay.
+    since: Instant,
     last_at: Instant,
-    interval: Duration,
-    /// The last response, how often it was given in a row, and since when.
-    is_ready: bool,
-    streak: u32,
-    streak_since: Instant,
+    /// The last two intervals, newest first.
+    intervals: [Duration; 2],
 }
 
 impl Check {
-    /// Reads the header `X-Haproxy-Server-State`, such as `UP 1/2; address=10.0.0.11; …`.
-    pub fn http(server_state: Option<&str>) -> Self {
-        Self::Http { is_up: server_state.map(|state| state.starts_with("UP")) }
+    pub fn http(query: &str) -> Self {
+        let is_known = |part: &&str| {
+            let (name, value) = part.split_once('=').unwrap_or((part, ""));
+            matches!((name, value), ("" | "app" | "port" | "verbose", _) | ("draining", "ok"))
+        };
+        let unknown = query.split('&').find(|part| !is_known(part));
+        Self::Http { unknown: unknown.map(|part| part.chars().take(PARAMETER_CHARS_MAX).collect()) }
     }
 }
 
 impl Pollers {
-    pub fn record(&self, source: IpAddr, subject: Subject, check: Check, is_ready: bool, now: Instant) {
+    pub(super) fn new(delay: Duration) -> Self {
+        Self { delay, pollers: Mutex::default(), has_new_agent: Notify::new() }
+    }
+
+    pub fn record(&self, source: IpAddr, subject: Subject, check: Check, now: Instant) {
         let mut pollers = self.lock();
-        let key = (source.to_canonical(), subject);
-        let is_full = pollers.len() >= POLLERS_MAX;
+        let (key, is_full) = ((source.to_canonical(), subject), pollers.len() >= POLLERS_MAX);
         match pollers.get_mut(&key) {
-            Some(poller) if now - poller.last_at <= SILENCE_MAX => poller.record(check, is_ready, now),
+            Some(poller) => {
+                let interval = now - poller.last_at;
+                let since = if interval > self.gap_max() { now } else { poller.since };
+                *poller = Poller { check, since, last_at: now, intervals: [interval, poller.intervals[0]] };
+            }
             None if is_full => {}
-            Some(_) | None => {
-                pollers.insert(key, Poller::new(check, is_ready, now));
+            None => {
                 if check == Check::Agent {
                     self.has_new_agent.notify_one();
                 }
+                pollers
+                    .insert(key, Poller { check, since: now, last_at: now, intervals: [Duration::ZERO; 2] });
             }
         }
     }
 
-    /// Returns a balancer that may still send this node new sessions, and what it checks.
-    pub fn any_up(&self, now: Instant) -> Option<(IpAddr, Subject)> {
-        let pollers = self.current(now);
-        let found = pollers.iter().find(|(_, poller)| poller.is_active(now) && poller.may_be_up());
-        found.map(|(key, _)| key.clone())
+    /// Returns since when a balancer has been checking this node; `None` if none does.
+    pub fn checked_since(&self, now: Instant) -> Option<Instant> {
+        let is_active =
+            |one: &&Poller| now - one.last_at <= self.gap_max() && one.last_at - one.since >= SPAN_MIN;
+        self.current(now).values().filter(is_active).map(|poller| poller.since).min()
     }
 
-    /// Returns the subjects that some balancer checks and is not known to have up.
-    pub(super) fn not_up(&self, now: Instant) -> BTreeSet<Subject> {
+    /// Returns at most one fault of each kind.
+    pub fn faults(&self, now: Instant) -> Vec<CheckFault> {
         let pollers = self.current(now);
-        let not_up = pollers.iter().filter(|(_, poller)| poller.is_active(now) && !poller.is_up());
-        not_up.map(|((_, subject), _)| subject.clone()).collect()
+        let slow = pollers.iter().find_map(|(&(source, _), &Poller { intervals: [last, before], .. })| {
+            let is_regular = last.abs_diff(before) < last / 10;
+            (is_regular && last * 2 > self.delay).then_some(CheckFault::Slow { source, interval: last })
+        });
+        let unknown = pollers.iter().find_map(|(&(source, _), poller)| match &poller.check {
+            Check::Http { unknown } => {
+                Some(CheckFault::UnknownParameter { source, parameter: unknown.clone()? })
+            }
+            Check::Agent | Check::Tcp => None,
+        });
+        slow.into_iter().chain(unknown).collect()
     }
 
     pub(super) fn agent_check_sources(&self, now: Instant) -> BTreeSet<IpAddr> {
@@ -98,9 +131,13 @@ impl Pollers {
         self.has_new_agent.notified().await;
     }
 
+    fn gap_max(&self) -> Duration {
+        self.delay.max(SPAN_MIN)
+    }
+
     fn current(&self, now: Instant) -> MutexGuard<'_, BTreeMap<(IpAddr, Subject), Poller>> {
         let mut pollers = self.lock();
-        pollers.retain(|_, poller| now - poller.last_at <= SILENCE_MAX);
+        pollers.retain(|_, poller| now - poller.last_at <= SILENCE_MAX.max(self.delay));
         pollers
     }
 
@@ -109,108 +146,47 @@ impl Pollers {
     }
 }
 
-impl Poller {
-    fn new(check: Check, is_ready: bool, now: Instant) -> Self {
-        Self {
-            check,
-            first_at: now,
-            last_at: now,
-            interval: SILENCE_MAX,
-            is_ready,
-            streak: 1,
-            streak_since: now,
-        }
-    }
-
-    fn record(&mut self, check: Check, is_ready: bool, now: Instant) {
-        if is_ready != self.is_ready {
-            (self.is_ready, self.streak, self.streak_since) = (is_ready, 0, now);
-        }
-        self.streak = self.streak.saturating_add(1);
-        (self.check, self.interval, self.last_at) = (check, now - self.last_at, now);
-    }
-
-    fn is_active(&self, now: Instant) -> bool {
-        let is_balancer = match self.check {
-            Check::Agent | Check::Http { is_up: Some(_) } => true,
-            Check::Http { is_up: None } => self.last_at - self.first_at >= SPAN_MIN,
-        };
-        is_balancer && now - self.last_at <= (self.interval * 3).max(SILENCE_MIN)
-    }
-
-    fn may_be_up(&self) -> bool {
-        self.is_ready
-            || match self.check {
-                Check::Agent => false,
-                Check::Http { is_up } => is_up.unwrap_or(self.streak < THRESHOLD),
-            }
-    }
-
-    fn is_up(&self) -> bool {
-        self.is_ready
-            && match self.check {
-                Check::Http { is_up: Some(is_up) } => is_up,
-                // Beside an agent check there is usually a health check that has to pass too.
-                Check::Agent | Check::Http { is_up: None } => {
-                    self.streak >= THRESHOLD && self.last_at - self.streak_since >= SPAN_MIN
-                }
-            }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Plays one check per second: `+` and `-` are the responses, and `.` is a second without a check. Returns whether
-    /// the balancer may have the node up, and whether it is known to check it without having it up.
-    fn after(check: Check, responses: &str) -> (bool, bool) {
-        let (pollers, mut now) = (Pollers::default(), Instant::now());
-        for response in responses.chars() {
-            now += Duration::from_secs(1);
-            if response != '.' {
-                pollers.record([10, 0, 0, 9].into(), Subject::Node, check, response == '+', now);
-            }
-        }
-        (pollers.any_up(now).is_some(), !pollers.not_up(now).is_empty())
-    }
+    const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
     #[test]
-    fn the_view_of_a_balancer_follows_from_its_checks() {
-        let [silent, up, down] =
-            [None, Some("UP 1/2; name=web/n1"), Some("DOWN 1/2; name=web/n1")].map(Check::http);
-        for (check, responses, expected) in [
-            (silent, "+", (false, false)),
-            (silent, "+++", (true, false)),
-            (silent, "--++", (true, true)),
-            (silent, "--+++", (true, false)),
-            (silent, "+++--", (true, true)),
-            (silent, "+++---", (false, true)),
-            (silent, "+++....", (false, false)),
-            (up, "+", (true, false)),
-            (up, "+++-----", (true, true)),
-            (down, "+++++", (true, true)),
-            (down, "+-", (false, true)),
-            (Check::Agent, "+", (true, true)),
-            (Check::Agent, "+++-", (false, true)),
+    fn regular_checks_show_a_balancer_and_slow_ones_are_a_fault() {
+        // Each character is a second, with a check at `+`.
+        for (seconds, is_checked, slow) in [
+            ("+", false, None),
+            ("+++", true, None),
+            ("+.+.+", true, None),
+            ("+++......", false, None),
+            ("+..+..+", true, Some(3)),
+            ("+.........+.........+", false, Some(10)),
+            ("+.....+...........+", false, None),
         ] {
-            assert_eq!(after(check, responses), expected, "{check:?} {responses}");
+            let (pollers, mut now) = (Pollers::new(Duration::from_secs(5)), Instant::now());
+            for second in seconds.chars() {
+                now += Duration::from_secs(1);
+                if second == '+' {
+                    pollers.record(SOURCE, Subject::Node, Check::Tcp, now);
+                }
+            }
+            let slow =
+                slow.map(|secs| CheckFault::Slow { source: SOURCE, interval: Duration::from_secs(secs) });
+            let found = (pollers.checked_since(now).is_some(), pollers.faults(now).pop());
+            assert_eq!(found, (is_checked, slow), "{seconds}");
         }
     }
 
     #[test]
-    fn a_node_may_be_up_until_the_last_balancer_has_received_the_drain() {
-        let (pollers, now) = (Pollers::default(), Instant::now());
-        let [first, second] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        let record = |source, is_ready| pollers.record(source, Subject::Node, Check::Agent, is_ready, now);
-        record(first, true);
-        record(second, true);
-        record(first, false);
-        assert_eq!(pollers.any_up(now), Some((second, Subject::Node)));
-        assert_eq!(
-            pollers.any_up(now + SILENCE_MAX * 2),
-            None,
-            "a balancer that has ended is not waited for"
-        );
+    fn a_mistyped_parameter_is_kept() {
+        for (query, unknown) in [
+            ("", None),
+            ("port=udp:53&app=dns&draining=ok&verbose", None),
+            ("prot=443", Some("prot=443")),
+            ("port=443&draining=true", Some("draining=true")),
+        ] {
+            assert_eq!(Check::http(query), Check::Http { unknown: unknown.map(str::to_owned) });
+        }
     }
 }

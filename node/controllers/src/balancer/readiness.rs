@@ -1,7 +1,8 @@
 //! Decides whether a node should get new sessions of an app or a port. Performs no I/O.
 //!
 //! A node evaluates this for its own checks, and the leader for the balancers that it manages, both from the fleet and
-//! the node's report. The result needs neither a leader nor a quorum.
+//! the node's report. The result needs neither a leader nor a quorum. Only whether another node would do better does:
+//! the leader finds that with [`outranked`], and a node that does not know stays in the balancers.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +10,11 @@ use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, Port
 use flotilla_spec::{AppName, AppSpec, Listen, RedirectHttps};
 
 use crate::{
+    agent::app_range,
     certificates::challenge,
-    cluster::observed::{GenerationReport, Generations, ObservedNode, Readiness},
+    cluster::observed::{
+        GenerationReport, Generations, ImpairedApps, ObservedNode, ObservedState, Outranked, Readiness,
+    },
 };
 
 /// Whether a node should get new sessions, from best to worst.
@@ -19,10 +23,16 @@ pub enum Health {
     Ready,
     /// An app waits for a certificate, and ACME challenges must reach its port.
     Challenge,
-    /// The node still serves, but should get no new sessions.
-    Drain,
+    /// The node serves a version that has been withdrawn, because the current one cannot take over there.
+    Outdated,
     /// Clients would get errors.
     Down,
+    /// The node has not finished loading its apps, checking their targets, or applying what it has missed.
+    Starting,
+    /// The node still serves, but should get no new sessions.
+    Drain,
+    /// Like `Drain`, but the port is about to close.
+    Closing,
 }
 
 /// The part of a node's report that readiness depends on.
@@ -30,7 +40,9 @@ pub enum Health {
 pub(crate) struct NodeStatus<'a> {
     pub generations: &'a Generations,
     pub incomplete_ports: &'a BTreeSet<PortId>,
+    pub impaired: &'a ImpairedApps,
     pub applied: u64,
+    pub is_catching_up: bool,
     pub is_stopping: bool,
 }
 
@@ -59,7 +71,9 @@ impl<'a> From<&'a ObservedNode> for NodeStatus<'a> {
         Self {
             generations: &report.generations,
             incomplete_ports: &report.rotation.incomplete_ports,
+            impaired: &report.rotation.impaired,
             applied: report.applied_index,
+            is_catching_up: report.rotation.is_catching_up,
             is_stopping: report.stopping,
         }
     }
@@ -76,7 +90,70 @@ pub(crate) fn ports_of(listen: &Listen, number: u16) -> impl Iterator<Item = Por
     std::iter::once(PortId::of(listen, number)).chain(listen.has_http3().then(|| PortId::udp(number)))
 }
 
+/// Whether the leader gets no reports from a node that is meant to serve, and so places apps without it.
+pub(crate) fn is_given_up(fleet: &Fleet, node: NodeId) -> bool {
+    fleet.absences.contains_key(&node)
+        && fleet.members.get(&node).is_some_and(|member| member.wants_traffic())
+}
+
+/// Returns what `node` serves worse than another node that the balancers can use. The best node is never outranked, so
+/// an outage that all nodes share leaves them in the balancers.
+pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Outranked {
+    let Some(report) = observed.recent_report(node) else { return Outranked::default() };
+    let ImpairedApps { down, outdated } = &report.rotation.impaired;
+    if down.is_empty() && outdated.is_empty() {
+        return Outranked::default();
+    }
+    // The result must be there when the node has finished starting.
+    let status = NodeStatus { incomplete_ports: &BTreeSet::new(), is_catching_up: false, ..report.into() };
+    let own = NodeReadiness { fleet, node, status: Some(status) };
+    let others = observed.reports.keys().filter_map(|&other| {
+        let theirs = observed.recent_report(other)?;
+        // This also skips `node`, and keeps a fleet-wide outage from costing the leader apps times nodes per report.
+        let may_be_better = theirs.rotation.impaired != report.rotation.impaired
+            && (theirs.rotation.is_polled || !report.rotation.is_polled);
+        may_be_better.then(|| NodeReadiness { fleet, node: other, status: Some(theirs.into()) })
+    });
+    let others: Vec<_> = others.collect();
+    let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>| {
+        health_of(&own)
+            .filter(|own| own.is_relative())
+            .is_some_and(|own| others.iter().any(|other| health_of(other).is_some_and(|theirs| theirs < own)))
+    };
+    let apps =
+        down.iter().chain(outdated).filter(|app| !others.is_empty() && is_outranked(&|on| on.of_app(app)));
+    let apps: BTreeSet<AppName> = apps.cloned().collect();
+    let listeners = apps.iter().flat_map(|app| own.listeners(app));
+    let mut ports: BTreeSet<PortId> = listeners.flat_map(|one| ports_of(one.listen(), one.port)).collect();
+    // A port that the fleet has allocated has its own number on each node, and only one app.
+    let is_allocated = |port: PortId| {
+        let mut listeners = own.apps_on(port).take(1).flat_map(|app| own.listeners(app));
+        listeners.any(|listener| listener.port == port.number && listener.listen().port == 0)
+    };
+    ports.retain(|port| is_allocated(*port) || is_outranked(&|on| on.of_port(*port)));
+    Outranked { node: !apps.is_empty() && is_outranked(&|on| Some(on.of_node())), apps, ports }
+}
+
+impl Health {
+    /// Whether this takes a node out of the balancers only while another node is known to do better.
+    pub(crate) fn is_relative(self) -> bool {
+        matches!(self, Self::Outdated | Self::Down)
+    }
+}
+
 impl<'a> NodeReadiness<'a> {
+    pub(crate) fn of_node(&self) -> Health {
+        let Some(status) = self.status else { return self.absence().unwrap_or(Health::Ready) };
+        let ImpairedApps { down, outdated } = status.impaired;
+        let responds = |report: &GenerationReport| report.percent > 0 && report.can_respond;
+        match self.absence() {
+            Some(health) => health,
+            None if !down.is_empty() && !status.generations.values().any(|one| responds(one)) => Health::Down,
+            None if !outdated.is_empty() => Health::Outdated,
+            None => Health::Ready,
+        }
+    }
+
     /// Returns `None` if the node does not serve the app.
     pub(crate) fn of_app(&self, app: &AppName) -> Option<Health> {
         let served = self.served_listeners(app).iter().map(|listener| listener.health).max();
@@ -95,30 +172,46 @@ impl<'a> NodeReadiness<'a> {
 
     /// Returns `None` if the node serves no app on the port.
     pub(crate) fn of_port(&self, port: PortId) -> Option<Health> {
-        // The owners of an HTTP/3 port are recorded under its TCP port.
-        let owners = |port| self.fleet.ports.get(&(self.node, port));
-        let apps = owners(port).or_else(|| owners(PortId::tcp(port.number)))?.apps.iter();
-        self.combine(port, apps.filter_map(|app| self.of_app_on(app, port)))
+        self.combine(port, self.apps_on(port).filter_map(|app| self.of_app_on(app, port)))
     }
 
-    /// Combines the health of the apps on a port. An app without targets does not affect the others, because its
-    /// targets usually fail on all nodes at once. An app that is missing from this node does.
+    fn apps_on(&self, port: PortId) -> impl Iterator<Item = &'a AppName> + use<'a> {
+        // The owners of an HTTP/3 port are recorded under its TCP port.
+        let owners = |port| self.fleet.ports.get(&(self.node, port));
+        owners(port).or_else(|| owners(PortId::tcp(port.number))).into_iter().flat_map(|owners| &owners.apps)
+    }
+
+    /// Combines the health of the apps on a port. One that is down or cannot start does not affect the others. One that
+    /// is outdated does, because its old version may let in clients that the current one rejects.
     pub(crate) fn combine(&self, port: PortId, apps: impl Iterator<Item = Health>) -> Option<Health> {
+        let may_be_outdated = self.status.is_some_and(|status| !status.impaired.outdated.is_empty());
         let mut best = None;
         for health in apps {
             best = Some(best.map_or(health, |best: Health| best.min(health)));
-            if health == Health::Ready {
+            if health == Health::Outdated {
+                best = Some(health);
+                break;
+            }
+            if health == Health::Ready && !may_be_outdated {
                 break;
             }
         }
         let is_incomplete = self.status.is_some_and(|status| status.incomplete_ports.contains(&port));
-        best.map(|best| if is_incomplete { Health::Down } else { best })
+        best.map(|best| if is_incomplete { best.max(Health::Starting) } else { best })
     }
 
-    /// Whether the node stops, or its drain has reached the phase in which it leaves the balancers.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.status.is_some_and(|status| status.is_stopping)
-            || self.fleet.members.get(&self.node).is_some_and(|member| member.is_out_of_rotation())
+    /// Returns the health of everything on a node that starts or leaves; `None` at any other time.
+    fn absence(&self) -> Option<Health> {
+        let member = self.fleet.members.get(&self.node);
+        if self.status.is_some_and(|status| status.is_stopping)
+            || member.is_some_and(|one| one.is_releasing_apps())
+        {
+            Some(Health::Closing)
+        } else if member.is_some_and(|member| member.is_out_of_rotation()) {
+            Some(Health::Drain)
+        } else {
+            self.status.filter(|status| status.is_catching_up).map(|_| Health::Starting)
+        }
     }
 
     pub(crate) fn listeners(&self, app: &AppName) -> Vec<Listener<'a>> {
@@ -130,13 +223,23 @@ impl<'a> NodeReadiness<'a> {
     fn served_listeners(&self, app: &AppName) -> Vec<Listener<'a>> {
         let Some((generation, assignment)) = self.port_owner(app) else { return Vec::new() };
         let Ok(record) = self.fleet.generation(app, generation) else { return Vec::new() };
-        let can_respond = self.report(app, generation).is_none_or(|report| report.can_respond);
-        let is_leaving = self.is_leaving() || self.fleet.newest_serving_generation(self.node, app).is_none();
+        // In a split, any generation that has a share of the clients counts.
+        let mut reports = self.status.into_iter().flat_map(|status| status.generations.range(app_range(app)));
+        let can_respond = reports.any(|(_, report)| report.percent > 0 && report.can_respond)
+            || self.report(app, generation).is_none_or(|report| report.can_respond);
+        let is_kept = || {
+            is_given_up(self.fleet, self.node)
+                && self.fleet.apps.get(app).is_some_and(|record| !record.deleted)
+        };
+        let has_left = self.fleet.newest_serving_generation(self.node, app).is_none() && !is_kept();
+        let absence = if has_left { Some(Health::Closing) } else { self.absence() };
+        let is_outdated = self.status.is_some_and(|status| status.impaired.outdated.contains(app));
         let listener = |(entry, (listen, &port)): (usize, (&Listen, &u16))| {
-            let health = match (can_respond || listen.redirect_https != RedirectHttps::Off, is_leaving) {
-                (false, _) => Health::Down,
-                (true, true) => Health::Drain,
-                (true, false) => Health::Ready,
+            let health = match absence {
+                Some(health) => health,
+                None if !can_respond && listen.redirect_https == RedirectHttps::Off => Health::Down,
+                None if is_outdated => Health::Outdated,
+                None => Health::Ready,
             };
             Listener { generation, spec: &record.spec, entry, port, health }
         };
@@ -176,7 +279,7 @@ impl<'a> NodeReadiness<'a> {
 
     /// Returns the listeners on which the app awaits ACME challenges, and which no node serves yet.
     fn challenge_listeners(&self, app: &AppName) -> Vec<Listener<'a>> {
-        if self.fleet.issuer.is_none() || self.is_leaving() {
+        if self.fleet.issuer.is_none() || self.absence().is_some() {
             return Vec::new();
         }
         let is_needed = |waiting: &challenge::WaitingListener<'_>| {

@@ -15,12 +15,13 @@ use super::{
     envoy::XdsSubscribers,
     leaving::{LeavingNode, truncate_reasons},
     local::LocalReadiness,
+    readiness,
     status::{BalancerStatuses, ObservedState},
     sync::LocalSyncer,
 };
 use crate::{
     cluster::{
-        observed::{self, ObservedBalancer},
+        observed::{self, ObservedBalancer, Outranked, Rotation},
         reports::Reports,
     },
     config::Config,
@@ -111,6 +112,14 @@ impl Balancers {
         truncate_reasons(blockers)
     }
 
+    /// Returns what another node serves better than `node`, which has reported `rotation`.
+    pub fn outranked(&self, node: NodeId, rotation: &Rotation) -> Outranked {
+        let is_impaired = !(rotation.impaired.down.is_empty() && rotation.impaired.outdated.is_empty());
+        let observed = is_impaired.then(|| self.reports.observed_if_leader()).flatten();
+        observed
+            .map_or_else(Outranked::default, |all| readiness::outranked(&self.replica.fleet(), &all, node))
+    }
+
     /// Whether all managed balancers have stopped sending new sessions to `node`. Always false on a Raft follower.
     pub fn have_drained(&self, node: NodeId) -> bool {
         self.observed_if_leader().is_some_and(|observed| {
@@ -128,7 +137,8 @@ impl Balancers {
         ready.any(|server| server.app.as_ref().is_none_or(|own| own == app) && server.address.port() == port)
     }
 
-    fn observed_if_leader(&self) -> Option<observed::ObservedState> {
+    /// Returns the nodes' reports together with the state of the balancers; `None` on a Raft follower.
+    pub fn observed_if_leader(&self) -> Option<observed::ObservedState> {
         let balancers = Arc::new(self.statuses.observed(&self.replica.fleet()));
         let observed = self.reports.observed_if_leader()?;
         Some(observed::ObservedState { balancers, lost_after: Some(self.lost_after), ..observed })

@@ -75,6 +75,7 @@ impl Scenario {
         for key in generations.clone().keys().filter(|(of, _)| of.as_str() == name) {
             Arc::make_mut(generations.get_mut(key).unwrap()).can_respond = false;
         }
+        self.report(node).rotation.impaired.down.insert(app(name));
     }
 
     /// Completes an app's rollout in one step.

@@ -12,7 +12,7 @@ use crate::cluster::observed::ObservedState;
 /// Returns the Raft commands that record which nodes went down or came back up. `since` is the Raft log index at which
 /// this node became the leader. A member added after that index counts as still starting, not as down, until it sends
 /// its first status report.
-pub(super) fn transitions(fleet: &Fleet, observed: &ObservedState, since: u64) -> Vec<Transition> {
+pub(crate) fn transitions(fleet: &Fleet, observed: &ObservedState, since: u64) -> Vec<Transition> {
     if !observed.grace_period_elapsed() {
         return Vec::new();
     }

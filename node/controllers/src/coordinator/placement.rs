@@ -23,6 +23,7 @@ mod rebalance;
 pub(crate) use rebalance::rebalance;
 
 pub use crate::cluster::eligibility::{is_eligible, may_run};
+use crate::cluster::observed::ObservedState;
 
 /// The nodes that are live, and those that have been down long enough for their app replicas to be replaced (lost). A
 /// node in neither set is temporarily down.
@@ -33,6 +34,31 @@ pub struct LivenessSets<'a> {
     pub live: &'a BTreeSet<NodeId>,
     /// Nodes that have been down long enough for their replicas to be replaced.
     pub lost: &'a BTreeSet<NodeId>,
+    pub balanced: &'a BalancedNodes,
+}
+
+/// The nodes that the external load balancers are known to have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BalancedNodes {
+    /// Those that a balancer checks. All nodes are, if the fleet manages a balancer and none polls.
+    pub checked: BTreeSet<NodeId>,
+    /// Those that a balancer checks, or if there are none, those that clients have reached. A node without an app gets
+    /// no clients, so this says nothing about where to add one.
+    pub used: BTreeSet<NodeId>,
+}
+
+impl BalancedNodes {
+    pub fn of(observed: &ObservedState) -> Self {
+        let nodes =
+            || observed.reports.keys().filter_map(|node| Some((*node, observed.recent_report(*node)?)));
+        let mut checked: BTreeSet<NodeId> =
+            nodes().filter(|(_, report)| report.rotation.is_polled).map(|(node, _)| node).collect();
+        if checked.is_empty() && observed.balancers.iter().any(|balancer| balancer.routes.is_some()) {
+            checked = nodes().map(|(node, _)| node).collect();
+        }
+        let with_clients = || nodes().filter(|(_, report)| report.rotation.has_clients).map(|(node, _)| node);
+        Self { used: if checked.is_empty() { with_clients().collect() } else { checked.clone() }, checked }
+    }
 }
 
 /// Number of app listening ports assigned to each node, including planned ones. It measures a node's load when apps are
@@ -95,7 +121,7 @@ pub fn place(
     current: &BTreeSet<NodeId>,
     live: &BTreeSet<NodeId>,
 ) -> Vec<NodeId> {
-    let nodes = LivenessSets { live, lost: &BTreeSet::new() };
+    let nodes = LivenessSets { live, lost: &BTreeSet::new(), balanced: &BalancedNodes::default() };
     place_among(fleet, spec, current, nodes, &PortLoads::of(fleet))
 }
 
@@ -118,7 +144,7 @@ pub fn place_among(
         Replicas::All => eligible.into_keys().collect(),
         Replicas::Count(count) => {
             let count = usize::try_from(count).unwrap_or(usize::MAX).min(eligible.len());
-            let ranker = NodeRanker { spec, eligible: &eligible, live: nodes.live, loads };
+            let ranker = NodeRanker { spec, eligible: &eligible, nodes, loads };
             let mut chosen: BTreeSet<NodeId> =
                 current.iter().filter(|node| eligible.contains_key(node)).copied().collect();
             ranker.resize(&mut chosen, count);
@@ -137,13 +163,14 @@ pub fn nodes_of(fleet: &Fleet, app: &AppName) -> BTreeSet<NodeId> {
 struct NodeRanker<'a> {
     spec: &'a AppSpec,
     eligible: &'a BTreeMap<NodeId, &'a Member>,
-    live: &'a BTreeSet<NodeId>,
+    nodes: LivenessSets<'a>,
     loads: &'a PortLoads,
 }
 
-/// Cost of placing an app on a node; lower is better. Its fields are compared in order: whether the node is down, the
-/// app's replicas in the node's failure domain, the node's load relative to its weight, and the node id.
-type Cost = (bool, usize, u64, NodeId);
+/// Cost of placing an app on a node; lower is better. Its fields are compared in order: whether the node is down and
+/// whether no balancer is known to have it, the app's replicas in the node's failure domain, the node's load relative to
+/// its weight, and the node id.
+type Cost = ([bool; 2], usize, u64, NodeId);
 
 impl NodeRanker<'_> {
     /// Adds the lowest-cost nodes to an app's placement `chosen`, or removes the highest-cost ones, until it has
@@ -176,7 +203,14 @@ impl NodeRanker<'_> {
         let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
         let load = self.loads.relative(node, extra_ports, weight);
-        (!self.live.contains(&node), self.replicas_in_domain(chosen, node), load, node)
+        let LivenessSets { live, balanced, .. } = self.nodes;
+        let balanced = if chosen.contains(&node) { &balanced.used } else { &balanced.checked };
+        (
+            [!live.contains(&node), !balanced.contains(&node)],
+            self.replicas_in_domain(chosen, node),
+            load,
+            node,
+        )
     }
 
     /// Number of nodes already chosen for the app that are in the same failure domain as `node`.

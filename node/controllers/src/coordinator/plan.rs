@@ -19,8 +19,11 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::AppName;
 
-use super::placement::PortLoads;
-use crate::cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness};
+use super::placement::{BalancedNodes, LivenessSets, PortLoads};
+use crate::{
+    balancer::leaving::LeavingNode,
+    cluster::observed::{GenerationReport, ObservedNode, ObservedState, Readiness},
+};
 
 mod cleanup;
 mod drain;
@@ -210,7 +213,14 @@ struct AppView<'a> {
 struct PlacementInputs {
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
+    balanced: BalancedNodes,
     loads: RefCell<PortLoads>,
+}
+
+impl PlacementInputs {
+    fn nodes(&self) -> LivenessSets<'_> {
+        LivenessSets { live: &self.live, lost: &self.lost, balanced: &self.balanced }
+    }
 }
 
 enum NodeLiveness<'a> {
@@ -274,6 +284,12 @@ impl<'a> AppView<'a> {
         reports.any(|report| report.readiness == Readiness::Serving && report.is_healthy())
     }
 
+    /// Returns why the app must stay on `node` although the nodes that satisfy `is_successor` are to replace it.
+    fn handover_wait(&self, node: NodeId, is_successor: impl Fn(NodeId) -> bool) -> Option<WaitReason> {
+        let leaving = LeavingNode { fleet: self.fleet, observed: self.observed, node };
+        leaving.handover_blocker(self.name, is_successor).map(|reason| WaitReason::Handover { reason })
+    }
+
     /// Whether the node's apps must be removed from it: its drain has finished, or it has left the cluster.
     fn is_leaving(&self, node: NodeId) -> bool {
         self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
@@ -290,6 +306,7 @@ impl<'a> AppView<'a> {
         self.placement_inputs.get_or_init(|| PlacementInputs {
             live: self.observed.live_members(self.fleet),
             lost: self.observed.lost_members(self.fleet),
+            balanced: BalancedNodes::of(self.observed),
             loads: RefCell::new(PortLoads::of(self.fleet)),
         })
     }

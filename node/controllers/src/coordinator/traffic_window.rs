@@ -104,8 +104,8 @@ impl BakeWindows {
                     .or_insert_with(|| reports.traffic(&open.cohort, now));
                 let new = delta(&reports.stats(node, generation), &open.new);
                 let mut old = traffic.during.clone();
-                // On the only or the last node, the old generation gets no traffic any more. What it did before is
-                // then the baseline.
+                // On the only or the last node, the old generation gets no traffic any more. What it did just before
+                // is then the baseline.
                 if old.requests < BASELINE_REQUESTS_MIN && new.requests > 0 {
                     add(&mut old, &traffic.before);
                 }
@@ -177,7 +177,7 @@ impl RolloutReports<'_> {
 
 /// Returns the increase in a config generation's cumulative traffic counters between two reports. If they decreased,
 /// the node has restarted and counts from 0.
-fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
+pub(crate) fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
     if now.requests < earlier.requests {
         return now.clone();
     }

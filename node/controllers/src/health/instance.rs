@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_raft_store::{App, Fleet, GenerationId, Member, targets_of};
-use flotilla_spec::AppSpec;
+use flotilla_spec::{AppName, AppSpec};
 
 use super::node::NodeStatus;
 use crate::cluster::observed::{
@@ -140,7 +140,7 @@ pub(super) fn assess<'a>(
                 targets.add(app, spec, &generation.targets);
             }
             let judged: Vec<_> = judged.into_iter().map(|(_, one)| one).collect();
-            judge(report, &judged, newest.map(|(_, one)| one), &targets)
+            judge(report, name, &judged, newest.map(|(_, one)| one), &targets)
         }
     };
     Instance { node: &member.name, state, reason, cause, faults: targets.faults }
@@ -150,6 +150,7 @@ pub(super) fn assess<'a>(
 /// generation to evaluate: the generations that are serving on the node, or the newest generation if none is serving.
 fn judge(
     node: &ObservedNode,
+    app: &AppName,
     judged: &[&GenerationReport],
     newest: Option<&GenerationReport>,
     targets: &TargetSummary<'_>,
@@ -179,6 +180,14 @@ fn judge(
     match (newest, failing_probe, fault) {
         (Some(newest), _, _) if newest.readiness == Readiness::Rejected => {
             (impaired, Cause::App, newest.detail.clone())
+        }
+        (Some(newest), _, _) if node.rotation.impaired.outdated.contains(app) => {
+            let cause = if newest.detail.is_empty() { "it would answer less" } else { &newest.detail };
+            (
+                impaired,
+                Cause::App,
+                format!("keeps an outdated version, because the current one is not ready: {cause}"),
+            )
         }
         (_, Some(probe), _) => (impaired, Cause::App, probe.to_string()),
         (None, _, _) if node.disk.is_unwritable => {

@@ -78,6 +78,7 @@ impl Scenario {
             ejected: 0,
             failing: 0,
             terminating: 0,
+            addresses: Vec::new(),
             failing_since_ms: 0,
             detail: String::new(),
         });

@@ -17,6 +17,7 @@ use crate::{
     },
     cluster::observed::{GenerationReport, Generations, Readiness},
     testing::report,
+    withdrawal::is_premature,
 };
 
 pub(crate) struct FakeProxy {
@@ -70,8 +71,10 @@ impl FakeProxy {
         let served: BTreeSet<AppName> = serving.map(|((app, _), _)| app.clone()).collect();
         self.rejected.clear();
         loop {
-            let rejected = |key: &GenerationKey| self.rejected.contains(key);
-            let mut actions = agent::plan(&assigned, &self.running, rejected, |_| Duration::ZERO);
+            let reports = self.reports(fleet);
+            let is_barred =
+                |key: &GenerationKey| self.rejected.contains(key) || is_premature(fleet, &reports, key);
+            let mut actions = agent::plan(&assigned, &self.running, is_barred, |_| Duration::ZERO);
             actions.retain(|action| !self.rejected.contains(action.key()));
             if actions.is_empty() {
                 break;

@@ -14,7 +14,7 @@ use flotilla_api::v1::ExpiringCertificate;
 use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::AppName;
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 use crate::raft::disk::DiskStatus;
 
@@ -112,14 +112,37 @@ pub enum Route {
 /// What a node knows of its own place in the external load balancers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rotation {
-    /// Ports with an app that the node should serve and does not.
+    /// Ports with an app that the node is still starting.
     pub incomplete_ports: Arc<BTreeSet<PortId>>,
+    pub impaired: ImpairedApps,
+    /// Whether the node has started, and may have missed changes that it has not applied yet.
+    pub is_catching_up: bool,
+    /// Whether a client has reached the node since its start.
+    pub has_clients: bool,
     /// Whether a balancer checks the node regularly, and may have it up.
     pub is_polled: bool,
-    /// Whether such a balancer has not yet seen enough passing checks to have the node up.
+    /// Whether the node became ready, or got its first checks, less than `balancer_delay` ago.
     pub is_rising: bool,
     /// Whether the node is about to shut down, and waits for the leader to let it leave the balancers.
     pub wants_to_stop: bool,
+}
+
+/// The apps that another node may serve better.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImpairedApps {
+    /// The node should serve these, and can answer nothing for them.
+    pub down: OrdSet<AppName>,
+    /// The node keeps another generation of these, because the current one cannot take over.
+    pub outdated: OrdSet<AppName>,
+}
+
+/// What another node is known to serve better.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outranked {
+    pub apps: BTreeSet<AppName>,
+    pub ports: BTreeSet<PortId>,
+    /// Whether another node is better as a whole.
+    pub node: bool,
 }
 
 /// A node's last status report to the leader, with its age.
@@ -165,8 +188,9 @@ pub struct RunningState {
     pub generations: Generations,
     /// Apps that this node should serve but is not serving on all of their ports, each with the reason.
     pub unserved: OrdMap<AppName, String>,
-    /// Ports with an app that this node should serve and does not, or not yet.
+    /// Ports with an app that this node is still starting.
     pub incomplete_ports: Arc<BTreeSet<PortId>>,
+    pub impaired: ImpairedApps,
     /// What a node that has started, joined or returned from a drain still lacks.
     pub awaited: Option<&'static str>,
 }
@@ -224,6 +248,8 @@ pub struct GenerationReport {
     pub targets: Vec<TargetReport>,
     /// Whether the generation has a usable endpoint, or can respond without one.
     pub can_respond: bool,
+    /// Whether the app became able to respond on the node less than `balancer_delay` ago.
+    pub is_rising: bool,
     /// Ports that another process on the node has bound, which caused the config generation to be rejected.
     pub taken_ports: Vec<u16>,
     /// Results of the config generation's running health probes, in the order in which the spec lists them.
@@ -259,6 +285,9 @@ pub struct TargetReport {
     pub failing: u32,
     /// Number of endpoints that service discovery lists as shutting down, or has already replaced.
     pub terminating: u32,
+    /// Some or all addresses of the endpoints that the pool may pick if they have a weight. Empty if the target is an
+    /// address itself, or the node is older than version 0.5.
+    pub addresses: Vec<String>,
     /// When the node first observed the target's current failure, in milliseconds since the Unix epoch; 0 if the target
     /// does not fail or the node is older than version 0.3.
     pub failing_since_ms: u64,

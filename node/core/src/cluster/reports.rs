@@ -316,6 +316,7 @@ mod tests {
                 in_use,
                 targets: Vec::new(),
                 can_respond: true,
+                is_rising: false,
                 taken_ports: Vec::new(),
                 probes: Vec::new(),
                 repairs: 0,

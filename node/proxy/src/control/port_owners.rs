@@ -43,6 +43,10 @@ pub(super) struct Port {
     /// The URL path prefixes that each belong to one app on a port that several apps share. Requests under such a
     /// prefix are never routed to another app, even while the owner is not serving.
     reserved: BTreeSet<HostClaim>,
+    /// The hosts of apps that should serve the port and do not. Their requests get a 503.
+    unavailable: BTreeSet<HostClaim>,
+    /// When the last of the apps that are being removed from the port stops receiving traffic.
+    closes_at: Option<Instant>,
     /// Number of apps that the port routes traffic to, including apps that are being removed from the port.
     routed_count: usize,
     closing_count: usize,
@@ -110,6 +114,15 @@ pub(super) enum OwnerStage {
         since: Instant,
         until: Instant,
     },
+}
+
+/// How long an app keeps receiving traffic on a port that it no longer needs.
+#[derive(Clone, Copy)]
+pub(super) enum Departure {
+    /// At least this long.
+    Graceful(Duration),
+    /// Exactly this long.
+    Urgent(Duration),
 }
 
 impl OwnerStage {
@@ -180,6 +193,8 @@ impl Port {
             names: HostTable::default(),
             catch_all: None,
             reserved: BTreeSet::new(),
+            unavailable: BTreeSet::new(),
+            closes_at: None,
             routed_count: 0,
             closing_count: 0,
             options: None,
@@ -383,6 +398,13 @@ impl Port {
         }
     }
 
+    pub(super) fn set_unavailable(&mut self, unavailable: BTreeSet<HostClaim>) {
+        if self.unavailable != unavailable {
+            self.unavailable = unavailable;
+            self.publish();
+        }
+    }
+
     /// Starts listening on the port's bound sockets, if an app serves the port and the sockets are not listening yet.
     pub(super) fn listen(&mut self) -> Option<Effect> {
         let options =
@@ -424,7 +446,8 @@ impl Port {
 
     /// Advances the state of one app on a listening port (waiting, serving or closing). Returns true if the port itself
     /// must be closed now.
-    pub(super) fn reconcile(&mut self, app: &Arc<str>, now: Instant, horizon: Duration) -> bool {
+    pub(super) fn reconcile(&mut self, app: &Arc<str>, now: Instant, departure: Departure) -> bool {
+        let (Departure::Graceful(horizon) | Departure::Urgent(horizon)) = departure;
         let others_hold = || self.owners.iter().any(|(name, other)| name != app && other.is_held());
         let Some(port_owner) = self.owners.get(app) else { return false };
         match (port_owner.stage, port_owner.is_held()) {
@@ -444,6 +467,7 @@ impl Port {
                 self.publish();
             }
             (OwnerStage::Serving, false) if self.stage == PortStage::Listening => {
+                self.closes_at = self.closes_at.max(Some(now + horizon));
                 self.set_stage(app, OwnerStage::Closing { since: now, until: now + horizon });
             }
             (OwnerStage::Closing { .. }, true) if self.stage == PortStage::Listening => {
@@ -452,11 +476,16 @@ impl Port {
             (OwnerStage::Closing { since, until }, false)
                 if until <= now && self.stage == PortStage::Listening =>
             {
-                if self.routed_count > 1 {
+                // A load balancer retries a refused connection, but not a 404, so the last apps leave with the port.
+                let is_last = self.routed_count == 1
+                    || self.closing_count == self.routed_count && matches!(departure, Departure::Graceful(_));
+                if !is_last {
                     metrics::set_listener_state(app, self.listener.port, false, false);
                     metrics::record_drain_duration(app, now.saturating_duration_since(since));
                     self.remove_owner(app);
                     self.publish();
+                } else if let Some(until) = self.closes_at.filter(|at| *at > now && self.routed_count > 1) {
+                    self.set_stage(app, OwnerStage::Closing { since, until });
                 } else if others_hold() {
                     // Keep serving until the other apps that hold the port start to serve it.
                     self.set_stage(app, OwnerStage::Closing { since, until: now + horizon });
@@ -553,7 +582,8 @@ impl Port {
         let is_needed = |claim: &&HostClaim| {
             is_http && (matches!(claim, HostClaim::Path(_)) || has_fallback && !first.routed.contains(claim))
         };
-        let mut reserved = self.reserved.iter().filter(is_needed).peekable();
+        let unavailable = self.unavailable.iter().filter(|_| is_http);
+        let mut reserved = self.reserved.iter().filter(is_needed).chain(unavailable).peekable();
         let bindings = if self.routed_count == 1 && first.takes_all_alone && reserved.peek().is_none() {
             PortBindings::exclusive(&first.binding)
         } else {

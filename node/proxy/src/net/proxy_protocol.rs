@@ -71,6 +71,26 @@ pub(crate) enum ParseError {
     Checksum,
 }
 
+/// What the first bytes of a connection say about a PROXY protocol header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProxyHeaderLength {
+    /// There is no valid header.
+    Absent,
+    /// More bytes are needed.
+    Incomplete,
+    /// The header takes this many bytes.
+    Complete(usize),
+}
+
+/// Measures the PROXY protocol header, of version 1 or 2, with which `bytes` begin, for a server that skips it.
+pub fn proxy_header_length(bytes: &[u8]) -> ProxyHeaderLength {
+    match parse(bytes) {
+        Ok(ParseOutcome::Complete(_, length)) => ProxyHeaderLength::Complete(length),
+        Ok(ParseOutcome::Incomplete) => ProxyHeaderLength::Incomplete,
+        Err(_) => ProxyHeaderLength::Absent,
+    }
+}
+
 /// Parses the first bytes of a connection as a PROXY protocol header.
 pub(crate) fn parse(bytes: &[u8]) -> Result<ParseOutcome, ParseError> {
     if matches_prefix(bytes, SIGNATURE) {

@@ -286,7 +286,7 @@ fn lift_hop_limit(_: &Socket) -> io::Result<()> {
 /// Such a handshake can complete until the kernel's last SYN-ACK retry times out. The first timeout is one second and
 /// each further one doubles, which adds up to 63 s for the default of five `tcp_synack_retries`. One second is added to
 /// allow for the precision of the clock.
-pub(crate) fn default_close_horizon() -> Duration {
+pub fn default_close_horizon() -> Duration {
     const DEFAULT_RETRIES: u32 = 5;
     let retries = fs::read_to_string("/proc/sys/net/ipv4/tcp_synack_retries")
         .ok()

@@ -20,7 +20,7 @@ use crate::{
     runtime::sweep::SweepList,
     tls::upstream::UpstreamTransport,
     upstream::{
-        Endpoint,
+        Endpoint, Upstream,
         conn_pool::{DialKey, EndpointSettings, LocalEndpoint, LocalEndpoints},
         is_named,
     },
@@ -67,6 +67,8 @@ struct LocalApp {
     metrics: Weak<AppMetrics>,
     memory: Option<Rc<Account>>,
     endpoints: LocalEndpoints,
+    /// The pool of each request whose body is being buffered.
+    buffering: Vec<Weak<Arc<Upstream>>>,
 }
 
 /// One worker thread's metrics and upstream connections for each app that it has served.
@@ -118,10 +120,28 @@ impl LocalApps {
             .map_or(0, |metrics| metrics.in_flight.get())
     }
 
+    /// Counts a request as in flight at every endpoint that its pool may pick, until the result is dropped. The request
+    /// keeps that pool even if a new config generation removes the targets.
+    pub(crate) fn begin_buffering(&self, app: &Arc<str>, pool: &Arc<Upstream>) -> Rc<Arc<Upstream>> {
+        let (guard, mut apps) = (Rc::new(Arc::clone(pool)), self.apps.borrow_mut());
+        let buffering = &mut self.app(&mut apps, app).buffering;
+        if buffering.len() == buffering.capacity() {
+            buffering.retain(|request| request.strong_count() > 0);
+            buffering.reserve(buffering.len());
+        }
+        buffering.push(Rc::downgrade(&guard));
+        guard
+    }
+
     /// Returns the number of requests and sessions that this worker has open at some targets of an app.
     pub(crate) fn in_flight_at(&self, app: &str, targets: &BTreeSet<String>) -> u64 {
         let is_selected = |key: &DialKey| is_named(targets, &key.target, &key.address);
-        self.apps.borrow().get(app).map_or(0, |app| app.endpoints.in_flight(is_selected))
+        let may_be_picked = |one: &Endpoint| one.weight > 0 && is_named(targets, &one.target, &one.address);
+        self.apps.borrow().get(app).map_or(0, |app| {
+            let pools = app.buffering.iter().filter_map(Weak::upgrade);
+            let buffering = pools.filter(|pool| pool.set().load().endpoints.iter().any(may_be_picked));
+            app.endpoints.in_flight(is_selected) + buffering.count() as u64
+        })
     }
 
     fn app<'a>(&self, apps: &'a mut HashMap<Arc<str>, LocalApp>, app: &Arc<str>) -> &'a mut LocalApp {

@@ -1,5 +1,7 @@
 //! Accepts connections on the admin port. If a certificate is configured, the port serves both TLS and plain HTTP,
 //! detected by the first byte, so that health checks and local clients need no change.
+//!
+//! Some load balancers begin their checks with a PROXY header. It is skipped: the address in it is never trusted.
 
 use std::{
     fmt, io,
@@ -14,6 +16,7 @@ use std::{
 };
 
 use axum::serve::Listener;
+use flotilla_proxy::{ProxyHeaderLength, proxy_header_length};
 use flotilla_raft_store::Object;
 use futures_util::{
     FutureExt as _,
@@ -26,7 +29,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -37,8 +40,12 @@ use crate::api::context::NodeContext;
 
 /// The content type of a TLS handshake record (RFC 8446 §5.1). No HTTP request starts with it.
 const HANDSHAKE: u8 = 22;
-/// How long a TLS handshake may take before the connection is closed.
+/// How long a PROXY header or a TLS handshake may take before the connection is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// More than any PROXY header that the proxy accepts.
+const PEEK_BYTES: usize = 4200;
+/// Peeking returns at once while any bytes are queued, so the rest of a split header is polled for.
+const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 
 type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
@@ -84,10 +91,7 @@ impl Listener for AdminListener {
     async fn accept(&mut self) -> (AdminStream, SocketAddr) {
         let (stream, remote) = Listener::accept(&mut self.listener).await;
         let local = stream.local_addr().unwrap_or(remote);
-        let stream = match self.tls.clone() {
-            Some(tls) => TryMaybeDone::Future(detect_tls(stream, tls).boxed()),
-            None => TryMaybeDone::Done(Either::Left(stream)),
-        };
+        let stream = TryMaybeDone::Future(detect_protocol(stream, self.tls.clone()).boxed());
         (AdminStream { local, stream }, remote)
     }
 
@@ -96,8 +100,25 @@ impl Listener for AdminListener {
     }
 }
 
-async fn detect_tls(stream: TcpStream, tls: TlsAcceptor) -> io::Result<Stream> {
+async fn skip_proxy_header(stream: &mut TcpStream) -> io::Result<()> {
+    let mut bytes = vec![0; PEEK_BYTES];
+    loop {
+        let count = stream.peek(&mut bytes).await?;
+        match proxy_header_length(&bytes[..count]) {
+            ProxyHeaderLength::Complete(length) => {
+                return stream.read_exact(&mut bytes[..length]).await.map(drop);
+            }
+            ProxyHeaderLength::Incomplete if count > 0 => tokio::time::sleep(PEEK_INTERVAL).await,
+            ProxyHeaderLength::Incomplete | ProxyHeaderLength::Absent => return Ok(()),
+        }
+    }
+}
+
+async fn detect_protocol(mut stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Stream> {
     let mut first = [0];
+    stream.peek(&mut first).await?;
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, skip_proxy_header(&mut stream)).await??;
+    let Some(tls) = tls else { return Ok(Either::Left(stream)) };
     stream.peek(&mut first).await?;
     if first[0] != HANDSHAKE {
         return Ok(Either::Left(stream));

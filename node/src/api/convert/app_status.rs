@@ -245,6 +245,7 @@ mod tests {
                 ejected: 0,
                 failing: 0,
                 terminating: 0,
+                addresses: Vec::new(),
                 failing_since_ms: 0,
                 detail: String::new(),
             };

@@ -15,10 +15,18 @@ use crate::coordinator::{
     placement,
 };
 
-pub(crate) fn plan_to_pb(before: &Fleet, after: &Fleet, changes: &[AppChanged]) -> v1::PlanAppsReply {
+/// `warnings` are about the change as a whole.
+pub(crate) fn plan_to_pb(
+    before: &Fleet,
+    after: &Fleet,
+    changes: &[AppChanged],
+    warnings: Vec<String>,
+) -> v1::PlanAppsReply {
     let mut apps: Vec<_> = changes.iter().map(|changed| app_plan_to_pb(before, after, changed)).collect();
     if let Some(plan) = apps.iter_mut().find(|plan| plan.outcome() != v1::app_changed::Outcome::Unchanged) {
-        plan.warnings.extend(downgrade_warning(before, after, SchemaVersion::PREVIOUS_RELEASE));
+        plan.warnings.extend(
+            downgrade_warning(before, after, SchemaVersion::PREVIOUS_RELEASE).into_iter().chain(warnings),
+        );
     }
     let changed = changes.iter().filter(|changed| changed.outcome == Outcome::Changed).count();
     v1::PlanAppsReply {

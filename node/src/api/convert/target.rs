@@ -215,14 +215,3 @@ fn target_report<'a>(
     // A target in several pools may pass only the check of its role, such as primary or replica.
     reported.targets.iter().filter(|known| known.target == target).min_by_key(|known| TargetState::of(known))
 }
-
-/// Whether the upstream target is down according to every recent node status report that includes it. A target that is
-/// in no report counts as up.
-pub(crate) fn is_down(observed: Option<&ObservedState>, app: &AppName, target: &str) -> bool {
-    let Some(observed) = observed else { return false };
-    let generations = observed.reports.keys().filter_map(|node| observed.recent_report(*node));
-    let generations = generations.flat_map(|node| &node.generations);
-    let targets = generations.filter(|((of, _), _)| of == app).flat_map(|(_, reported)| &reported.targets);
-    let mut known = targets.filter(|known| known.target == target).peekable();
-    known.peek().is_some() && known.all(|known| known.available == 0)
-}

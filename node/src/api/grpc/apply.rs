@@ -17,17 +17,20 @@ use crate::{
         context::{ControlPlane, NodeContext},
         convert, secrets,
     },
-    balancer::names,
+    balancer::{export::export_warnings, names},
     certificates,
     cluster::reports::Reports,
     coordinator::{
         pace,
-        placement::{self, LivenessSets, PortLoads},
+        placement::{self, BalancedNodes, LivenessSets, PortLoads},
     },
     error::{ApiError, rejected},
     raft::replica::Replica,
     security::teams::Scope,
 };
+
+/// One new export settles all of them.
+const BALANCER_WARNINGS_MAX: usize = 3;
 
 /// Applies app specs for the caller, and returns once the change is committed.
 pub(super) async fn commit(
@@ -89,12 +92,37 @@ pub(super) fn plan(
     let command = Command { request: None, time: caller.now(), change };
     fleet.check_supported(&command.change).map_err(ApiError::from)?;
     match after.apply(fleet.index + 1, &command) {
-        Ok(Reply::Apps { apps }) => Ok(convert::plan_to_pb(&fleet, &after, &apps)),
+        Ok(Reply::Apps { apps }) => {
+            let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
+            Ok(convert::plan_to_pb(
+                &fleet,
+                &after,
+                &apps,
+                balancer_warnings(&caller.control, &fleet, &after, &names),
+            ))
+        }
         Ok(Reply::Done | Reply::Member { .. }) => {
             Err(Status::internal("unexpected state machine reply when planning apps"))
         }
         Err(rejection) => Err(rejected(&rejection)),
     }
+}
+
+/// Says what a change of `apps` requires of the external load balancers.
+pub(super) fn balancer_warnings(
+    control: &ControlPlane,
+    before: &Fleet,
+    after: &Fleet,
+    apps: &[&AppName],
+) -> Vec<String> {
+    let has_balancer = !before.balancers.is_empty() || !balanced_nodes(control).checked.is_empty();
+    let mut warnings = export_warnings(before, after, apps, has_balancer);
+    warnings.truncate(BALANCER_WARNINGS_MAX);
+    warnings
+}
+
+fn balanced_nodes(control: &ControlPlane) -> BalancedNodes {
+    control.balancers.observed_if_leader().as_ref().map(BalancedNodes::of).unwrap_or_default()
 }
 
 /// Rejects app specs that need a newer Flotilla version than the leader runs, before they are forwarded to the leader.
@@ -186,6 +214,7 @@ pub(super) struct Placer<'a> {
     fleet: &'a Fleet,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
+    balanced: BalancedNodes,
     loads: PortLoads,
 }
 
@@ -203,6 +232,7 @@ impl<'a> Placer<'a> {
             fleet,
             live: members().filter(|node| replica.liveness.is_healthy(*node)).collect(),
             lost: members().filter(lost).collect(),
+            balanced: balanced_nodes(control),
             loads: PortLoads::of(fleet),
         }
     }
@@ -220,11 +250,11 @@ impl<'a> Placer<'a> {
     ) -> Result<Vec<NodeId>, Status> {
         let current = placement::nodes_of(self.fleet, &spec.name);
         let kept = if current.is_empty() { preferred } else { current.clone() };
-        let nodes = LivenessSets { live: &self.live, lost: &self.lost };
+        let nodes = LivenessSets { live: &self.live, lost: &self.lost, balanced: &self.balanced };
         let mut placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
         if placed.is_empty() {
             // A lost node is better than none.
-            let nodes = LivenessSets { live: &self.live, lost: &BTreeSet::new() };
+            let nodes = LivenessSets { lost: &BTreeSet::new(), ..nodes };
             placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
         }
         if placed.is_empty() {

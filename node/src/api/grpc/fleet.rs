@@ -90,8 +90,16 @@ impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
         apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
         let (caller, request) = on_leader!(self, request, client, apply_apps);
+        let before = caller.fleet();
         let apps = apply::commit(&self.shared, &caller, request).await?;
-        Ok(Response::new(v1::ApplyAppsReply { apps }))
+        let names = apps.iter().map(|changed| app_name(&changed.app)).collect::<Result<Vec<_>, _>>()?;
+        let warnings =
+            apply::balancer_warnings(&caller.control, &before, &caller.fleet(), &Vec::from_iter(&names));
+        let mut response = Response::new(v1::ApplyAppsReply { apps });
+        for warning in warnings.iter().filter_map(|warning| warning.parse().ok()) {
+            response.metadata_mut().append(flotilla_api::WARNING_KEY, warning);
+        }
+        Ok(response)
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
@@ -493,6 +501,7 @@ impl fleet_server::Fleet for Service {
         let (caller, request) = on_leader!(self, request, client, set_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
+        let _turn = targets::take_turn(&caller.control).await;
         let fleet = caller.fleet();
         let current = find_app(&fleet, &app)?;
         let change = targets::overrides::prepare_change(

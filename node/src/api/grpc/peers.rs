@@ -201,6 +201,7 @@ impl Peer for Service {
             return Ok(Response::new(v1::ReportReply { is_double: true, ..v1::ReportReply::default() }));
         }
         let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
+        let rotation = report.rotation.clone();
         let accepted = control.reports.insert(from, report, now);
         let let_go = stopping && accepted && control.balancers.have_drained(from);
         let leader = replica.leader().filter(|&leader| leader != replica.me()).map_or(0, |leader| leader.0);
@@ -210,6 +211,8 @@ impl Peer for Service {
             accepted,
             let_go,
             stop_blockers: control.balancers.stop_blockers_of(from, wants_to_stop && !stopping),
+            outranked: Some(cluster::convert::outranked_to_pb(&control.balancers.outranked(from, &rotation))),
+            applied: replica.fleet().index,
             takes_changes: true,
             reached,
             is_double: false,

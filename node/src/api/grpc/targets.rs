@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use flotilla_api::v1::{self, app_changed::Outcome, targets_client::TargetsClient, targets_server::Targets};
 use flotilla_raft_store::{App, Change, Fleet, TargetOverride, TooNew, targets_of};
 use flotilla_spec::{AppName, AppSpec};
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::MutexGuard,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 use tonic::{Code, Request, Response, Status};
 
 use super::{
@@ -15,7 +18,7 @@ use super::{
     forward::on_leader,
 };
 use crate::{
-    api::context::NodeContext,
+    api::context::{ControlPlane, NodeContext},
     error::{ApiError, rejected, status},
 };
 
@@ -25,6 +28,8 @@ pub(super) mod overrides;
 
 /// How long an edit waits for another rollout of its app, unless the request says otherwise.
 const WAIT_DEFAULT: Duration = Duration::from_secs(600);
+/// How long a change of a target waits for earlier entries. Without a quorum it fails afterwards.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 const CONFLICT: &str = "E0302";
 
 pub(super) struct Service {
@@ -99,6 +104,7 @@ impl Service {
         let deadline = Instant::now() + wait_ms.map_or(WAIT_DEFAULT, |ms| Duration::from_millis(ms.into()));
         let mut updates = caller.replica().fleet.clone();
         loop {
+            let turn = take_turn(&caller.control).await;
             let fleet = caller.fleet();
             let stored = find_app(&fleet, name)?;
             if stored.deleted {
@@ -110,6 +116,7 @@ impl Service {
                 return Ok((app, unchanged(&fleet, &stored)));
             }
             if is_rolling_out(&fleet, name) {
+                drop(turn);
                 let is_over = updates.wait_for(|fleet| !is_rolling_out(fleet, name));
                 if !timeout_at(deadline, is_over).await.is_ok_and(|fleet| fleet.is_ok()) {
                     let message = format!("version {} of {name} is still rolling out", app.version);
@@ -125,6 +132,23 @@ impl Service {
             }
         }
     }
+}
+
+/// Makes the last-target guard atomic: until the result is dropped, the fleet has every earlier change of a target, also
+/// one whose caller has gone or that another leader proposed, and no other is decided.
+pub(super) async fn take_turn(control: &ControlPlane) -> MutexGuard<'_, ()> {
+    let turn = control.target_changes.lock().await;
+    let mut metrics = control.replica.raft.metrics();
+    let last = metrics.borrow().last_log_index;
+    let applied = metrics.wait_for(|metrics| metrics.last_applied.map(|id| id.index) >= last);
+    drop(timeout(BARRIER_TIMEOUT, applied).await);
+    // A new leader knows the endpoints only once the nodes have reported.
+    let members = control.replica.fleet().current_members().count();
+    let observed = control.reports.observed_if_leader().filter(|observed| observed.reports.len() < members);
+    if let Some(left) = observed.map(|observed| observed.report_timeout.saturating_sub(observed.leader_for)) {
+        sleep(left).await;
+    }
+    turn
 }
 
 fn is_rolling_out(fleet: &Fleet, app: &AppName) -> bool {

@@ -22,7 +22,7 @@ pub(super) enum Kind {
 
 pub(super) struct Front {
     pub(super) kind: Kind,
-    pub(super) address: Ipv4Addr,
+    address: Ipv4Addr,
     program: PathBuf,
     directory: PathBuf,
     process: Option<Process>,

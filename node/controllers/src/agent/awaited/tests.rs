@@ -25,14 +25,13 @@ fn place(scenario: &mut Scenario, name: &str) {
     scenario.coordinate(Transition::Place { app: app(name), generation, node: ME });
 }
 
-fn load(awaited: &mut AwaitedApps, name: &str, now: Instant) {
-    awaited.mark_loaded(&[app(name)].into(), now);
-    awaited.observe(&app(name), Vec::new(), false, now);
+fn load(awaited: &mut AwaitedApps, name: &str, is_serving: bool, now: Instant) {
+    awaited.observe(&app(name), is_serving, None, now);
 }
 
 /// Returns the deferred and the incomplete ports.
 fn ports(awaited: &AwaitedApps, scenario: &Scenario, now: Instant) -> (Vec<u16>, Vec<u16>) {
-    let incomplete = awaited.incomplete_ports().into_iter().map(|port| port.number);
+    let incomplete = awaited.incomplete_ports(now).into_iter().map(|port| port.number);
     (awaited.deferred_ports(&scenario.log.fleet, ME, now).into_iter().collect(), incomplete.collect())
 }
 
@@ -41,15 +40,15 @@ fn a_joining_node_opens_a_shared_port_with_its_last_app_or_after_a_time() {
     let (mut scenario, mut awaited, now) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
     place(&mut scenario, "a");
     ["a", "b"].into_iter().for_each(|name| awaited.track(&scenario.log.fleet, ME, &app(name), false, now));
-    assert_eq!(ports(&awaited, &scenario, now), (vec![80], vec![80, 81]));
-    load(&mut awaited, "a", now);
-    load(&mut awaited, "b", now);
+    assert_eq!(ports(&awaited, &scenario, now), (vec![80, 81], vec![80, 81]));
+    load(&mut awaited, "a", true, now);
+    load(&mut awaited, "b", false, now);
     assert_eq!(ports(&awaited, &scenario, now), (vec![80], vec![80]));
-    assert_eq!(ports(&awaited, &scenario, now + ASSIGNMENT_WAIT), (vec![], vec![80]));
+    assert_eq!(ports(&awaited, &scenario, now + ASSIGNMENT_WAIT), (vec![], vec![]));
     place(&mut scenario, "b");
     awaited.track(&scenario.log.fleet, ME, &app("b"), false, now);
     assert!(awaited.reason(now).is_some());
-    load(&mut awaited, "b", now);
+    load(&mut awaited, "b", true, now);
     assert_eq!((ports(&awaited, &scenario, now), awaited.reason(now)), ((vec![], vec![]), None));
 }
 
@@ -83,18 +82,19 @@ fn a_new_app_is_awaited_only_by_a_starting_node() {
 }
 
 #[test]
-fn a_port_is_incomplete_during_the_first_lookups_and_while_an_app_fails() {
-    let (mut scenario, mut awaited, now) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
+fn a_port_waits_for_the_first_lookups_and_checks_but_not_for_an_app_that_has_failed() {
+    let (mut scenario, now) = (on_other_nodes(), Instant::now());
     ["a", "b"].into_iter().for_each(|name| place(&mut scenario, name));
-    awaited.track(&scenario.log.fleet, ME, &app("b"), true, now);
-    awaited.mark_loaded(&[app("b")].into(), now);
-    for (failed, after, expected) in [
-        (None, Duration::ZERO, vec![80]),
-        (None, FIRST_LOOKUP_WAIT, vec![]),
-        (Some(PortId::tcp(80)), FIRST_LOOKUP_WAIT, vec![80]),
-        (None, FIRST_LOOKUP_WAIT, vec![]),
+    for (is_serving, pending, after, expected) in [
+        (true, Some(Pending::Lookup), Duration::ZERO, vec![80]),
+        (true, Some(Pending::Lookup), FIRST_LOOKUP_WAIT, vec![]),
+        (true, Some(Pending::Check), FIRST_LOOKUP_WAIT, vec![80]),
+        (true, Some(Pending::Check), FIRST_CHECK_WAIT, vec![]),
+        (false, None, Duration::ZERO, vec![]),
     ] {
-        awaited.observe(&app("b"), failed.into_iter().collect(), true, now + after);
-        assert_eq!(ports(&awaited, &scenario, now), (vec![], expected));
+        let mut awaited = AwaitedApps::default();
+        awaited.track(&scenario.log.fleet, ME, &app("b"), true, now);
+        [now, now + after].into_iter().for_each(|at| awaited.observe(&app("b"), is_serving, pending, at));
+        assert_eq!(ports(&awaited, &scenario, now), (expected.clone(), expected));
     }
 }

@@ -72,7 +72,7 @@ fn backend(Backend { service, check, servers }: &Backend<'_>) -> String {
     let admin_ports = || servers.iter().filter_map(|server| server.admin).map(|admin| admin.port());
     let common_port = admin_ports().next().filter(|first| admin_ports().all(|port| port == *first));
     if let Some(path) = check {
-        let _infallible = writeln!(text, "    option httpchk GET {path}\n    http-check send-state");
+        let _infallible = writeln!(text, "    option httpchk GET {path}");
         // Unlike `port` on a server line, this also applies to servers that the fleet adds at run time.
         text.extend(common_port.map(|port| format!("    http-check connect port {port}\n")));
     }

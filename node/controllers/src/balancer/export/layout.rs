@@ -1,7 +1,7 @@
 //! Decides the frontends and backends of a complete configuration, whatever the program. Performs no I/O.
 //!
-//! Each port has one frontend and one backend. Only an app that runs on some of the port's nodes gets a backend of its
-//! own, to which the frontend sends the clients of its hosts.
+//! Each port has one frontend and one backend. Only an app that need not run on all nodes gets a backend of its own,
+//! to which the frontend sends the clients of its hosts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,8 +9,9 @@ use std::{
 };
 
 use flotilla_raft_store::{Fleet, GenerationId, PortId};
-use flotilla_spec::{ANY_HOST, AppSpec, Protocol, Replicas};
+use flotilla_spec::{AppSpec, Protocol};
 
+use super::routing::{self, Routing};
 use crate::balancer::desired::{self, Endpoint, EndpointState, Node, Service};
 
 pub(super) struct Layout<'a> {
@@ -47,8 +48,13 @@ impl<'a> Layout<'a> {
     pub(super) fn with_checks(fleet: &Fleet, services: &'a [Service]) -> Self {
         let (nodes, _) = desired::nodes(fleet);
         match nodes.iter().map(|node| Ok((node, Some(admin_address(node)?)))).collect::<Result<Vec<_>, _>>() {
-            Ok(admins) => Self::new(fleet, services, |service| Backend::checked(service, &admins)),
-            Err(reason) => Self { unchecked: Some(reason), ..Self::new(fleet, services, Backend::current) },
+            Ok(admins) => {
+                Self::new(fleet, services, Frontend::new, |service| Backend::checked(service, &admins))
+            }
+            Err(reason) => Self {
+                unchecked: Some(reason),
+                ..Self::new(fleet, services, Frontend::unchecked, Backend::current)
+            },
         }
     }
 
@@ -57,21 +63,27 @@ impl<'a> Layout<'a> {
         let (nodes, _) = desired::nodes(fleet);
         let nodes: Vec<_> = nodes.iter().map(|node| (node, None)).collect();
         // A node without an app still accepts on a port that the app shares, and no node refuses a datagram.
-        Self::new(fleet, services, |service| match service.app.is_none() && !service.is_udp() {
-            true => Backend::listed(service, &nodes),
-            false => Backend::current(service),
+        Self::new(fleet, services, Frontend::unchecked, |service| {
+            match service.app.is_none() && !service.is_udp() {
+                true => Backend::listed(service, &nodes),
+                false => Backend::current(service),
+            }
         })
     }
 
-    fn new(fleet: &Fleet, services: &'a [Service], backend: impl Fn(&'a Service) -> Backend<'a>) -> Self {
+    fn new(
+        fleet: &Fleet,
+        services: &'a [Service],
+        frontend: impl Fn(&Fleet, &'a Service, &[&'a Service]) -> Frontend<'a>,
+        backend: impl Fn(&'a Service) -> Backend<'a>,
+    ) -> Self {
         let services = with_apps(services);
         let mut apps = BTreeMap::<PortId, Vec<&Service>>::new();
         for service in services.iter().filter(|one| !one.is_primary() && !one.is_legacy()) {
             apps.entry(service.port_id()).or_default().push(service);
         }
         let ports = services.iter().filter(|service| service.app.is_none());
-        let frontends: Vec<_> =
-            ports.map(|port| Frontend::new(fleet, port, &apps[&port.port_id()])).collect();
+        let frontends: Vec<_> = ports.map(|port| frontend(fleet, port, &apps[&port.port_id()])).collect();
         let routed =
             frontends.iter().flat_map(|one| one.routes.iter().map(|(_, to)| *to).chain([one.default]));
         let routed: BTreeSet<&String> = routed.map(|service| &service.name).collect();
@@ -84,31 +96,23 @@ impl<'a> Layout<'a> {
 impl<'a> Frontend<'a> {
     /// `apps` has the service of each app on the port.
     fn new(fleet: &Fleet, port: &'a Service, apps: &[&'a Service]) -> Self {
-        let nodes =
-            |service: &Service| service.endpoints.iter().map(|endpoint| endpoint.node).collect::<Vec<_>>();
-        let (mut hosts, mut has_sni) = (BTreeMap::new(), true);
-        // A balancer cannot read the host of a datagram.
-        for service in apps.iter().filter(|_| !port.is_udp()) {
-            let Some(spec) = spec_of(fleet, service) else { continue };
-            let is_subset = is_restricted(fleet, service) && nodes(service) != nodes(port);
-            let backend = if is_subset { *service } else { port };
-            let listeners =
-                spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == port.port_id());
-            for listen in listeners {
-                has_sni = listen.tls.is_some() || listen.protocol == Protocol::Tcp;
-                hosts.extend(flotilla_spec::claims(spec, listen).into_iter().map(|host| (host, backend)));
-            }
+        let specs: Vec<_> = apps.iter().filter_map(|service| spec_of(fleet, service)).collect();
+        let by_app: BTreeMap<_, _> = apps.iter().map(|service| (service.app.as_ref(), *service)).collect();
+        let backend = |app| by_app.get(&app).copied().unwrap_or(port);
+        let Routing { routes, default } = Routing::new(fleet, port.port_id(), &specs);
+        let mut listeners = specs.iter().flat_map(|spec| routing::listeners_on(spec, port.port_id()));
+        Self {
+            port,
+            has_sni: listeners.all(|listen| listen.tls.is_some() || listen.protocol == Protocol::Tcp),
+            routes: routes.into_iter().map(|(host, app)| (host, backend(app))).collect(),
+            default: backend(default),
         }
-        let default = hosts.remove(ANY_HOST).unwrap_or(port);
-        let is_default = |backend: &Service| backend.name == default.name;
-        // An app below a path runs wherever its host does, and an IPv6 address is no server name.
-        hosts.retain(|host, _| !host.contains(['/', ':']));
-        if !hosts.iter().any(|(host, backend)| host.starts_with("*.") && !is_default(backend)) {
-            hosts.retain(|_, backend| !is_default(backend));
-        }
-        let mut routes: Vec<_> = hosts.into_iter().collect();
-        routes.sort_by_key(|(host, _)| host.starts_with("*.").then_some(std::cmp::Reverse(host.len())));
-        Self { port, has_sni, routes, default }
+    }
+
+    /// Without checks, the backend of an app cannot follow it. The nodes that lack the only app of a port refuse
+    /// connections, so that of the port does.
+    fn unchecked(fleet: &Fleet, port: &'a Service, apps: &[&'a Service]) -> Self {
+        Self::new(fleet, port, if apps.len() > 1 { apps } else { &[] })
     }
 
     /// Returns the frontend for a program that cannot read a `Host` header, and a note if that loses routes.
@@ -174,11 +178,7 @@ pub(super) fn with_apps(services: &[Service]) -> Vec<&Service> {
 
 /// Whether the app of a service need not run on all nodes.
 pub(super) fn is_restricted(fleet: &Fleet, service: &Service) -> bool {
-    spec_of(fleet, service).is_some_and(|spec| {
-        fleet.replicas(spec) != Replicas::All
-            || !spec.placement.regions.is_empty()
-            || !spec.placement.require.is_empty()
-    })
+    spec_of(fleet, service).is_some_and(|spec| routing::is_restricted(fleet, spec))
 }
 
 fn spec_of<'a>(fleet: &'a Fleet, service: &Service) -> Option<&'a AppSpec> {

@@ -80,7 +80,6 @@ frontend tcp_8080
 backend tcp_8080
     balance leastconn
     option httpchk GET /readyz?port=8080
-    http-check send-state
     http-check connect port 7401
     default-server check inter 1s fall 2 rise 1
     default-server observe layer4 error-limit 1 on-error fail-check

@@ -1,19 +1,18 @@
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use flotilla_raft_store::{DrainPhase, PortId};
 
 use super::*;
-use crate::{balancer::testing::Scenario, cluster::observed::NodeLoad};
+use crate::balancer::testing::Scenario;
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
 
-/// The app `web` on n1 and n2, which have served for long.
+/// The app `web` on n1 and n2.
 fn two_replicas() -> Scenario {
     let mut scenario = Scenario::default();
     scenario.apply("web", "80", r#","placement":{"replicas":2}"#, &[N1, N2]);
     scenario.roll_out("web");
-    scenario.observed.reports.values_mut().for_each(|report| report.live_for = Duration::from_secs(60));
     scenario
 }
 
@@ -31,7 +30,7 @@ fn manage(scenario: &mut Scenario, routes: Option<&[(NodeId, Route)]>) {
 #[test]
 fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
     let (absent, not_up) =
-        ("no other node serves `web` yet", "no other node of `web` is seen to be up in the balancers yet");
+        ("no other node serves `web` yet", "no other node of `web` has been ready for `balancer_delay` yet");
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
     let cases: [(Setup<'_>, &str); 13] = [
         (&|_| {}, ""),
@@ -41,17 +40,16 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
         (&|it| it.report(N2).rotation.incomplete_ports = Arc::new([PortId::tcp(80)].into()), absent),
         // Nobody will come.
         (&|it| it.drain(N2, DrainPhase::LameDuck), ""),
-        // A balancer that cannot be observed gets time.
-        (&|it| it.report(N2).live_for = Duration::from_secs(1), not_up),
+        (&|it| it.report(N2).rotation.is_rising = true, not_up),
         (
             &|it| {
-                it.report(N2).live_for = Duration::from_secs(1);
-                it.report(N1).load =
-                    Arc::new(NodeLoad { quiet_for: UNOBSERVED_DELAY, ..NodeLoad::default() });
+                let generations = &mut it.report(N2).generations;
+                let key = generations.keys().next().unwrap().clone();
+                Arc::make_mut(&mut generations[&key]).is_rising = true;
             },
-            "",
+            not_up,
         ),
-        (&|it| it.report(N1).rotation.is_polled = true, not_up),
+        (&|it| it.report(N1).rotation.is_polled = true, "no balancer checks another node of `web`"),
         (&|it| manage(it, None), "the state of balancer edge is unknown"),
         (
             &|it| manage(it, Some(&[(N1, Route::Up), (N2, Route::Possible)])),
@@ -66,22 +64,6 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
         change(&mut scenario);
         assert_eq!(leaving(&scenario).stop_blockers().concat(), expected, "case {number}");
     }
-}
-
-#[test]
-fn a_polled_node_waits_until_the_checks_of_another_have_risen() {
-    let mut scenario = two_replicas();
-    [N1, N2].into_iter().for_each(|node| scenario.report(node).rotation.is_polled = true);
-    scenario.report(N2).rotation.is_rising = true;
-    assert_eq!(
-        (leaving(&scenario).stop_blockers().len(), leaving(&scenario).drain_blockers(|_| true).len()),
-        (1, 1)
-    );
-    scenario.report(N2).rotation.is_rising = false;
-    assert_eq!(
-        (leaving(&scenario).stop_blockers().len(), leaving(&scenario).drain_blockers(|_| true).len()),
-        (0, 0)
-    );
 }
 
 #[test]

@@ -28,13 +28,74 @@ fn an_app_is_ready_while_it_serves_can_respond_and_stays() {
     scenario.roll_out("web");
     assert_eq!(health(&scenario), Some(Ready));
     scenario.report(ME).stopping = true;
-    assert_eq!(health(&scenario), Some(Drain));
+    assert_eq!(health(&scenario), Some(Closing));
+    scenario.report(ME).stopping = false;
+    scenario.report(ME).rotation.is_catching_up = true;
+    assert_eq!(health(&scenario), Some(Starting));
+    scenario.report(ME).rotation.is_catching_up = false;
     scenario.fail_targets(ME, "web");
     assert_eq!(health(&scenario), Some(Down));
     scenario.deploy("web", "81", "");
     assert_eq!(health(&scenario), Some(Ready), "the old generation drains beside the new one");
     scenario.drain(ME, DrainPhase::Quiet);
     assert_eq!(health(&scenario), Some(Drain));
+    scenario.drain(ME, DrainPhase::Cut);
+    assert_eq!(health(&scenario), Some(Closing));
+}
+
+#[test]
+fn a_node_is_outranked_only_by_one_that_stays_is_checked_and_does_better() {
+    const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
+    let fail = |it: &mut Scenario, nodes: &[NodeId], names: &[&str]| {
+        names.iter().for_each(|name| nodes.iter().for_each(|node| it.fail_targets(*node, name)));
+    };
+    let outdate =
+        |it: &mut Scenario, node, name| drop(it.report(node).rotation.impaired.outdated.insert(app(name)));
+    type Setup<'a> = &'a dyn Fn(&mut Scenario);
+    // The number of apps that are outranked, and whether the port is.
+    let cases: [(Setup<'_>, (usize, bool)); 8] = [
+        (&|it| fail(it, &[ME], &["web"]), (1, false)),
+        (&|it| fail(it, &[ME], &["web", "blog"]), (2, true)),
+        (&|it| fail(it, &NODES, &["web", "blog"]), (0, false)),
+        (&|it| outdate(it, ME, "web"), (1, true)),
+        (
+            &|it| {
+                outdate(it, ME, "web");
+                OTHERS.into_iter().for_each(|node| outdate(it, node, "blog"));
+            },
+            (1, false),
+        ),
+        (
+            &|it| {
+                outdate(it, ME, "web");
+                fail(it, &OTHERS, &["web"]);
+            },
+            (0, false),
+        ),
+        (
+            &|it| {
+                fail(it, &[ME], &["web", "blog"]);
+                (it.report(OTHERS[0]).stopping, it.report(OTHERS[1]).age) =
+                    (true, std::time::Duration::from_secs(5));
+            },
+            (0, false),
+        ),
+        (
+            &|it| {
+                fail(it, &[ME], &["web", "blog"]);
+                it.report(ME).rotation.is_polled = true;
+            },
+            (0, false),
+        ),
+    ];
+    for (number, (change, expected)) in cases.into_iter().enumerate() {
+        let mut scenario = Scenario::default();
+        scenario.deploy("web", &shared(80, "web.example"), "");
+        scenario.deploy("blog", &shared(80, "blog.example"), "");
+        change(&mut scenario);
+        let Outranked { apps, ports, node } = outranked(&scenario.log.fleet, &scenario.observed, ME);
+        assert_eq!(((apps.len(), !ports.is_empty()), node), (expected, expected.1), "case {number}");
+    }
 }
 
 #[test]
@@ -43,9 +104,9 @@ fn an_app_that_leaves_the_node_drains_until_it_is_removed() {
     scenario.deploy("web", "80", "");
     scenario.log.apply(Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
     let health = |scenario: &Scenario| readiness(scenario).of_app(&app("web"));
-    assert_eq!(health(&scenario), Some(Drain), "before the node has applied the change");
+    assert_eq!(health(&scenario), Some(Closing), "before the node has applied the change");
     scenario.report_assignments();
-    assert_eq!(health(&scenario), Some(Drain));
+    assert_eq!(health(&scenario), Some(Closing));
     let generation = scenario.log.fleet.apps[&app("web")].wanted;
     scenario.coordinate(Transition::Assign {
         node: ME,
@@ -73,7 +134,7 @@ fn a_port_is_ready_while_all_its_apps_are_loaded_and_one_can_respond() {
     assert_eq!(readiness(&scenario).of_port(port), Some(Down));
     scenario.report_assignments();
     scenario.report(ME).rotation.incomplete_ports = Arc::new([port].into());
-    assert_eq!(readiness(&scenario).of_port(port), Some(Down));
+    assert_eq!(readiness(&scenario).of_port(port), Some(Starting));
     assert_eq!(readiness(&scenario).of_app(&app("web")), Some(Ready));
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A move only names the node that an app is added to. [`super::place_among`] then picks the node that the app leaves,
 //! which happens only after the added node is serving. Each move strictly improves the balance, so rebalancing
-//! terminates and no node gets more than its share.
+//! terminates and no node gets more than its share. An app moves only to a node that a balancer is known to have.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -100,10 +100,11 @@ fn best_move(
     if !current.iter().all(|node| eligible.contains_key(node) && nodes.live.contains(node)) {
         return None;
     }
-    let ranker = NodeRanker { spec: &app.spec, eligible: &eligible, live: nodes.live, loads };
+    let ranker = NodeRanker { spec: &app.spec, eligible: &eligible, nodes, loads };
     let free = |node: &NodeId| {
         !current.contains(node)
             && nodes.live.contains(node)
+            && nodes.balanced.used.contains(node)
             && fleet.assignments_of(*node, &app.spec.name).next().is_none()
     };
     let candidates = eligible.keys().copied().filter(free);

@@ -217,9 +217,11 @@ impl TestFleet {
     /// Rebalances apps across the test cluster's nodes until no move is left, and returns the number of moves.
     fn rebalance(&mut self) -> usize {
         let lost = BTreeSet::new();
+        let balanced = &BalancedNodes { checked: self.live.clone(), used: self.live.clone() };
         let mut moves = 0;
         for _ in 0..1_000 {
-            let transitions = rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost });
+            let transitions =
+                rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost, balanced });
             if transitions.is_empty() {
                 return moves;
             }
@@ -236,7 +238,7 @@ impl TestFleet {
                 self.fleet.apply(index, &command).unwrap();
             }
             assert_eq!(
-                rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost }),
+                rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost, balanced }),
                 [],
                 "moves overlap"
             );
@@ -291,7 +293,7 @@ fn lost_node_is_replaced_and_the_surplus_is_removed_when_it_returns() {
     let place_with = |current: &[u64], lost: &[u64]| -> Vec<u64> {
         let lost = ids(lost);
         let live: BTreeSet<_> = cluster.live.difference(&lost).copied().collect();
-        let nodes = LivenessSets { live: &live, lost: &lost };
+        let nodes = LivenessSets { live: &live, lost: &lost, balanced: &BalancedNodes::default() };
         let placed = place_among(&cluster.fleet, &spec, &ids(current), nodes, &PortLoads::of(&cluster.fleet));
         placed.into_iter().map(|node| node.0).collect()
     };
@@ -360,7 +362,13 @@ fn fifty_thousand_port_assignments_of_a_node_are_planned() {
     let mut apps = Vec::new();
     for spec in specs {
         let current = nodes_of(&fleet, &spec.name);
-        let placed = place_among(&fleet, &spec, &current, LivenessSets { live: &live, lost: &lost }, &loads);
+        let placed = place_among(
+            &fleet,
+            &spec,
+            &current,
+            LivenessSets { live: &live, lost: &lost, balanced: &BalancedNodes::default() },
+            &loads,
+        );
         placed.iter().for_each(|node| loads.add(*node, &spec));
         apps.push(flotilla_raft_store::ApplyApp { spec, if_version: None, placed });
     }

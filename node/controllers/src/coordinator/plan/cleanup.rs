@@ -7,10 +7,7 @@ use flotilla_raft_store::{Desired, GenerationId, NodeId, Timestamp, Transition};
 use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
-use crate::{
-    cluster::observed::Readiness,
-    coordinator::placement::{self, LivenessSets},
-};
+use crate::{cluster::observed::Readiness, coordinator::placement};
 
 /// Removes old config generations from their nodes in three steps: drain the generation, remove it from the node, and
 /// delete the cluster state's record that assigns it to the node. Each step starts once the node reports that the
@@ -101,16 +98,19 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
     }
     for entry in view.assigned.iter().filter(|entry| is_desired(entry) && !view.is_excluded(entry.node)) {
         let surplus = serving == Some(entry.generation) && !wanted.contains(&entry.node);
-        let leaving = view.is_leaving(entry.node);
-        // A surplus replica stays until all desired nodes are serving.
-        if leaving || (surplus && wanted.iter().all(|node| view.is_serving_healthy(*node))) {
-            withdraw(view, entry, &wanted, plan);
-        } else if surplus {
-            plan.waiting.push(view.wait_status(
-                entry.generation,
-                entry.node,
-                WaitReason::AwaitingReplacement,
-            ));
+        let wait = if view.is_leaving(entry.node) {
+            // Its drain has waited for the balancers.
+            None
+        } else if !surplus {
+            continue;
+        } else if !wanted.iter().all(|node| view.is_serving_healthy(*node)) {
+            Some(WaitReason::AwaitingReplacement)
+        } else {
+            view.handover_wait(entry.node, |node| wanted.contains(&node)).filter(|_| !wanted.is_empty())
+        };
+        match wait {
+            Some(reason) => plan.waiting.push(view.wait_status(entry.generation, entry.node, reason)),
+            None => withdraw(view, entry, &wanted, plan),
         }
     }
     if let Some(serving) = serving {
@@ -145,7 +145,7 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
     let current = view.assigned.iter().filter(|entry| entry.generation == generation && is_desired(entry));
     let current = current.map(|entry| entry.node).collect();
     let inputs = view.placement_inputs();
-    let nodes = LivenessSets { live: &inputs.live, lost: &inputs.lost };
+    let nodes = inputs.nodes();
     let mut loads = inputs.loads.borrow_mut();
     let wanted = placement::place_among(view.fleet, &record.spec, &current, nodes, &loads);
     for node in wanted.iter().filter(|node| !current.contains(node)) {

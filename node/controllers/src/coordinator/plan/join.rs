@@ -13,7 +13,7 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppSpec, Replicas};
 
 use super::{AppView, Plan, WaitReason};
-use crate::coordinator::placement::{self, LivenessSets};
+use crate::coordinator::placement;
 
 /// The rollout planner's decision for a node that should run a config generation but does not yet: either a cluster
 /// state update that assigns the generation to the node, or the reason to wait.
@@ -106,7 +106,7 @@ fn missing_nodes(
         return Vec::new();
     }
     let inputs = view.placement_inputs();
-    let nodes = LivenessSets { live: &inputs.live, lost: &inputs.lost };
+    let nodes = inputs.nodes();
     let mut loads = inputs.loads.borrow_mut();
     let chosen = placement::place_among(view.fleet, spec, &(current | preferred), nodes, &loads);
     let added: Vec<NodeId> =

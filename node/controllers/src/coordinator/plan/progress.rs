@@ -123,6 +123,9 @@ pub(super) fn progress(
     active.record_ready(&may_shift, &mut moves, &mut waits);
     moves.sort_by_key(|(node, _)| *node);
     waits.sort_by_key(|(node, _)| *node);
+    let handovers = active.handovers();
+    let awaits_handover = !handovers.is_empty();
+    waits.extend(handovers);
     if !moves.is_empty() {
         let cause = active.gate_summary(&moves, observations);
         plan.commands.push(Transition::Advance {
@@ -137,7 +140,7 @@ pub(super) fn progress(
         // Only canaries are left, because the other nodes are down, drained or gone.
         let canaries = rollout.steps.iter().filter(|(_, step)| **step == Step::Done);
         waits.extend(canaries.map(|(node, _)| (*node, WaitReason::Promotion)));
-    } else if active.is_complete() {
+    } else if active.is_complete() && !awaits_handover {
         plan.commands.push(Transition::Complete { app: view.name.clone(), generation });
     } else if rollout.steps.is_empty() {
         return active.roll_back_or_pause("every node has left the rollout".to_owned(), plan);
@@ -619,6 +622,20 @@ impl ActiveRollout<'_> {
                 || (matches!(self.view.liveness(*node), NodeLiveness::Down) && !self.in_flight(*node, step))
         };
         steps.values().any(|step| *step == Step::Done) && steps.iter().all(settled)
+    }
+
+    /// Returns the nodes from which the end of the rollout would take the app too early. A full promotion overrides them.
+    fn handovers(&self) -> Vec<(NodeId, WaitReason)> {
+        if self.rollout.promotion == Promotion::Full || !self.is_complete() {
+            return Vec::new();
+        }
+        let steps = &self.rollout.steps;
+        let left = self.view.with_desired(Desired::Serve).map(|entry| entry.node);
+        let left: BTreeSet<NodeId> = left.filter(|node| !steps.contains_key(node)).collect();
+        let is_successor = |node| steps.get(&node) == Some(&Step::Done);
+        left.into_iter()
+            .filter_map(|node| Some((node, self.view.handover_wait(node, is_successor)?)))
+            .collect()
     }
 
     /// Whether the rollout has exceeded its progress deadline. Time spent monitoring a healthy new config generation

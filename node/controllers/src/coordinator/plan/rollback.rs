@@ -1,68 +1,40 @@
 //! Decides whether a rollout may be rolled back, and when its rollback has finished.
 
-use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, Rollout, Transition};
-use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
+use flotilla_raft_store::{Desired, Fleet, GenerationId, NodeId, Rollout, Transition};
+use flotilla_spec::AppName;
 
 use super::{AppView, NodeLiveness, Plan, WaitReason};
-use crate::cluster::observed::{GenerationReport, ObservedState, Readiness, TargetReport};
+use crate::{
+    cluster::observed::{GenerationReport, ObservedState, Readiness},
+    withdrawal::{Coverage, coverage},
+};
 
-/// Says why the unfinished rollout of `app` must not be rolled back: a new generation serves, and the stable one is down
-/// on all nodes. `None` if it may.
+/// Says why the unfinished rollout of `app` must not be rolled back: a new generation serves, and can answer more than
+/// the stable one can on any node. `None` if it may.
 pub fn rollback_obstacle(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Option<String> {
-    let (record, (_, rollout)) = (fleet.apps.get(app)?, fleet.newest_rollout(app)?);
+    let (_, rollout) = fleet.newest_rollout(app)?;
     let stable = rollout.from.filter(|_| !rollout.state.is_finished())?;
-    let (mut is_served, mut cause) = (false, "all nodes of the stable version are down");
+    let (mut of_stable, mut of_new) = (None, Coverage::Nothing);
     for &node in fleet.assignments.keys() {
         let Some(status) = observed.live(node).filter(|status| !status.stopping) else { continue };
         for (generation, assignment) in fleet.assignments_of(node, app) {
-            let report = status.generations.get(&(app.clone(), generation));
+            let key = (app.clone(), generation);
+            let report = status.generations.get(&key);
             let Some(report) = report.filter(|_| assignment.desired == Desired::Serve) else { continue };
-            let is_up = is_up(record, &fleet.generation(app, generation).ok()?.spec, report);
-            match (generation == stable, is_up) {
-                (true, true) => return None,
-                (true, false) => cause = "the targets of the stable version are down or drained",
-                (false, _) => is_served |= is_up && report.readiness == Readiness::Serving,
+            if generation == stable {
+                of_stable = of_stable.max(Some(coverage(fleet, &key, report)));
+            } else if report.readiness == Readiness::Serving {
+                of_new = of_new.max(coverage(fleet, &key, report));
             }
         }
     }
-    is_served.then(|| {
+    let cause = match of_stable {
+        Some(_) => "the targets of the stable version are down or drained",
+        None => "all nodes of the stable version are down",
+    };
+    (of_stable.unwrap_or(Coverage::Nothing) < of_new).then(|| {
         format!("a rollback would stop the app, because {cause}; `flotilla app rollback {app}` waits until it is ready")
     })
-}
-
-/// Whether a generation has a usable target in one of its main pools. Nodes report no traffic per pool, so a rule about
-/// the others would be a guess, and could keep a broken version in service.
-fn is_up(app: &App, spec: &AppSpec, report: &GenerationReport) -> bool {
-    let is_usable = |pool: &PoolSettings<'_>, target: &TargetReport| {
-        let fails_open = pool.balance.effective_panic_threshold() > 0;
-        let weight = app.targets.get(&target.target).and_then(|setting| setting.weight_override());
-        // Version 0.2 does not name the pool.
-        (target.pool == pool.name || target.pool.is_empty())
-            && (if fails_open { target.endpoints } else { target.available }) > target.failing
-            && weight != Some(0)
-    };
-    let pools = main_pools(spec);
-    match report.targets.is_empty() {
-        true => report.can_respond,
-        false => {
-            pools.is_empty()
-                || pools.iter().any(|pool| report.targets.iter().any(|target| is_usable(pool, target)))
-        }
-    }
-}
-
-/// Returns the pools for the traffic that no route singles out, or if there are none, all pools with traffic.
-fn main_pools(spec: &AppSpec) -> Vec<PoolSettings<'_>> {
-    let with_traffic = |of: &AppSpec| -> Vec<_> {
-        let names = of.pools_with_traffic();
-        spec.pools().filter(|pool| names.contains(pool.name)).collect()
-    };
-    let mut unrouted = spec.clone();
-    unrouted.route.retain_mut(|route| {
-        route.matches.path_prefix.take_if(|prefix| prefix == "/");
-        route.matches == Match::default()
-    });
-    Some(with_traffic(&unrouted)).filter(|pools| !pools.is_empty()).unwrap_or_else(|| with_traffic(spec))
 }
 
 /// Plans the next step of a rollback. It waits until each node serves the previous config generation again, for at most
@@ -121,27 +93,13 @@ mod tests {
     use flotilla_raft_store::{Change, TargetOverride};
 
     use super::*;
-    use crate::{balancer::testing::Scenario, cluster::observed::Resolution, testing::app};
+    use crate::{
+        balancer::testing::Scenario,
+        testing::app,
+        withdrawal::tests::{DRAINED, targets},
+    };
 
     const NODE: NodeId = NodeId(1);
-    const DRAINED: &str = "10.0.0.1:80";
-
-    /// Parses one target per pool, such as `default:up static:down`.
-    fn targets(states: &str) -> Vec<TargetReport> {
-        let target = |(pool, state): (&str, &str)| TargetReport {
-            target: if state == "drained" { DRAINED } else { "10.0.0.2:80" }.to_owned(),
-            pool: pool.to_owned(),
-            resolution: Resolution::Resolved,
-            endpoints: 1,
-            available: u32::from(state != "down"),
-            ejected: 0,
-            failing: u32::from(state == "failing"),
-            terminating: 0,
-            failing_since_ms: 0,
-            detail: String::new(),
-        };
-        states.split(' ').map(|entry| target(entry.split_once(':').unwrap())).collect()
-    }
 
     /// Whether a rollback is held. Each version has its settings and the state of its targets.
     fn is_held(stable: (&str, &str), new: (&str, &str)) -> bool {

@@ -36,12 +36,17 @@ const APPS: [&str; 3] = ["one", "two", "three"];
 
 /// The simulation's SplitMix64 random number generator, which is stable across platforms and versions, so a seed always
 /// reproduces the same run. Any predetermined choices, such as fuzzer input, are used before generated ones.
-struct Random {
+pub(crate) struct Random {
     scripted: VecDeque<u8>,
     state: u64,
 }
 
 impl Random {
+    #[cfg(test)]
+    pub(crate) fn seeded(seed: u64) -> Self {
+        Self { scripted: VecDeque::new(), state: seed }
+    }
+
     fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.state;
@@ -50,7 +55,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    fn below(&mut self, limit: u64) -> u64 {
+    pub(crate) fn below(&mut self, limit: u64) -> u64 {
         let scripted = match limit {
             ..=256 => self.scripted.pop_front().map(u64::from),
             _ => self
@@ -61,11 +66,11 @@ impl Random {
         scripted.unwrap_or_else(|| self.next()) % limit
     }
 
-    fn chance(&mut self, percent: u64) -> bool {
+    pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    fn pick<T: Copy>(&mut self, of: &[T]) -> T {
+    pub(crate) fn pick<T: Copy>(&mut self, of: &[T]) -> T {
         of[usize::try_from(self.below(of.len() as u64)).unwrap()]
     }
 }
@@ -511,21 +516,16 @@ fn rollout_invariants_hold_in_any_order_of_events() {
     crate::replay::replay("rollout_plan", 20, rollout_plan);
 }
 
-#[cfg(test)]
-fn seeded(seed: u64) -> Random {
-    Random { scripted: VecDeque::new(), state: seed }
-}
-
 #[test]
 fn rollouts_converge_after_random_faults() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     if let Some(seed) = number("SEED") {
-        run(seeded(seed), true);
+        run(Random::seeded(seed), true);
         return;
     }
     let mut counts = BTreeMap::new();
     for seed in 0..number("SEEDS").unwrap_or(SEEDS) {
-        let outcome = std::panic::catch_unwind(|| run(seeded(seed), false));
+        let outcome = std::panic::catch_unwind(|| run(Random::seeded(seed), false));
         let Ok(kinds) = outcome else { panic!("run again with SEED={seed}") };
         kinds.into_iter().for_each(|kind| *counts.entry(kind).or_insert(0) += 1);
     }
@@ -537,7 +537,7 @@ fn rollouts_converge_after_random_faults() {
 /// largest number of nodes that were shifting traffic at the same time.
 #[cfg(test)]
 fn default_rollout(nodes: usize) -> (Duration, usize) {
-    let mut simulation = Simulation::new(seeded(1), nodes, false);
+    let mut simulation = Simulation::new(Random::seeded(1), nodes, false);
     let web = app("web");
     let mut outcome = (Duration::ZERO, 0);
     for listen in ["80", "81"] {

@@ -106,6 +106,10 @@ pub(crate) enum WaitReason {
     /// The rollout is waiting because the app is moving off this node, which must keep running it until the replacement
     /// node serves it.
     AwaitingReplacement,
+    /// The app is moving off this node, but its clients could not yet reach it on another.
+    Handover {
+        reason: String,
+    },
     /// The node is not part of the app's rollout yet, because it must first run the app's previous config generation
     /// and report it as healthy.
     StableFirst,
@@ -177,6 +181,7 @@ impl WaitStatus {
             | WaitReason::StillServing
             | WaitReason::Removing { .. }
             | WaitReason::AwaitingReplacement
+            | WaitReason::Handover { .. }
             | WaitReason::StableFirst
             | WaitReason::OlderMembers => None,
         }
@@ -282,6 +287,7 @@ impl fmt::Display for WaitStatusDisplay<'_> {
             WaitReason::AwaitingReplacement => {
                 write!(f, "keeps generation {generation} until another node serves the app")
             }
+            WaitReason::Handover { reason } => write!(f, "keeps the app, because {reason}"),
             WaitReason::StableFirst => {
                 write!(f, "prepares generation {generation} once the stable version is healthy on it")
             }

@@ -1,6 +1,10 @@
 //! Converts the reports that nodes send to the leader from and to protobuf.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_api::v1;
 use flotilla_proxy::GenerationStats;
@@ -11,8 +15,8 @@ use super::member::port;
 use crate::{
     cluster::{
         observed::{
-            AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
-            Readiness, Resolution, Rotation, TargetReport,
+            AppLoad, Baseline, GenerationReport, Generations, ImpairedApps, NodeLoad, Outranked, ProbeKind,
+            ProbeReport, ProbeState, Readiness, Resolution, Rotation, TargetReport,
         },
         reports::{GenerationReports, Report},
     },
@@ -75,6 +79,7 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
             probes: report.probes.iter().map(probe_to_pb).collect(),
             repairs: report.repairs,
             can_respond: Some(report.can_respond),
+            is_rising: report.is_rising,
         });
     let removed = removed
         .iter()
@@ -128,6 +133,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
                 in_use: report.pins,
                 targets,
                 can_respond: report.can_respond.unwrap_or(has_target),
+                is_rising: report.is_rising,
                 taken_ports: report.taken_ports.into_iter().map(port).collect::<Result<_, _>>()?,
                 probes,
                 repairs: report.repairs,
@@ -177,14 +183,16 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
 }
 
 fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
-    let Rotation { ref incomplete_ports, is_polled, is_rising, wants_to_stop } = *rotation;
-    let numbers = |is_udp| {
-        let ports = incomplete_ports.iter().filter(|port| port.is_udp == is_udp);
-        ports.map(|port| port.number.into()).collect()
-    };
+    let Rotation { ref impaired, is_catching_up, has_clients, is_polled, is_rising, wants_to_stop, .. } =
+        *rotation;
+    let [incomplete_tcp_ports, incomplete_udp_ports] = ports_to_pb(&rotation.incomplete_ports);
     v1::Rotation {
-        incomplete_tcp_ports: numbers(false),
-        incomplete_udp_ports: numbers(true),
+        incomplete_tcp_ports,
+        incomplete_udp_ports,
+        down_apps: impaired.down.iter().map(AppName::to_string).collect(),
+        outdated_apps: impaired.outdated.iter().map(AppName::to_string).collect(),
+        is_catching_up,
+        has_clients,
         is_polled,
         is_rising,
         wants_to_stop,
@@ -192,12 +200,50 @@ fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
 }
 
 fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
-    let v1::Rotation { incomplete_tcp_ports, incomplete_udp_ports, is_polled, is_rising, wants_to_stop } =
-        rotation;
-    let tcp = incomplete_tcp_ports.into_iter().map(|number| port(number).map(PortId::tcp));
-    let udp = incomplete_udp_ports.into_iter().map(|number| port(number).map(PortId::udp));
-    let incomplete_ports = Arc::new(tcp.chain(udp).collect::<Result<_, _>>()?);
-    Ok(Rotation { incomplete_ports, is_polled, is_rising, wants_to_stop })
+    let v1::Rotation { is_catching_up, has_clients, is_polled, is_rising, wants_to_stop, .. } = rotation;
+    Ok(Rotation {
+        incomplete_ports: Arc::new(ports(rotation.incomplete_tcp_ports, rotation.incomplete_udp_ports)?),
+        impaired: ImpairedApps { down: apps(&rotation.down_apps)?, outdated: apps(&rotation.outdated_apps)? },
+        is_catching_up,
+        has_clients,
+        is_polled,
+        is_rising,
+        wants_to_stop,
+    })
+}
+
+pub fn outranked_to_pb(outranked: &Outranked) -> v1::Outranked {
+    let [tcp_ports, udp_ports] = ports_to_pb(&outranked.ports);
+    v1::Outranked {
+        apps: outranked.apps.iter().map(AppName::to_string).collect(),
+        tcp_ports,
+        udp_ports,
+        node: outranked.node,
+    }
+}
+
+pub fn outranked(outranked: v1::Outranked) -> Result<Outranked, MalformedMessage> {
+    Ok(Outranked {
+        apps: apps(&outranked.apps)?,
+        ports: ports(outranked.tcp_ports, outranked.udp_ports)?,
+        node: outranked.node,
+    })
+}
+
+/// Returns the numbers of the TCP ports, and those of the UDP ports.
+fn ports_to_pb(ports: &BTreeSet<PortId>) -> [Vec<u32>; 2] {
+    [false, true].map(|is_udp| {
+        ports.iter().filter(|port| port.is_udp == is_udp).map(|port| port.number.into()).collect()
+    })
+}
+
+fn ports(tcp: Vec<u32>, udp: Vec<u32>) -> Result<BTreeSet<PortId>, MalformedMessage> {
+    let tcp = tcp.into_iter().map(|number| port(number).map(PortId::tcp));
+    tcp.chain(udp.into_iter().map(|number| port(number).map(PortId::udp))).collect()
+}
+
+fn apps<T: FromIterator<AppName>>(names: &[String]) -> Result<T, MalformedMessage> {
+    names.iter().map(|name| AppName::parse(name).map_err(|err| MalformedMessage(err.to_string()))).collect()
 }
 
 pub fn generation_stats_to_pb(
@@ -291,6 +337,7 @@ pub fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
         endpoints: target.endpoints,
         available: target.available,
         detail: target.detail.clone(),
+        addresses: target.addresses.clone(),
         ejected: target.ejected,
         failing: target.failing,
         terminating: target.terminating,
@@ -319,6 +366,7 @@ pub fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage
         terminating: target.terminating,
         failing_since_ms: target.failing_since_ms,
         detail: target.detail,
+        addresses: target.addresses,
     })
 }
 

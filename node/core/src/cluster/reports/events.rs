@@ -167,6 +167,7 @@ mod tests {
             targets: Vec::new(),
             taken_ports: Vec::new(),
             can_respond: true,
+            is_rising: false,
             probes: vec![probe],
             repairs,
         };
@@ -183,6 +184,7 @@ mod tests {
             ejected: 0,
             failing: 0,
             terminating: 0,
+            addresses: Vec::new(),
             failing_since_ms: 0,
             detail: detail.to_owned(),
         };

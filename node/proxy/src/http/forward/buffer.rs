@@ -39,6 +39,8 @@ pub(super) async fn buffer_body<C: Downstream>(
     }
     let expects_continue = std::mem::take(&mut routed.expects_continue);
     let declared = if let Framing::Length(length) = routed.body { length } else { 0 };
+    let pool = &exchange.worker_config.local.pools[routed.pool];
+    let _buffering = connection.worker.apps.begin_buffering(&pool.app, &pool.upstream);
     let body = read_body(connection, exchange, bufs, expects_continue, (declared, usize::MAX)).await?;
     let Connection { read_buf, worker, .. } = connection;
     let RequestBuffers { request, upload, .. } = bufs;

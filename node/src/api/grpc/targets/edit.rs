@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 use crate::error::{ApiError, status};
 
 /// The name of an app's own `targets`, as in a traffic split.
-const DEFAULT_POOL: &str = "default";
+pub(super) const DEFAULT_POOL: &str = "default";
 
 pub(super) fn add(spec: &AppSpec, request: &AddTargetRequest) -> Result<AppSpec, Status> {
     check_address(&request.target)?;
@@ -42,7 +42,7 @@ pub(super) fn remove(app: &App, request: &RemoveTargetRequest) -> Result<AppSpec
     }
     let is_selected =
         |name: &str| pool.is_empty() || pool == if name.is_empty() { DEFAULT_POOL } else { name };
-    // The rollout checks that the other targets are healthy, but not that they are in service.
+    // The rollout would find this too, but only at its deadline.
     if pools_emptied(app, address, |_| true).into_iter().any(is_selected) {
         let message =
             format!("{address} is the last target of its pool in {} that gets traffic", app.spec.name);

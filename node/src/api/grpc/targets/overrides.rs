@@ -1,14 +1,14 @@
 //! Handles requests that drain, undrain or reweight a single target of an app.
 
 use flotilla_api::v1::{SetTargetRequest, set_target_request::Action};
-use flotilla_raft_store::{App, Change, Fleet, TargetOverride, pools_emptied};
+use flotilla_raft_store::{App, Change, Command, Fleet, TargetOverride, pools_emptied};
 use tonic::Status;
 
-use crate::{api::convert, cluster::observed::ObservedState, error::ApiError};
+use crate::{cluster::observed::ObservedState, error::ApiError, withdrawal};
 
 /// Builds the cluster state change for a request to drain an upstream target or override its weight. The target may be
-/// in the app's latest spec or in the spec that currently serves traffic. The serving spec is used to check that the
-/// pool keeps a usable target. Performs no I/O.
+/// in the app's latest spec or in the spec that currently serves traffic. Fails if a pool of either would be left without
+/// a usable endpoint. Performs no I/O.
 pub(in crate::api::grpc) fn prepare_change(
     fleet: &Fleet,
     stored: &App,
@@ -16,49 +16,40 @@ pub(in crate::api::grpc) fn prepare_change(
     observed: Option<&ObservedState>,
 ) -> Result<Change, Status> {
     let (app, target) = (stored.spec.name.clone(), request.target.clone());
-    let serving = fleet.with_serving_spec(stored).filter(|serving| serving.may_set_target(&target));
-    let target_override = validate_override(serving.as_ref().unwrap_or(stored), request, observed)?;
-    if !stored.may_set_target(&target) {
-        return Ok(Change::SetServingTarget { app, target, order: target_override });
-    }
-    // A version that is still rolling out must keep a target, too.
-    if serving.is_some() && !fleet.has_failed_apply(stored) {
-        validate_override(stored, request, observed)?;
-    }
-    Ok(Change::SetTarget { app, target, order: target_override })
-}
-
-/// Converts an API request to drain, undrain or reweight an upstream target into an override of that target. Fails if
-/// the app has no such target, or if a pool would be left without a usable target. Performs no I/O.
-fn validate_override(
-    app: &App,
-    request: &SetTargetRequest,
-    observed: Option<&ObservedState>,
-) -> Result<TargetOverride, Status> {
-    let SetTargetRequest { target, weight, even_the_last, .. } = request;
-    let target_override = match request.action() {
+    let order = match request.action() {
         Action::Drain => TargetOverride::Drain,
         Action::Undrain => TargetOverride::Undrain,
-        Action::Weigh => TargetOverride::Weigh(*weight),
+        Action::Weigh => TargetOverride::Weigh(request.weight),
         Action::Unspecified => {
             return Err(ApiError::from(crate::error::MalformedMessage("no action".to_owned())).into());
         }
     };
-    let name = &app.spec.name;
-    if !app.may_set_target(target) {
-        return Err(ApiError::NoSuchTarget { app: name.clone(), target: target.clone() }.into());
+    let serving = fleet.with_serving_spec(stored).filter(|serving| serving.may_set_target(&target));
+    let change = match (stored.may_set_target(&target), &serving) {
+        (true, _) => Change::SetTarget { app: app.clone(), target: target.clone(), order },
+        (false, Some(_)) => Change::SetServingTarget { app: app.clone(), target: target.clone(), order },
+        (false, None) => return Err(ApiError::NoSuchTarget { app, target }.into()),
+    };
+    if request.even_the_last {
+        return Ok(change);
     }
-    let disables_target = matches!(target_override, TargetOverride::Drain | TargetOverride::Weigh(Some(0)));
-    if disables_target && !even_the_last {
-        let emptied = pools_emptied(app, target, |other| !convert::is_down(observed, name, other));
-        if !emptied.is_empty() {
-            let names = emptied.iter().map(|pool| match *pool {
-                "" => "`targets`".to_owned(),
-                pool => format!("pool `{pool}`"),
-            });
-            let pools = names.collect::<Vec<_>>().join(" and ");
-            return Err(ApiError::LastTarget { app: name.clone(), target: target.clone(), pools }.into());
-        }
+    let mut after = fleet.clone();
+    // If this is rejected, so is the proposal.
+    drop(after.apply(fleet.index + 1, &Command { request: None, time: fleet.time, change: change.clone() }));
+    let reported = observed.zip(after.apps.get(&app));
+    let mut emptied =
+        reported.map_or(Vec::new(), |(observed, after)| withdrawal::emptied_pools(fleet, observed, after));
+    // The specs also count, because no node may have reported them, and a target that is down may return.
+    if matches!(order, TargetOverride::Drain | TargetOverride::Weigh(Some(0))) {
+        let latest = Some(stored).filter(|_| serving.is_none() || !fleet.has_failed_apply(stored));
+        emptied.extend(serving.iter().chain(latest).flat_map(|app| pools_emptied(app, &target, |_| true)));
     }
-    Ok(target_override)
+    let names = emptied.into_iter().map(|pool| match pool {
+        "" | super::edit::DEFAULT_POOL => "`targets`".to_owned(),
+        pool => format!("pool `{pool}`"),
+    });
+    match Vec::from_iter(names.collect::<std::collections::BTreeSet<_>>()).join(" and ") {
+        pools if pools.is_empty() => Ok(change),
+        pools => Err(ApiError::LastTarget { app, target, pools }.into()),
+    }
 }

@@ -1,0 +1,202 @@
+//! Turns the state of the proxy into what the node reports to the leader and to the load balancers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use flotilla_proxy::{GenerationStatus, Phase};
+use flotilla_raft_store::{Fleet, GenerationId};
+use flotilla_spec::AppName;
+use tokio::time::Instant;
+
+use super::{
+    Agent, GenerationKey, app_range,
+    awaited::Pending,
+    path_prefixes,
+    plan::{self, Assignments},
+    state::RuntimeInfo,
+};
+use crate::{
+    certificates,
+    cluster::observed::{GenerationReport, Readiness, Resolution, RunningState},
+    host::clock,
+    withdrawal::Targets,
+};
+
+type Running<'a> = BTreeMap<GenerationKey, &'a GenerationStatus>;
+
+impl Agent {
+    /// Records which of the awaited apps are now loaded, and have an endpoint.
+    pub(super) fn observe_awaited(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
+        let waits_for_targets = !self.is_upgrade || self.running.borrow().applied > 0;
+        for app in apps {
+            if !self.awaited.contains(app) {
+                continue;
+            }
+            let mut serving = self.proxy.status_of([app.as_str()]);
+            serving.retain(|status| status.phase == Phase::Serving);
+            let pending = |status: &GenerationStatus| {
+                let spec = &fleet.generation(app, GenerationId(status.generation)).ok()?.spec;
+                let reports = &plan::target_reports(spec, &status.targets);
+                let has_lookup = reports.iter().any(|target| target.resolution == Resolution::Pending);
+                let is_pending = Targets { app: fleet.apps.get(app)?, spec, reports }.is_pending();
+                is_pending.then_some(if has_lookup { Pending::Lookup } else { Pending::Check })
+            };
+            let pending = serving.iter().find_map(pending).filter(|_| waits_for_targets);
+            self.awaited.observe(app, !serving.is_empty(), pending, Instant::now());
+        }
+    }
+
+    /// Updates the state of the given apps in the status report that this node sends to the Raft leader.
+    pub(super) fn publish(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
+        let status = self.status(apps);
+        let running: Running<'_> = status.iter().filter_map(|one| Some((plan::key(one)?, one))).collect();
+        let assigned = self.desired(fleet, apps);
+        self.records.update(apps, |key, record| {
+            if !running.contains_key(key) {
+                record.runtime = RuntimeInfo::default();
+            }
+            record.rejection.take_if(|_| !assigned.contains_key(key));
+        });
+        // At start-up the fleet may be older than the last activated generation; generation ids are log indexes.
+        self.crash_journal.retain_assigned(apps, |key| assigned.contains_key(key) || key.1.0 > fleet.index);
+        let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
+        let spec = |key: &GenerationKey| fleet.generations.get(key).map(|generation| &*generation.spec);
+        self.probes.reconcile(apps, plan::probes(&assigned, &phases, spec));
+        let previous = self.running.borrow().clone();
+        let mut state = previous.clone();
+        for app in apps {
+            self.publish_app(fleet, app, &assigned, &running, &mut state);
+        }
+        let now = Instant::now();
+        // The applied index advances only when no apps are pending.
+        state.applied = if self.pending.is_empty() { fleet.index } else { previous.applied };
+        state.incomplete_ports = Arc::new(self.awaited.incomplete_ports(now));
+        state.awaited = self.awaited.reason(now);
+        state.impaired = self.standing.impaired.clone();
+        self.publish_unavailable_hosts(fleet, &state);
+        if state != previous {
+            self.running.send_replace(state);
+        }
+    }
+
+    fn publish_app(
+        &mut self,
+        fleet: &Fleet,
+        app: &AppName,
+        assigned: &Assignments,
+        running: &Running<'_>,
+        state: &mut RunningState,
+    ) {
+        let loaded = || running.range(app_range(app));
+        let keys = assigned.range(app_range(app)).map(|(key, _)| key).chain(loaded().map(|(key, _)| key));
+        let keys: BTreeSet<&GenerationKey> = keys.collect();
+        let old_targets: Vec<_> =
+            state.generations.range(app_range(app)).flat_map(|(_, report)| &report.targets).collect();
+        let mut reports = Vec::new();
+        self.missing_certificates.remove(app);
+        for key in keys {
+            let Some(mut report) = self.report_of(fleet, key, assigned, running) else { continue };
+            let spec = fleet.generations.get(key).filter(|_| running.contains_key(key));
+            if let Some(warning) =
+                spec.and_then(|one| certificates::missing_certificates_warning(fleet, &one.spec))
+            {
+                self.missing_certificates.insert(app.clone());
+                report.warnings.push(warning);
+            }
+            plan::set_failure_times(&mut report.targets, &old_targets, clock::now().0);
+            reports.push((key.1, report));
+        }
+        let previous = Some(&state.generations).filter(|_| state.applied > 0);
+        self.standing.update((fleet, self.me), app, previous, &mut reports, Instant::now());
+        match reports.iter().any(|(_, report)| report.readiness == Readiness::Draining) {
+            true => self.draining.insert(app.clone()),
+            false => self.draining.remove(app),
+        };
+        let was_unserved = state.unserved.contains_key(app);
+        match plan::unserved(assigned, app, loaded().map(|(_, status)| *status), was_unserved) {
+            Some(generation) => {
+                let report = reports.iter().find(|(id, _)| *id == generation);
+                state
+                    .unserved
+                    .insert(app.clone(), report.map(|(_, one)| one.detail.clone()).unwrap_or_default());
+            }
+            None if was_unserved => drop(state.unserved.remove(app)),
+            None => {}
+        }
+        let known = state.generations.range(app_range(app)).map(|(key, _)| key.clone());
+        for key in known.filter(|key| reports.iter().all(|(id, _)| *id != key.1)).collect::<Vec<_>>() {
+            state.generations.remove(&key);
+        }
+        for (id, report) in reports {
+            let key = (app.clone(), id);
+            // Unchanged entries stay shared, so that the difference between two reports is cheap to find.
+            if state.generations.get(&key).is_none_or(|known| **known != report) {
+                state.generations.insert(key, Arc::new(report));
+            }
+        }
+    }
+
+    fn report_of(
+        &self,
+        fleet: &Fleet,
+        key: &GenerationKey,
+        assigned: &Assignments,
+        running: &Running<'_>,
+    ) -> Option<GenerationReport> {
+        let (record, rejection) = (self.records.get(key), self.records.rejection(key));
+        let known = record.map(|record| record.runtime).unwrap_or_default();
+        let app = fleet.apps.get(&key.0).map(|app| &**app);
+        // The generation that has the traffic, or during a rollout the one that had it.
+        let older = || running.range(app_range(&key.0)).filter(|(other, _)| other.1 < key.1);
+        let replaced = older()
+            .rfind(|(_, status)| status.percent > 0)
+            .or_else(|| older().find(|(other, _)| app.is_some_and(|app| app.serving == Some(other.1))))
+            .and_then(|(other, status)| {
+                Some(plan::ReplacedGeneration {
+                    spec: &fleet.generations.get(other)?.spec,
+                    targets: &status.targets,
+                })
+            });
+        let inputs = plan::ReportInputs {
+            rejected: rejection.map(|rejection| rejection.reason.as_str()),
+            compiled: known.compiled,
+            probes: self.probes.reports_for(key),
+            repairs: known.repairs,
+            app,
+            replaced,
+        };
+        let (desired, status) = (assigned.get(key).map(|one| one.desired), running.get(key).copied());
+        let mut report = plan::report(fleet.generations.get(key)?, desired, status, inputs);
+        if let Some(reason) = record.and_then(|record| record.waiting.as_ref()) {
+            report.detail.clone_from(reason);
+        }
+        if let Some(status) = status.filter(|_| report.readiness == Readiness::Serving) {
+            report.can_respond = report.can_respond
+                || self.proxy.is_suspended(&status.app)
+                || self.proxy.caches().has_fallback(&status.app);
+            if self.awaited.is_warming(&key.0) {
+                report.readiness = Readiness::Preparing;
+            } else if let Some(port) = plan::deferred_port(status, &self.deferred_ports) {
+                report.readiness = Readiness::Preparing;
+                report.detail =
+                    format!("port {port} stays closed until the other apps that share it are loaded");
+            }
+        }
+        report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
+        Some(report)
+    }
+
+    /// Makes the proxy answer 503 for the apps that should serve here and do not.
+    fn publish_unavailable_hosts(&mut self, fleet: &Fleet, state: &RunningState) {
+        let apps =
+            state.unserved.keys().chain(self.awaited.unassigned()).filter_map(|app| fleet.apps.get(app));
+        let specs = apps.filter_map(|app| fleet.serving_spec(app));
+        let hosts = specs.flat_map(|spec| path_prefixes::claims(spec, &self.node_settings)).collect();
+        if hosts != self.unavailable_hosts {
+            self.proxy.set_unavailable_hosts(&hosts);
+            self.unavailable_hosts = hosts;
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Decides when a node serves an app's current generation although it is not assigned to. Performs no I/O.
+//!
+//! The leader withdraws an app from a node without knowing whether clients still arrive there. So:
+//! - a node that the leader has given up keeps its apps, and starts those that run on all nodes;
+//! - a node that drains keeps its apps until the last one is withdrawn, so that its ports close for all at once;
+//! - a node that an app has left switches to the current generation while the ports close.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_proxy::{GenerationStatus, Phase};
+use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId};
+use flotilla_spec::{AppName, AppSpec};
+use tokio::time::Instant;
+
+use super::{app_range, awaited::required_ports, plan::Assignments};
+use crate::balancer::readiness::is_given_up;
+
+/// How long a node that an app has left tries to make the current generation ready. Its ports stay open meanwhile, and
+/// the node may be unable to reach the new targets.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(crate) struct StandIns {
+    /// At most one for each app. They replace the node's own assignments of the same generations.
+    pub assignments: Assignments,
+    switches: BTreeMap<AppName, (GenerationId, Instant)>,
+}
+
+/// What the proxy has loaded of one app.
+#[derive(Clone)]
+pub(crate) struct Loaded {
+    pub phases: BTreeMap<GenerationId, Phase>,
+    pub ports: Vec<u16>,
+    /// Whether requests are held, which must reach the current targets when the app resumes.
+    pub is_paused: bool,
+}
+
+impl Loaded {
+    pub(super) fn new(status: &[GenerationStatus], is_paused: bool) -> Self {
+        Self {
+            phases: status.iter().map(|status| (GenerationId(status.generation), status.phase)).collect(),
+            ports: status.iter().flat_map(|status| &status.ports).map(|port| port.port).collect(),
+            is_paused,
+        }
+    }
+}
+
+impl StandIns {
+    pub(crate) fn apps(&self) -> impl Iterator<Item = &AppName> {
+        self.assignments.keys().map(|(app, _)| app)
+    }
+
+    pub(crate) fn update(
+        &mut self,
+        fleet: &Fleet,
+        me: NodeId,
+        apps: &BTreeSet<AppName>,
+        loaded: impl Fn(&AppName) -> Loaded,
+        now: Instant,
+    ) {
+        let is_serving = || {
+            let mut assignments = fleet.assignments.get(&me).into_iter().flat_map(|own| own.values());
+            assignments.any(|assignment| assignment.desired == Desired::Serve)
+        };
+        let stays = is_given_up(fleet, me)
+            || fleet.members.get(&me).is_some_and(|member| !member.wants_traffic()) && is_serving();
+        for app in apps {
+            if let Some(key) = self.assignments.range(app_range(app)).next().map(|(key, _)| key.clone()) {
+                self.assignments.remove(&key);
+            }
+            let is_assigned = fleet.assignments_of(me, app).any(|(_, own)| own.desired <= Desired::Serve);
+            let record = fleet.apps.get(app).filter(|record| !record.deleted && !is_assigned);
+            let Some(current) = record.and_then(|record| record.serving) else {
+                self.switches.remove(app);
+                continue;
+            };
+            let loaded = loaded(app);
+            let chosen = match stays {
+                true => kept(fleet, me, app, current, &loaded),
+                false => self.switch(fleet, app, current, &loaded, now).map(|ports| (current, ports)),
+            };
+            if let Some((generation, ports)) = chosen {
+                let assignment =
+                    Assignment { desired: Desired::Serve, percent: 100, ports, index: 0, since: fleet.time };
+                self.assignments.insert((app.clone(), generation), Arc::new(assignment));
+            }
+        }
+    }
+
+    /// Returns the ports for the current generation, until it has taken them over from an older one.
+    fn switch(
+        &mut self,
+        fleet: &Fleet,
+        app: &AppName,
+        current: GenerationId,
+        loaded: &Loaded,
+        now: Instant,
+    ) -> Option<Vec<u16>> {
+        let is_older = |(id, phase): (&GenerationId, &Phase)| {
+            *id < current || (*id == current && *phase == Phase::Prepared)
+        };
+        if loaded.ports.is_empty() || !loaded.phases.iter().all(is_older) {
+            self.switches.remove(app);
+            return None;
+        }
+        let attempt = self.switches.entry(app.clone()).or_insert((current, now));
+        if attempt.0 != current {
+            *attempt = (current, now);
+        }
+        open_ports(&fleet.generation(app, current).ok()?.spec, loaded)
+            .filter(|_| now - attempt.1 < SWITCH_TIMEOUT)
+    }
+}
+
+/// Returns the generation and the ports with which a node keeps an app: the current one if possible, else what it has.
+fn kept(
+    fleet: &Fleet,
+    me: NodeId,
+    app: &AppName,
+    current: GenerationId,
+    loaded: &Loaded,
+) -> Option<(GenerationId, Vec<u16>)> {
+    let spec = &fleet.generation(app, current).ok()?.spec;
+    if is_given_up(fleet, me) && required_ports(fleet, me, app).is_some() {
+        let fixed = spec.listen.iter().map(|listen| Some(listen.port).filter(|port| *port != 0));
+        if let Some(ports) = fixed.collect() {
+            return Some((current, ports));
+        }
+    }
+    let own = || {
+        let is_serving = |id: &GenerationId| loaded.phases.get(id) == Some(&Phase::Serving);
+        let (id, assignment) = fleet.assignments_of(me, app).rfind(|(id, _)| is_serving(id))?;
+        Some((id, assignment.ports.clone()))
+    };
+    open_ports(spec, loaded).map(|ports| (current, ports)).or_else(own)
+}
+
+/// Picks an open port for each listener of `spec`; `None` if one needs a port that is not open.
+fn open_ports(spec: &AppSpec, loaded: &Loaded) -> Option<Vec<u16>> {
+    let open = loaded.ports.iter().copied();
+    let mut allocated = open.filter(|port| spec.listen.iter().all(|listen| listen.port != *port));
+    let port = |listen: &flotilla_spec::Listen| match listen.port {
+        // Only managed balancers know such a port, and they have dropped the node.
+        0 => allocated.next().filter(|_| loaded.is_paused),
+        port => loaded.ports.contains(&port).then_some(port),
+    };
+    spec.listen.iter().map(port).collect()
+}

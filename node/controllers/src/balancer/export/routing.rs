@@ -1,0 +1,102 @@
+//! Decides to which backend a load balancer sends the clients of each host on a port. Performs no I/O.
+//!
+//! This depends only on the specs: an app that may run on only some nodes has a backend of its own, wherever it runs
+//! today. So an export stays right as apps move and scale.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_raft_store::{Fleet, PortId};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, Replicas};
+
+use crate::balancer::{names, readiness::ports_of};
+
+/// The backend of one app, or with `None` that of the whole port.
+type Destination<'a> = Option<&'a AppName>;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Routing<'a> {
+    /// Most specific first. A wildcard begins with `*.`.
+    pub routes: Vec<(String, Destination<'a>)>,
+    pub default: Destination<'a>,
+}
+
+impl<'a> Routing<'a> {
+    /// `specs` are those of all apps on the port.
+    pub(super) fn new(fleet: &Fleet, port: PortId, specs: &[&'a AppSpec]) -> Self {
+        let destination = |spec: &'a AppSpec| is_restricted(fleet, spec).then_some(&spec.name);
+        // A balancer cannot read the host of a datagram.
+        if port.is_udp || specs.iter().all(|spec| destination(spec).is_none()) {
+            return Self::default();
+        }
+        if let [only] = specs {
+            return Self { routes: Vec::new(), default: destination(only) };
+        }
+        let mut hosts = BTreeMap::new();
+        for spec in specs {
+            let claims = listeners_on(spec, port).flat_map(|listen| flotilla_spec::claims(spec, listen));
+            hosts.extend(claims.map(|host| (host, destination(spec))));
+        }
+        let default = hosts.remove(ANY_HOST).flatten();
+        // An app below a path runs wherever its host does, and an IPv6 address is no server name.
+        hosts.retain(|host, _| !host.contains(['/', ':']));
+        if !hosts.iter().any(|(host, to)| host.starts_with("*.") && *to != default) {
+            hosts.retain(|_, to| *to != default);
+        }
+        let mut routes: Vec<_> = hosts.into_iter().collect();
+        routes.sort_by_key(|(host, _)| host.starts_with("*.").then_some(std::cmp::Reverse(host.len())));
+        Self { routes, default }
+    }
+}
+
+/// Whether an app need not run on all nodes.
+pub(super) fn is_restricted(fleet: &Fleet, spec: &AppSpec) -> bool {
+    fleet.replicas(spec) != Replicas::All
+        || !spec.placement.regions.is_empty()
+        || !spec.placement.require.is_empty()
+}
+
+pub(super) fn listeners_on(spec: &AppSpec, port: PortId) -> impl Iterator<Item = &Listen> {
+    spec.listen.iter().filter(move |listen| ports_of(listen, listen.port).any(|own| own == port))
+}
+
+/// Says for which ports a load balancer needs a new configuration after `apps` have changed. New ports are mentioned
+/// only if `has_balancer`, because every first app has one.
+pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_balancer: bool) -> Vec<String> {
+    let claims = |fleet: &Fleet, app: &AppName| {
+        let spec = spec_of(fleet, app)?;
+        let fixed = spec.listen.iter().filter(|listen| listen.port != 0);
+        let ports = fixed.flat_map(|listen| {
+            ports_of(listen, listen.port).map(move |port| (port, flotilla_spec::claims(spec, listen)))
+        });
+        Some((ports.collect::<Vec<_>>(), is_restricted(fleet, spec)))
+    };
+    let changed =
+        apps.iter().map(|app| [claims(before, app), claims(after, app)]).filter(|[old, new]| old != new);
+    let ports: BTreeSet<PortId> =
+        changed.flatten().flatten().flat_map(|(ports, _)| ports).map(|(port, _)| port).collect();
+    let warning = |port: PortId| {
+        let ([old, new], name) = ([before, after].map(|fleet| specs_on(fleet, port)), names::of_port(port));
+        let routing = Routing::new(after, port, &new);
+        let cause = match (old.is_empty(), new.is_empty()) {
+            (true, false) if has_balancer => format!("`{name}` is a new port"),
+            (false, false) if Routing::new(before, port, &old) != routing => {
+                format!("the apps on `{name}` need other backends, because not all of them run on every node")
+            }
+            _ => return None,
+        };
+        Some(format!("{cause}: run `flotilla balancer export` again, or update your load balancer"))
+    };
+    ports.into_iter().filter_map(warning).collect()
+}
+
+fn specs_on(fleet: &Fleet, port: PortId) -> Vec<&AppSpec> {
+    // The owners of an HTTP/3 port are recorded under its TCP port.
+    let keys = fleet.members.keys().flat_map(|node| [(*node, port), (*node, PortId::tcp(port.number))]);
+    let owners = keys.filter_map(|key| fleet.ports.get(&key)).flat_map(|owners| &owners.apps);
+    let specs = owners.collect::<BTreeSet<_>>().into_iter().filter_map(|app| spec_of(fleet, app));
+    specs.filter(|spec| listeners_on(spec, port).next().is_some()).collect()
+}
+
+fn spec_of<'a>(fleet: &'a Fleet, app: &AppName) -> Option<&'a AppSpec> {
+    Some(fleet.current_spec(fleet.apps.get(app).filter(|app| !app.deleted)?))
+}

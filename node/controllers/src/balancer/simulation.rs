@@ -1,0 +1,539 @@
+//! Runs random operations and failures behind a simulated load balancer, and checks where each new connection can end:
+//!
+//! - No voluntary operation costs a request.
+//! - After a failure, an app that some node can answer for is reachable again within `balancer_delay` and a bound. If
+//!   none can, clients still reach a node, for its error page.
+//!
+//! The planner, the placement, the agent's decisions and the readiness are the production code. Raft is replaced by one
+//! log, which each node applies with a lag. `SEED=7` runs one seed and prints a trace; `SEEDS=2000` runs more.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_raft_store::{ApplyApp, Availability, Change, NodeId, Reply, RolloutAction, TargetOverride};
+use flotilla_spec::{AppName, AppSpec, Replicas};
+use tokio::time::Instant;
+
+use self::{
+    front::{Front, Kind},
+    node::{Link, Node},
+};
+use super::{desired::desired, leaving::LeavingNode, readiness::outranked, testing::member};
+use crate::{
+    cluster::{
+        observed::{NodeLoad, ObservedBalancer, ObservedState},
+        reports::{GenerationReports, Report, Reports},
+    },
+    coordinator::{
+        liveness,
+        placement::{self, BalancedNodes, LivenessSets, PortLoads},
+        plan::{plan, rollback_obstacle, simulation::Random},
+        traffic_window::BakeWindows,
+    },
+    raft::liveness::Liveness,
+    testing::{TestLog, app},
+};
+
+mod front;
+mod node;
+
+const SEEDS: u64 = 16;
+const STEP: Duration = Duration::from_millis(250);
+const OPERATIONS: u32 = 30;
+/// The bound beyond `balancer_delay` within which a failure is overcome: a lost report, a start and a first check.
+const RECOVERY: Duration = Duration::from_secs(9);
+const LOST_AFTER: Duration = Duration::from_secs(15);
+/// The last app is placed on some nodes.
+const APPS: [(&str, u16); 3] = [("web", 80), ("blog", 80), ("solo", 81)];
+
+/// The targets that are unreachable, from one node or with `None` from all.
+#[derive(Default)]
+struct Backends(BTreeSet<(Option<NodeId>, String)>);
+
+struct Simulation {
+    random: Random,
+    log: TestLog,
+    nodes: BTreeMap<NodeId, Node>,
+    front: Front,
+    /// Targets that have failed, and those that the operator has switched off after a rollout.
+    backends: Backends,
+    retired: BTreeSet<String>,
+    reports: Reports,
+    windows: BakeWindows,
+    began_at: Instant,
+    /// Until when the last failure, or its end, excuses any request.
+    excused_until: Instant,
+    /// A failure has not ended yet.
+    has_failure: bool,
+    /// Since when each node can answer for each app, during a failure.
+    answering_since: BTreeMap<(NodeId, AppName), Instant>,
+    /// A node that has missed a rollout of this app, and cannot reach the new target.
+    left_behind: Option<(NodeId, AppName)>,
+    sequence: u64,
+    verbose: bool,
+    reached: BTreeSet<&'static str>,
+}
+
+impl Backends {
+    fn is_up(&self, node: NodeId, target: &str) -> bool {
+        [None, Some(node)].into_iter().all(|from| !self.0.contains(&(from, target.to_owned())))
+    }
+}
+
+impl Simulation {
+    async fn run(seed: u64, verbose: bool) -> BTreeSet<&'static str> {
+        let (mut random, now) = (Random::seeded(seed), Instant::now());
+        let mut log = TestLog::new();
+        log.apply(Change::UpdateMember { node: NodeId(1), member: member("n1") }).unwrap();
+        log.take_control(NodeId(1));
+        let mut this = Self {
+            front: Front::new(&mut random),
+            random,
+            log,
+            nodes: BTreeMap::new(),
+            backends: Backends::default(),
+            retired: BTreeSet::new(),
+            reports: Reports::new(Arc::new(Liveness::new(STEP * 2))),
+            windows: BakeWindows::default(),
+            began_at: now,
+            excused_until: now + Duration::from_secs(3600),
+            has_failure: false,
+            answering_since: BTreeMap::new(),
+            left_behind: None,
+            sequence: 0,
+            verbose,
+            reached: BTreeSet::new(),
+        };
+        this.trace(|| format!("{:?}", this.front.kind));
+        this.add(NodeId(1), Duration::ZERO);
+        (0..2).for_each(|_| this.join(Duration::ZERO));
+        this.pass(this.front.delay() + RECOVERY).await;
+        APPS.iter().for_each(|(name, _)| this.deploy(&app(name)));
+        this.excuse();
+        this.pass(this.front.delay() + RECOVERY).await;
+        for _ in 0..OPERATIONS {
+            match this.random.chance(20) {
+                true => this.fail().await,
+                false => this.operate().await,
+            }
+            let pause = STEP * u32::try_from(this.random.pick(&[0, 2, 12, 60])).unwrap();
+            this.pass(pause).await;
+        }
+        this.reached
+    }
+
+    /// Does something that an operator may do at any time.
+    async fn operate(&mut self) {
+        let (name, id, solo) = (app(self.random.pick(&APPS).0), self.any_node(), app("solo"));
+        let active =
+            self.log.fleet.members.iter().filter(|(node, one)| one.wants_traffic() && self.front.has(**node));
+        let is_spare = active.filter(|(node, _)| **node != id).count() >= 2;
+        // The drain of an app's only eligible node stops the app, with a warning.
+        let mut versions = self.log.fleet.generations_of(&solo).map(|(_, one)| &one.spec.placement.regions);
+        let is_spare = is_spare && !versions.any(|regions| regions.contains(&format!("r{id}")));
+        drop(versions);
+        match self.random.below(12) {
+            0..3 => self.deploy(&name),
+            3 => {
+                let placed = self.place(&self.log.fleet.apps[&name].spec.clone());
+                self.apply(Change::Rollback { app: name, to: None, if_version: None, placed });
+            }
+            4 if rollback_obstacle(&self.log.fleet, &self.observed(), &name).is_none() => {
+                self.apply(Change::Steer { app: name, if_version: None, steer: RolloutAction::Abort });
+            }
+            5 => {
+                let replicas = Some(Replicas::Count(self.random.pick(&[1, 2, 3])));
+                self.apply(Change::ScaleApp { app: solo, replicas, if_version: None });
+            }
+            6 if self.nodes.len() < 5 => {
+                let lag = Duration::from_secs(self.random.pick(&[0, 20, 200]));
+                self.join(lag);
+            }
+            7 if is_spare => {
+                let (deadline, quiet) = (Duration::from_secs(600), Duration::from_secs(2));
+                self.apply(Change::DrainNode { node: id, deadline, quiet, leaves: false, cut: false });
+            }
+            8 => self.apply(Change::SetAvailability { node: id, availability: Availability::Active }),
+            9 | 10 => self.restart(id).await,
+            _ => self.retire_old_targets(&name).await,
+        }
+    }
+
+    /// Lets something fail, goes on deploying, and repairs it.
+    async fn fail(&mut self) {
+        let (name, id) = (app(self.random.pick(&APPS).0), self.any_node());
+        let target = self.log.fleet.current_spec(&self.log.fleet.apps[&name]).targets[0].address.clone();
+        let (kind, node) = (self.random.below(6), self.nodes.get_mut(&id).unwrap());
+        match kind {
+            0 => node.process = None,
+            1 => node.link = Link::Mute,
+            2 | 3 => node.link = Link::Cut,
+            4 => drop(self.backends.0.insert((Some(id), target))),
+            _ => drop(self.backends.0.insert((None, target))),
+        }
+        self.trace(|| format!("failure {kind} of node {id} or of {name}"));
+        self.has_failure = true;
+        self.answering_since.clear();
+        self.excuse();
+        self.pass(self.front.delay() + RECOVERY + Duration::from_secs(10)).await;
+        if kind == 3 || self.random.chance(50) {
+            self.deploy(&name);
+            // The node that misses this rollout cannot reach the new target.
+            let target = self.log.fleet.apps[&name].spec.targets[0].address.clone();
+            if kind == 3 && self.nodes[&id].routes(&name).iter().any(|(_, old)| *old != Some(&target)) {
+                self.backends.0.insert((Some(id), target));
+                self.left_behind = Some((id, name));
+            }
+            self.pass(Duration::from_secs(30)).await;
+        }
+        self.trace(|| "the node is back".to_owned());
+        let (delay, node) = (self.front.delay(), self.nodes.get_mut(&id).unwrap());
+        node.link = Link::Whole;
+        if node.process.is_none() {
+            node.start(id, delay);
+        }
+        self.pass(delay + RECOVERY).await;
+        self.trace(|| "the targets are back".to_owned());
+        self.backends.0.retain(|(_, target)| self.retired.contains(target));
+        (self.has_failure, self.left_behind) = (false, None);
+        self.excuse();
+        self.pass(delay + RECOVERY).await;
+    }
+
+    /// Stops a node as SIGTERM does, and starts it again, sometimes after a deploy.
+    async fn restart(&mut self, id: NodeId) {
+        let has_replica = |this: &Self, name| {
+            let others =
+                this.log.fleet.members.iter().filter(|(node, one)| **node != id && one.wants_traffic());
+            others
+                .into_iter()
+                .any(|(node, _)| this.front.has(*node) && !this.nodes[node].routes(&app(name)).is_empty())
+        };
+        // No stop can spare the clients of an app's only replica, and one that is being scaled down may become that.
+        let is_alone = self.log.fleet.replicas(&self.log.fleet.apps[&app("solo")].spec) == Replicas::Count(1)
+            && !self.nodes[&id].routes(&app("solo")).is_empty();
+        if is_alone || !APPS.iter().all(|(name, _)| has_replica(self, name)) {
+            return;
+        }
+        self.trace(|| format!("node {id} wants to stop"));
+        let (delay, began_at) = (self.front.delay(), Instant::now());
+        while !(LeavingNode { fleet: &self.log.fleet, observed: &self.observed(), node: id })
+            .stop_blockers()
+            .is_empty()
+        {
+            if began_at.elapsed() > delay + Duration::from_secs(15) {
+                return self.trace(|| "the operator gives up".to_owned());
+            }
+            self.reached.insert("a stop waits");
+            self.pass(STEP).await;
+        }
+        self.trace(|| format!("node {id} stops"));
+        self.nodes[&id].process.as_ref().unwrap().stopping.cancel();
+        self.pass(delay).await;
+        self.nodes.get_mut(&id).unwrap().process = None;
+        if self.random.chance(40) {
+            self.deploy(&app("web"));
+            self.pass(Duration::from_secs(10)).await;
+        }
+        self.trace(|| format!("node {id} starts"));
+        self.nodes.get_mut(&id).unwrap().start(id, delay);
+    }
+
+    /// Switches off or drains the targets of earlier versions, soon after a rollout has completed.
+    async fn retire_old_targets(&mut self, name: &AppName) {
+        let is_settled =
+            |this: &Self| this.log.fleet.newest_rollout(name).is_some_and(|(_, one)| one.state.is_finished());
+        if !is_settled(self) {
+            return;
+        }
+        self.pass(Duration::from_secs(5)).await;
+        let (fleet, drains) = (self.log.fleet.clone(), self.random.chance(50));
+        let current = &fleet.current_spec(&fleet.apps[name]).targets[0].address;
+        for (_, generation) in
+            fleet.generations_of(name).filter(|(_, one)| one.spec.targets[0].address != *current)
+        {
+            let target = generation.spec.targets[0].address.clone();
+            self.trace(|| format!("{target} is retired"));
+            if drains {
+                self.apply(Change::SetTarget {
+                    app: name.clone(),
+                    target: target.clone(),
+                    order: TargetOverride::Drain,
+                });
+            }
+            self.backends.0.insert((None, target.clone()));
+            self.retired.insert(target);
+        }
+    }
+
+    /// Applies a version with a new target.
+    fn deploy(&mut self, name: &AppName) {
+        let port = APPS.iter().find(|(one, _)| *one == name.as_str()).unwrap().1;
+        let mut placement = String::new();
+        if port == 81 {
+            // Without checks, nothing can show that a balancer has a node to which a user moves an app.
+            let is_known = |node: &NodeId| self.front.kind != Kind::Unchecked || self.front.has(*node);
+            let zones: Vec<_> = self.nodes.keys().copied().filter(is_known).collect();
+            placement = match self.random.chance(40) {
+                true => format!(r#""replicas":1,"regions":["r{}"]"#, self.random.pick(&zones)),
+                false => format!(r#""replicas":{}"#, self.random.pick(&[1, 2])),
+            };
+        }
+        let strategy =
+            self.random.pick(&[r#""steps":[100]"#, r#""steps":[50,100]"#, r#""strategy":"all_at_once""#]);
+        let (bake, target) = (self.random.pick(&["0s", "1s"]), self.log.fleet.index);
+        let json = format!(
+            r#"{{"name":"{name}","listen":[{{"port":{port},"protocol":"http","hosts":["{name}.test"]}}],
+            "targets":["10.1.0.1:{target}"],"placement":{{{placement}}},"rollout":{{{strategy},"min_healthy":"{bake}",
+            "healthy_deadline":"20s","progress_deadline":"100s","drain":"5s"}}}}"#
+        );
+        let spec = AppSpec::from_json(json.as_bytes()).unwrap();
+        let placed = self.place(&spec);
+        self.trace(|| format!("deploy {name} with target {target} and {{{placement}}} on {placed:?}"));
+        let _refused =
+            self.log.apply(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+    }
+
+    fn place(&self, spec: &AppSpec) -> Vec<NodeId> {
+        let (fleet, observed) = (&self.log.fleet, self.observed());
+        let (live, lost) = (&observed.live_members(fleet), &observed.lost_members(fleet));
+        let nodes = LivenessSets { live, lost, balanced: &BalancedNodes::of(&observed) };
+        placement::place_among(
+            fleet,
+            spec,
+            &placement::nodes_of(fleet, &spec.name),
+            nodes,
+            &PortLoads::of(fleet),
+        )
+    }
+
+    fn join(&mut self, lag: Duration) {
+        let member = member(&format!("n{}", self.nodes.len() + 1));
+        let Ok(Reply::Member { node }) = self.log.apply(Change::AddMember { member }) else {
+            panic!("not admitted")
+        };
+        self.add(node, lag);
+    }
+
+    /// The balancer gets the node after `lag`.
+    fn add(&mut self, id: NodeId, lag: Duration) {
+        self.trace(|| format!("node {id} joins, and is listed after {lag:?}"));
+        let region = format!("r{id}");
+        let member = flotilla_raft_store::Member { region, ..(*self.log.fleet.members[&id]).clone() };
+        self.log.apply(Change::UpdateMember { node: id, member }).unwrap();
+        self.front.listed_at.insert(id, Instant::now() + lag);
+        self.nodes.entry(id).or_default().start(id, self.front.delay());
+    }
+
+    async fn pass(&mut self, time: Duration) {
+        let until = Instant::now() + time;
+        while Instant::now() < until {
+            tokio::time::advance(STEP).await;
+            self.log.advance_time(STEP);
+            self.step_nodes();
+            self.coordinate();
+            let observed = self.observed();
+            self.front.step(&self.nodes, &[80, 81], || desired(&self.log.fleet, &observed), &mut self.random);
+            APPS.iter().for_each(|&(name, port)| self.send_requests(&app(name), port));
+        }
+    }
+
+    fn step_nodes(&mut self) {
+        let fleet = Arc::new(self.log.fleet.clone());
+        for id in Vec::from_iter(self.nodes.keys().copied()) {
+            let (lags, check_time) = (self.random.chance(15), STEP * self.random.pick(&[1, 1, 6]));
+            let node = self.nodes.get_mut(&id).unwrap();
+            let Some(process) = &mut node.process else { continue };
+            let has_leader = node.link != Link::Cut && process.started_at.elapsed() > STEP * 2;
+            if has_leader && !lags {
+                node.fleet = fleet.clone();
+            }
+            process.reconcile(&node.fleet, id, &self.backends, check_time);
+            if !has_leader || node.link == Link::Mute {
+                continue;
+            }
+            self.sequence += 1;
+            let running = process.running.borrow().clone();
+            let report = Report {
+                sequence: self.sequence,
+                incarnation: u64::try_from((process.started_at - self.began_at).as_millis()).unwrap(),
+                applied: running.applied,
+                connections: 0,
+                store_bytes: 0,
+                load: Arc::new(NodeLoad { quiet_for: Duration::MAX / 2, ..NodeLoad::default() }),
+                stopping: process.stopping.is_cancelled(),
+                disk: Default::default(),
+                rotation: process.local.rotation(&running, process.has_clients),
+                extensions: Arc::default(),
+                stats: BTreeMap::new(),
+                baselines: BTreeMap::new(),
+                generations: GenerationReports::Full(running.generations),
+            };
+            if !report.rotation.impaired.outdated.is_empty() {
+                self.reached.insert("a node keeps an old version");
+            }
+            self.reports.insert(id, report, Instant::now());
+            let outranked = outranked(&fleet, &self.observed(), id);
+            self.reached.extend(outranked.node.then_some("a node is outranked"));
+            self.nodes[&id].process.as_ref().unwrap().local.record_reply(fleet.index, outranked, STEP * 6);
+        }
+    }
+
+    fn coordinate(&mut self) {
+        let (fleet, now, mut observed) = (self.log.fleet.clone(), self.log.now, self.observed());
+        observed.windows = self.windows.update(&fleet, fleet.apps.keys(), &observed.reports, now);
+        let plan = plan(&fleet, &observed, now);
+        let waits = plan.waiting.iter().map(|waiting| waiting.display(&fleet).to_string());
+        self.reached.extend(waits.filter(|text| text.contains("no balancer checks")).map(|_| "a move waits"));
+        let mut commands = plan.commands;
+        if commands.is_empty() && now.0.is_multiple_of(5_000) {
+            let (live, lost) = (&observed.live_members(&fleet), &observed.lost_members(&fleet));
+            commands = placement::rebalance(
+                &fleet,
+                LivenessSets { live, lost, balanced: &BalancedNodes::of(&observed) },
+            );
+        }
+        for transition in commands.into_iter().chain(liveness::transitions(&fleet, &observed, 0)) {
+            self.apply(Change::Coordinate { term: fleet.cluster.controller.term, transition });
+        }
+    }
+
+    fn send_requests(&mut self, name: &AppName, port: u16) {
+        let candidates = self.front.candidates(&self.nodes, port);
+        for id in &candidates {
+            self.nodes.get_mut(id).unwrap().process.iter_mut().for_each(|process| process.has_clients = true);
+        }
+        let works = |id: NodeId, (_, target): &(_, Option<&str>)| {
+            target.is_some_and(|one| self.backends.is_up(id, one))
+        };
+        let responds = |id: &NodeId| self.nodes[id].accepts(port) && !self.nodes[id].routes(name).is_empty();
+        let answers =
+            |id: &NodeId| responds(id) && self.nodes[id].routes(name).iter().any(|route| works(*id, route));
+        let never_fails =
+            |id: &NodeId| responds(id) && self.nodes[id].routes(name).iter().all(|route| works(*id, route));
+        for id in self.nodes.keys().filter(|_| self.has_failure) {
+            let since = self.answering_since.remove(&(*id, name.clone())).unwrap_or_else(Instant::now);
+            self.answering_since.extend(answers(id).then_some(((*id, name.clone()), since)));
+        }
+        if Instant::now() < self.excused_until {
+            return;
+        }
+        let failing: Vec<_> = candidates.iter().filter(|id| !never_fails(id)).collect();
+        let violation = if !self.has_failure {
+            (candidates.is_empty() || !failing.is_empty()).then_some("a request fails")
+        } else {
+            self.violation_in_failure(name, port, &candidates, [&responds, &answers])
+        };
+        if let Some(violation) = violation {
+            let routes: BTreeMap<_, _> =
+                self.nodes.iter().map(|(id, node)| (id, node.routes(name))).collect();
+            panic!(
+                "{violation} at {:?}: {name} behind {:?} goes to {candidates:?} and fails on {failing:?}; {routes:?}",
+                self.began_at.elapsed(),
+                self.front.kind
+            );
+        }
+    }
+
+    fn violation_in_failure(
+        &self,
+        name: &AppName,
+        port: u16,
+        candidates: &BTreeSet<NodeId>,
+        [responds, answers]: [&dyn Fn(&NodeId) -> bool; 2],
+    ) -> Option<&'static str> {
+        let fleet = &self.log.fleet;
+        // A node that has only just got the app is not up in the balancer yet, and a managed one drops a silent node.
+        let has_long_served = |id: &NodeId| {
+            let is_old = |since| self.log.now.since(since) > self.front.delay() + RECOVERY;
+            let mut assignments = fleet.assignments_of(*id, name);
+            assignments
+                .any(|(_, one)| one.desired == flotilla_raft_store::Desired::Serve && is_old(one.since))
+                && self.nodes[id]
+                    .process
+                    .as_ref()
+                    .is_some_and(|one| one.started_at.elapsed() > self.front.delay() + RECOVERY)
+                && self.front.listed_at[id].elapsed() > self.front.delay() + RECOVERY
+                && fleet.members[id].wants_traffic()
+                && (self.nodes[id].link == Link::Whole || !matches!(self.front.kind, Kind::Managed { .. }))
+        };
+        let any =
+            |test: &dyn Fn(&NodeId) -> bool| self.nodes.keys().any(|id| has_long_served(id) && test(id));
+        // One app does not take a port from the others, and a node that is cut off cannot know that others do better.
+        let is_exact = port == 81 && self.front.kind != Kind::Unchecked;
+        let is_useless = |id: &NodeId| !answers(id) && self.nodes[id].link == Link::Whole;
+        let has_long_answered = |id: &NodeId| {
+            let since = self.answering_since.get(&(*id, name.clone()));
+            since.is_some_and(|since| since.elapsed() > self.front.delay() + RECOVERY)
+        };
+        let has_lost_version = |(id, app): &(NodeId, AppName)| app == name && responds(id) && !answers(id);
+        if any(&has_long_answered) && !candidates.iter().any(answers) {
+            Some("the app is unreachable")
+        } else if any(responds) && !candidates.iter().any(responds) {
+            Some("no error page is reachable")
+        } else if is_exact
+            && any(&has_long_answered)
+            && candidates.iter().any(|id| is_useless(id) && has_long_served(id))
+        {
+            Some("a node that cannot answer gets clients")
+        } else if self.left_behind.as_ref().is_some_and(has_lost_version) {
+            Some("a node has given up a version that works")
+        } else {
+            None
+        }
+    }
+
+    fn observed(&self) -> ObservedState {
+        let managed = ObservedBalancer { routes: Some(Arc::default()), ..ObservedBalancer::default() };
+        let balancers =
+            Arc::new(Vec::from_iter(matches!(self.front.kind, Kind::Managed { .. }).then_some(managed)));
+        ObservedState {
+            lost_after: Some(LOST_AFTER),
+            balancers,
+            ..self.reports.observed(self.began_at.elapsed())
+        }
+    }
+
+    fn any_node(&mut self) -> NodeId {
+        self.random.pick(&Vec::from_iter(self.nodes.keys().copied()))
+    }
+
+    fn excuse(&mut self) {
+        self.excused_until = Instant::now() + self.front.delay() + RECOVERY;
+    }
+
+    fn apply(&mut self, change: Change) {
+        self.trace(|| format!("{change:?}"));
+        let _refused = self.log.apply(change);
+    }
+
+    #[allow(clippy::print_stdout, reason = "prints the trace requested with SEED")]
+    fn trace(&self, message: impl FnOnce() -> String) {
+        if self.verbose {
+            println!("{:>7.2} {}", self.began_at.elapsed().as_secs_f64(), message());
+        }
+    }
+}
+
+#[test]
+fn no_operation_costs_a_request_behind_any_balancer() {
+    let run = |seed, verbose| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        runtime.unwrap().block_on(Simulation::run(seed, verbose))
+    };
+    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    if let Some(seed) = number("SEED") {
+        return drop(run(seed, true));
+    }
+    let outcomes = (0..number("SEEDS").unwrap_or(SEEDS))
+        .map(|seed| (seed, std::panic::catch_unwind(|| run(seed, false))));
+    let (mut reached, mut failed) = (BTreeSet::new(), Vec::new());
+    for (seed, outcome) in outcomes {
+        outcome.map_or_else(|_| failed.push(seed), |paths| reached.extend(paths));
+    }
+    assert!(failed.is_empty(), "run again with SEED set to one of {failed:?}");
+    assert_eq!(reached.len(), 4, "the runs reached only {reached:?}");
+}

@@ -1,0 +1,182 @@
+//! The rule for every withdrawal: what serves is withdrawn only when its successor can answer at least as well.
+//! Performs no I/O.
+//!
+//! Generations are judged by the endpoints that a node can really use: discovered, healthy, and with a weight. The agent
+//! applies the rule to each shift on its node, the leader to a rollback and to the drain of a target, and
+//! `balancer::leaving` to a move between nodes.
+
+use flotilla_raft_store::{App, Fleet, GenerationId};
+use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
+
+use crate::{
+    agent::{GenerationKey, app_range},
+    cluster::observed::{GenerationReport, Generations, ObservedState, Readiness, TargetReport},
+    health::TargetState,
+};
+
+/// How much of an app's traffic a generation can answer, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Coverage {
+    Nothing,
+    /// Only requests that a route singles out.
+    SomeRoutes,
+    /// The main traffic. Nodes report no traffic per pool, so a finer scale would be a guess, and could keep a broken
+    /// version in service.
+    Main,
+}
+
+/// A generation's targets as one node reports them.
+#[derive(Clone, Copy)]
+pub(crate) struct Targets<'a> {
+    /// Has the drains and weights that operators have set.
+    pub app: &'a App,
+    pub spec: &'a AppSpec,
+    pub reports: &'a [TargetReport],
+}
+
+impl<'a> Targets<'a> {
+    /// Whether a request can be forwarded, or needs no target.
+    pub(crate) fn can_respond(&self) -> bool {
+        let pools = pools_with_traffic(self.spec, self.spec);
+        self.reports.is_empty() || pools.is_empty() || pools.iter().any(|pool| self.has_endpoint(pool))
+    }
+
+    pub(crate) fn has_endpoint(&self, pool: &PoolSettings<'_>) -> bool {
+        self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > 0)
+    }
+
+    /// Whether a pool has no endpoint only because a first lookup or check has not finished.
+    pub(crate) fn is_pending(&self) -> bool {
+        let is_pending = |target: &TargetReport| TargetState::of(target) == TargetState::Pending;
+        let awaits = |pool: &PoolSettings<'_>| self.of_pool(pool).any(is_pending) && !self.has_endpoint(pool);
+        self.reports.iter().any(is_pending) && pools_with_traffic(self.spec, self.spec).iter().any(awaits)
+    }
+
+    fn coverage(&self) -> Coverage {
+        let works = |pool: &PoolSettings<'_>| {
+            self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > target.failing)
+        };
+        let main = main_pools(self.spec);
+        if main.is_empty() || main.iter().any(works) {
+            Coverage::Main
+        } else if pools_with_traffic(self.spec, self.spec).iter().any(works) {
+            Coverage::SomeRoutes
+        } else {
+            Coverage::Nothing
+        }
+    }
+
+    fn of_pool(&self, pool: &PoolSettings<'_>) -> impl Iterator<Item = &'a TargetReport> {
+        // Version 0.2 does not name the pool.
+        self.reports.iter().filter(move |target| target.pool == pool.name || target.pool.is_empty())
+    }
+
+    fn usable_endpoints(&self, pool: &PoolSettings<'_>, target: &TargetReport) -> u32 {
+        let ignores_checks = fails_open(pool) && TargetState::of(target) != TargetState::Pending;
+        let candidates = if ignores_checks { target.endpoints } else { target.available };
+        if candidates == 0 {
+            return 0;
+        }
+        let weight_of = |name: &str| self.app.targets.get(name)?.weight_override();
+        let in_spec = || Some(pool.targets.iter().find(|one| one.address == target.target)?.weight);
+        let has_weight = weight_of(&target.target).or_else(in_spec) != Some(0);
+        // The weight of an address replaces that of its name.
+        let exceptions = target.addresses.iter().filter_map(|address| weight_of(address));
+        let exceptions = exceptions.filter(|weight| (*weight > 0) != has_weight).count();
+        let exceptions = u32::try_from(exceptions).unwrap_or(u32::MAX);
+        if has_weight { candidates.saturating_sub(exceptions) } else { exceptions }
+    }
+}
+
+/// Whether a pool uses endpoints that fail their checks when it has no others.
+pub(crate) fn fails_open(pool: &PoolSettings<'_>) -> bool {
+    pool.balance.effective_panic_threshold() > 0
+}
+
+pub(crate) fn coverage(fleet: &Fleet, key: &GenerationKey, report: &GenerationReport) -> Coverage {
+    match targets(fleet, key, report).filter(|_| !report.targets.is_empty()) {
+        Some(targets) => targets.coverage(),
+        None if report.can_respond => Coverage::Main,
+        None => Coverage::Nothing,
+    }
+}
+
+pub(crate) fn targets<'a>(
+    fleet: &'a Fleet,
+    key: &GenerationKey,
+    report: &'a GenerationReport,
+) -> Option<Targets<'a>> {
+    let (app, generation) = (fleet.apps.get(&key.0)?, fleet.generations.get(key)?);
+    Some(Targets { app, spec: &generation.spec, reports: &report.targets })
+}
+
+/// Whether a node must not yet give traffic to the generation `key`, whatever it is assigned. `reports` are its own.
+pub(crate) fn is_premature(fleet: &Fleet, reports: &Generations, key: &GenerationKey) -> bool {
+    let successor = reports.get(key);
+    if successor.is_some_and(|report| report.percent > 0) {
+        return false;
+    }
+    let others = || reports.range(app_range(&key.0)).filter(|(other, _)| *other != key);
+    // A draining generation still has the ports that are closing.
+    let closing = || others().rfind(|(_, report)| report.readiness == Readiness::Draining);
+    let Some((current, serving)) = others().rfind(|(_, report)| report.percent > 0).or_else(closing) else {
+        return false;
+    };
+    let is_prepared = |report: &&std::sync::Arc<GenerationReport>| {
+        matches!(report.readiness, Readiness::Preparing | Readiness::Ready)
+    };
+    let Some(successor) = successor.filter(is_prepared) else { return true };
+    let is_newer = key.1 > current.1;
+    if is_newer && successor.is_healthy() {
+        return false;
+    }
+    // After a restart, what worked before counts as working until its first checks say otherwise.
+    let to_match = match targets(fleet, current, serving).is_some_and(|targets| targets.is_pending()) {
+        true => Coverage::Main,
+        false => coverage(fleet, current, serving),
+    };
+    // A newer version has yet to prove itself, so its targets alone are not enough.
+    (is_newer && to_match == Coverage::Main) || coverage(fleet, key, successor) < to_match
+}
+
+/// Returns the pools of an app that lose their last usable endpoint on some node if its drains and weights change to
+/// those of `after`.
+pub fn emptied_pools<'a>(fleet: &'a Fleet, observed: &ObservedState, after: &App) -> Vec<&'a str> {
+    let name: &AppName = &after.spec.name;
+    let nodes = observed.reports.keys().filter_map(|node| observed.recent_report(*node));
+    let in_use = |id: GenerationId, report: &GenerationReport| {
+        report.readiness == Readiness::Serving || (id == after.wanted && report.readiness == Readiness::Ready)
+    };
+    let mut emptied = Vec::new();
+    for (key, report) in nodes.flat_map(|node| node.generations.range(app_range(name))) {
+        let Some(generation) = fleet.generations.get(key).filter(|_| in_use(key.1, report)) else { continue };
+        let Some(before) = targets(fleet, key, report) else { continue };
+        let is_emptied = |pool: &PoolSettings<'_>| {
+            before.has_endpoint(pool) && !Targets { app: after, ..before }.has_endpoint(pool)
+        };
+        emptied.extend(generation.spec.pools().filter(is_emptied).map(|pool| pool.name));
+    }
+    emptied.sort_unstable();
+    emptied.dedup();
+    emptied
+}
+
+/// Returns the pools for the traffic that no route singles out, or if there are none, all pools with traffic.
+fn main_pools(spec: &AppSpec) -> Vec<PoolSettings<'_>> {
+    let mut unrouted = spec.clone();
+    unrouted.route.retain_mut(|route| {
+        route.matches.path_prefix.take_if(|prefix| prefix == "/");
+        route.matches == Match::default()
+    });
+    let main = pools_with_traffic(spec, &unrouted);
+    if main.is_empty() { pools_with_traffic(spec, spec) } else { main }
+}
+
+/// Returns the pools of `spec` to which the listeners and routes of `routing` send clients.
+fn pools_with_traffic<'a>(spec: &'a AppSpec, routing: &AppSpec) -> Vec<PoolSettings<'a>> {
+    let names = routing.pools_with_traffic();
+    spec.pools().filter(|pool| names.contains(pool.name)).collect()
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

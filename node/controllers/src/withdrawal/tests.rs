@@ -1,0 +1,98 @@
+use std::sync::Arc;
+
+use flotilla_raft_store::{Change, NodeId, TargetOverride};
+
+use super::*;
+use crate::{
+    balancer::testing::{NODES, Scenario},
+    cluster::observed::Resolution,
+    testing::app,
+};
+
+pub(crate) const DRAINED: &str = "10.0.0.1:80";
+const ME: NodeId = NodeId(1);
+
+/// Parses one target per pool, such as `default:up static:down`.
+pub(crate) fn targets(states: &str) -> Vec<TargetReport> {
+    let target = |(pool, state): (&str, &str)| TargetReport {
+        target: if state == "drained" { DRAINED } else { "backend:80" }.to_owned(),
+        pool: pool.to_owned(),
+        resolution: Resolution::Resolved,
+        endpoints: 1,
+        available: u32::from(!matches!(state, "down" | "unchecked")),
+        ejected: 0,
+        failing: u32::from(state == "failing"),
+        terminating: 0,
+        addresses: Vec::from_iter((state == "drained-address").then(|| DRAINED.to_owned())),
+        failing_since_ms: 0,
+        detail: if state == "down" { "refused" } else { "" }.to_owned(),
+    };
+    states.split(' ').map(|entry| target(entry.split_once(':').unwrap())).collect()
+}
+
+fn drain(scenario: &mut Scenario) {
+    let change =
+        Change::SetTarget { app: app("web"), target: DRAINED.to_owned(), order: TargetOverride::Drain };
+    scenario.log.apply(change).unwrap();
+}
+
+#[test]
+fn a_generation_takes_over_only_if_it_can_answer_at_least_as_well() {
+    // The state of the serving generation's target, that of its successor's, whether the successor is ready, and
+    // whether it must wait if it is newer or older.
+    for (serving, successor, is_ready, expected) in [
+        ("up", "up", true, [false, false]),
+        ("up", "up", false, [true, false]),
+        ("up", "unchecked", false, [true, true]),
+        ("up", "down", false, [true, true]),
+        ("up", "drained", false, [true, true]),
+        ("up", "drained-address", false, [true, true]),
+        ("unchecked", "down", false, [true, true]),
+        ("down", "up", false, [false, false]),
+        ("down", "down", false, [false, false]),
+    ] {
+        let mut scenario = Scenario::default();
+        let old = scenario.apply("web", "80", "", &NODES);
+        scenario.roll_out("web");
+        let new = scenario.apply("web", "80", r#","description":"new""#, &NODES);
+        drain(&mut scenario);
+        scenario.report_assignments();
+        let found = [[old, new], [new, old]].map(|[from, to]| {
+            let mut reports = scenario.report(ME).generations.clone();
+            let readiness = if is_ready { Readiness::Ready } else { Readiness::Preparing };
+            for (id, state, readiness, percent) in
+                [(from, serving, Readiness::Serving, 100), (to, successor, readiness, 0)]
+            {
+                let report = Arc::make_mut(&mut reports[&(app("web"), id)]);
+                (report.targets, report.readiness, report.percent) =
+                    (targets(&format!("default:{state}")), readiness, percent);
+            }
+            is_premature(&scenario.log.fleet, &reports, &(app("web"), to))
+        });
+        assert_eq!(found, expected, "{serving} {successor} {is_ready}");
+    }
+}
+
+#[test]
+fn a_drain_empties_a_pool_if_it_takes_the_last_usable_endpoint_of_any_node() {
+    for (on_one_node, expected) in [
+        ("default:drained default:up", false),
+        ("default:drained default:down", true),
+        ("default:drained-address", true),
+        ("default:drained-address default:up", false),
+        ("default:down", false),
+    ] {
+        let mut scenario = Scenario::default();
+        let generation = scenario.apply("web", "80", "", &NODES);
+        scenario.roll_out("web");
+        for node in NODES {
+            let states = if node == ME { on_one_node } else { "default:drained default:up" };
+            Arc::make_mut(&mut scenario.report(node).generations[&(app("web"), generation)]).targets =
+                targets(states);
+        }
+        let before = scenario.log.fleet.clone();
+        drain(&mut scenario);
+        let emptied = emptied_pools(&before, &scenario.observed, &scenario.log.fleet.apps[&app("web")]);
+        assert_eq!(emptied == ["default"], expected, "{on_one_node}");
+    }
+}
