@@ -17,7 +17,7 @@ fn the_node_is_layered() {
         ("node/core/src", "host config telemetry error security raft cluster"),
         (
             "node/controllers/src",
-            "cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",
+            "withdrawal cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",
         ),
         ("node/src", "config explain api standalone node"),
     ] {
@@ -73,7 +73,7 @@ fn imports(directory: &str) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 fn is_test_code(path: &Path) -> bool {
-    let names = ["tests", "testing", "fuzz", "differential", "transcript"];
+    let names = ["tests", "testing", "fuzz", "differential", "transcript", "simulation"];
     path.iter().any(|part| names.iter().any(|name| part == *name))
 }
 

@@ -27,7 +27,7 @@ use crate::{
     },
     balancer::readiness::is_given_up,
     certificates,
-    cluster::observed::RunningState,
+    cluster::observed::{GenerationKey, RunningState, app_range},
     config::Config,
     host::resync,
     security::{self, DecryptedSecrets, teams},
@@ -57,7 +57,6 @@ pub mod wasm_modules;
 pub use crash_journal::CrashJournal;
 pub(crate) use probe::ProbeSettings;
 pub use report::report;
-pub(crate) use state::app_range;
 
 /// Delay before a rejected config generation is retried; a port that was in use may be free by then.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,8 +90,6 @@ const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 const BAKE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// A worker thread that has made no progress for this long is suspected of having stalled.
 const STALL_SUSPECTED: Duration = Duration::from_secs(2);
-
-pub(crate) type GenerationKey = (AppName, GenerationId);
 
 pub struct Agent {
     me: NodeId,

@@ -8,10 +8,8 @@
 use flotilla_raft_store::{App, Fleet, GenerationId};
 use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
 
-use crate::{
-    agent::{GenerationKey, app_range},
-    cluster::observed::{GenerationReport, Generations, ObservedState, Readiness, TargetReport},
-    health::TargetState,
+use crate::cluster::observed::{
+    GenerationKey, GenerationReport, Generations, ObservedState, Readiness, TargetReport, app_range,
 };
 
 /// How much of an app's traffic a generation can answer, from least to most.
@@ -47,7 +45,7 @@ impl<'a> Targets<'a> {
 
     /// Whether a pool has no endpoint only because a first lookup or check has not finished.
     pub(crate) fn is_pending(&self) -> bool {
-        let is_pending = |target: &TargetReport| TargetState::of(target) == TargetState::Pending;
+        let is_pending = TargetReport::is_pending;
         let awaits = |pool: &PoolSettings<'_>| self.of_pool(pool).any(is_pending) && !self.has_endpoint(pool);
         self.reports.iter().any(is_pending) && pools_with_traffic(self.spec, self.spec).iter().any(awaits)
     }
@@ -72,7 +70,7 @@ impl<'a> Targets<'a> {
     }
 
     fn usable_endpoints(&self, pool: &PoolSettings<'_>, target: &TargetReport) -> u32 {
-        let ignores_checks = fails_open(pool) && TargetState::of(target) != TargetState::Pending;
+        let ignores_checks = fails_open(pool) && !target.is_pending();
         let candidates = if ignores_checks { target.endpoints } else { target.available };
         if candidates == 0 {
             return 0;

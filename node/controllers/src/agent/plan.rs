@@ -16,7 +16,7 @@ use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, Generatio
 use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
-use super::{GenerationKey, state::app_range};
+use super::{GenerationKey, app_range};
 use crate::{
     cluster::observed::{
         GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,

@@ -19,10 +19,9 @@ use crate::{
     balancer::Balancers,
     cluster::{
         convert,
-        observed::{Baseline, Generations, NodeLoad, RunningState},
+        observed::{Baseline, Generations, NodeLoad, RunningState, delta},
         reports::{GenerationReports, Report, Reports},
     },
-    coordinator::traffic_window::delta,
     raft::{
         peer::channel::{PeerChannel, response_timeout},
         replica::Replica,

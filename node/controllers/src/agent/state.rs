@@ -1,17 +1,13 @@
 //! The local state that a node keeps for each config generation while applying it to its proxy, such as the reason why
 //! it was rejected. This is the state that is neither in the replicated cluster state nor in the proxy's status.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proxy::PrepareError;
-use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 use tokio::time::Instant;
 
-use super::{GenerationKey, plan::CompiledDigests};
+use super::{GenerationKey, app_range, plan::CompiledDigests};
 
 /// One record for each config generation that is running on or assigned to this node.
 #[derive(Default)]
@@ -128,9 +124,4 @@ pub(super) fn retain_for_apps<T>(
             map.remove(&key);
         }
     }
-}
-
-/// Returns the range of map keys (app name and generation id) that covers all config generations of an app.
-pub(crate) fn app_range(app: &AppName) -> RangeInclusive<GenerationKey> {
-    (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX))
 }

@@ -10,12 +10,9 @@ use flotilla_spec::AppName;
 
 use super::{
     names,
-    readiness::{Health, NodeReadiness, ports_of},
+    readiness::{Health, NodeReadiness, has_risen, ports_of},
 };
-use crate::{
-    agent::app_range,
-    cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route},
-};
+use crate::cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route};
 
 /// Maximum number of reasons to wait that are listed; the rest are only counted.
 const REASONS_SHOWN_MAX: usize = 3;
@@ -55,15 +52,11 @@ impl LeavingNode<'_> {
         let health = self.readiness(self.node).of_app(app).filter(|health| *health < Health::Down)?;
         let ready: Vec<_> = self.others_with(app, health).filter(|(node, _)| is_successor(*node)).collect();
         let known = || ready.iter().filter(|(_, other)| other.rotation.is_polled || !own.rotation.is_polled);
-        let has_risen = |other: &ObservedNode| {
-            !other.rotation.is_rising
-                && other.generations.range(app_range(app)).all(|(_, one)| !one.is_rising)
-        };
         if ready.is_empty() {
             Some(format!("no other node serves `{app}` yet"))
         } else if known().next().is_none() {
             Some(format!("no balancer checks another node of `{app}`"))
-        } else if !known().any(|(_, other)| has_risen(other)) {
+        } else if !known().any(|(_, other)| has_risen(other, app)) {
             Some(format!("no other node of `{app}` has been ready for `balancer_delay` yet"))
         } else {
             self.balancers_of(app).find_map(|balancer| self.backend_without_replacement(balancer, app))

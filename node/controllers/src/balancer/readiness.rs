@@ -10,10 +10,10 @@ use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, Port
 use flotilla_spec::{AppName, AppSpec, Listen, RedirectHttps};
 
 use crate::{
-    agent::app_range,
     certificates::challenge,
     cluster::observed::{
         GenerationReport, Generations, ImpairedApps, ObservedNode, ObservedState, Outranked, Readiness,
+        app_range,
     },
 };
 
@@ -96,7 +96,12 @@ pub(crate) fn is_given_up(fleet: &Fleet, node: NodeId) -> bool {
         && fleet.members.get(&node).is_some_and(|member| member.wants_traffic())
 }
 
-/// Returns what `node` serves worse than another node that the balancers can use. The best node is never outranked, so
+/// Whether a node has been ready for an app for `balancer_delay`, so that the balancers have it up.
+pub(super) fn has_risen(report: &ObservedNode, app: &AppName) -> bool {
+    !report.rotation.is_rising && report.generations.range(app_range(app)).all(|(_, one)| !one.is_rising)
+}
+
+/// Returns what `node` serves worse than another node that is up in the balancers. The best node is never outranked, so
 /// an outage that all nodes share leaves them in the balancers.
 pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Outranked {
     let Some(report) = observed.recent_report(node) else { return Outranked::default() };
@@ -112,16 +117,19 @@ pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
         // This also skips `node`, and keeps a fleet-wide outage from costing the leader apps times nodes per report.
         let may_be_better = theirs.rotation.impaired != report.rotation.impaired
             && (theirs.rotation.is_polled || !report.rotation.is_polled);
-        may_be_better.then(|| NodeReadiness { fleet, node: other, status: Some(theirs.into()) })
+        may_be_better.then(|| (theirs, NodeReadiness { fleet, node: other, status: Some(theirs.into()) }))
     });
     let others: Vec<_> = others.collect();
-    let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>| {
+    let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>, app: Option<&AppName>| {
+        let mut risen = others.iter().filter(|(theirs, _)| app.is_none_or(|app| has_risen(theirs, app)));
         health_of(&own)
             .filter(|own| own.is_relative())
-            .is_some_and(|own| others.iter().any(|other| health_of(other).is_some_and(|theirs| theirs < own)))
+            .is_some_and(|own| risen.any(|(_, other)| health_of(other).is_some_and(|theirs| theirs < own)))
     };
-    let apps =
-        down.iter().chain(outdated).filter(|app| !others.is_empty() && is_outranked(&|on| on.of_app(app)));
+    let apps = down
+        .iter()
+        .chain(outdated)
+        .filter(|app| !others.is_empty() && is_outranked(&|on| on.of_app(app), Some(app)));
     let apps: BTreeSet<AppName> = apps.cloned().collect();
     let listeners = apps.iter().flat_map(|app| own.listeners(app));
     let mut ports: BTreeSet<PortId> = listeners.flat_map(|one| ports_of(one.listen(), one.port)).collect();
@@ -130,8 +138,8 @@ pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
         let mut listeners = own.apps_on(port).take(1).flat_map(|app| own.listeners(app));
         listeners.any(|listener| listener.port == port.number && listener.listen().port == 0)
     };
-    ports.retain(|port| is_allocated(*port) || is_outranked(&|on| on.of_port(*port)));
-    Outranked { node: !apps.is_empty() && is_outranked(&|on| Some(on.of_node())), apps, ports }
+    ports.retain(|port| is_allocated(*port) || is_outranked(&|on| on.of_port(*port), None));
+    Outranked { node: !apps.is_empty() && is_outranked(&|on| Some(on.of_node()), None), apps, ports }
 }
 
 impl Health {

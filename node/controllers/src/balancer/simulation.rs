@@ -465,17 +465,20 @@ impl Simulation {
         // One app does not take a port from the others, and a node that is cut off cannot know that others do better.
         let is_exact = port == 81 && self.front.kind != Kind::Unchecked;
         let is_useless = |id: &NodeId| !answers(id) && self.nodes[id].link == Link::Whole;
-        let has_long_answered = |id: &NodeId| {
-            let since = self.answering_since.get(&(*id, name.clone()));
-            since.is_some_and(|since| since.elapsed() > self.front.delay() + RECOVERY)
+        let has_answered_for = |delays: u32| {
+            any(&|id| {
+                let since = self.answering_since.get(&(*id, name.clone()));
+                since.is_some_and(|since| since.elapsed() > self.front.delay() * delays + RECOVERY)
+            })
         };
         let has_lost_version = |(id, app): &(NodeId, AppName)| app == name && responds(id) && !answers(id);
-        if any(&has_long_answered) && !candidates.iter().any(answers) {
+        if has_answered_for(1) && !candidates.iter().any(answers) {
             Some("the app is unreachable")
         } else if any(responds) && !candidates.iter().any(responds) {
             Some("no error page is reachable")
         } else if is_exact
-            && any(&has_long_answered)
+            // One delay for the better node to rise, and one for the other to fall.
+            && has_answered_for(2)
             && candidates.iter().any(|id| is_useless(id) && has_long_served(id))
         {
             Some("a node that cannot answer gets clients")

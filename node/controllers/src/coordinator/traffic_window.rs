@@ -14,7 +14,7 @@ use flotilla_spec::AppName;
 
 use super::plan::gate::BASELINE_REQUESTS_MIN;
 use crate::{
-    cluster::observed::{BakeWindow, Baseline, ObservedNode, is_silence},
+    cluster::observed::{BakeWindow, Baseline, ObservedNode, delta, is_silence},
     restrictions::SuspendedApps,
 };
 
@@ -172,26 +172,6 @@ impl RolloutReports<'_> {
             before: GenerationStats { rejected: 0, ..before },
             others_silent: is_silence(received, expected),
         }
-    }
-}
-
-/// Returns the increase in a config generation's cumulative traffic counters between two reports. If they decreased,
-/// the node has restarted and counts from 0.
-pub(crate) fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
-    if now.requests < earlier.requests {
-        return now.clone();
-    }
-    let mut latency = now.latency;
-    latency.iter_mut().zip(earlier.latency).for_each(|(now, earlier)| *now = now.saturating_sub(earlier));
-    GenerationStats {
-        requests: now.requests - earlier.requests,
-        errors: now.errors.saturating_sub(earlier.errors),
-        unreached: now.unreached.saturating_sub(earlier.unreached),
-        resets: now.resets.saturating_sub(earlier.resets),
-        rejected: now.rejected.saturating_sub(earlier.rejected),
-        latency,
-        cache_hits: now.cache_hits.saturating_sub(earlier.cache_hits),
-        ..GenerationStats::default()
     }
 }
 

@@ -72,11 +72,11 @@ pub enum TargetState {
 
 impl TargetState {
     pub fn of(report: &TargetReport) -> Self {
-        let TargetReport { endpoints, available, ejected, failing, resolution, .. } = *report;
+        let TargetReport { endpoints, available, ejected, failing, .. } = *report;
         let failed = ejected + failing;
         let is_unchecked = available < endpoints && report.detail.is_empty();
         match available {
-            0 if resolution == Resolution::Pending || is_unchecked => Self::Pending,
+            0 if report.is_pending() => Self::Pending,
             0 => Self::Down,
             _ if failed >= endpoints => Self::Down,
             _ if failed > 0 || (available < endpoints && !is_unchecked) => Self::PartlyUp,

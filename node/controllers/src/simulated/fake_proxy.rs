@@ -11,11 +11,8 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 
 use crate::{
-    agent::{
-        GenerationKey,
-        plan::{self as agent, Action, GenerationPhase},
-    },
-    cluster::observed::{GenerationReport, Generations, Readiness},
+    agent::plan::{self as agent, Action, GenerationPhase},
+    cluster::observed::{GenerationKey, GenerationReport, Generations, Readiness},
     testing::report,
     withdrawal::is_premature,
 };

@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    ops::RangeInclusive,
     sync::Arc,
     time::Duration,
 };
@@ -20,7 +21,34 @@ use crate::raft::disk::DiskStatus;
 
 /// The status that a node has reported to the leader for each app config generation that it runs or was assigned to
 /// run. Clones share their contents.
-pub type Generations = OrdMap<(AppName, GenerationId), Arc<GenerationReport>>;
+pub type Generations = OrdMap<GenerationKey, Arc<GenerationReport>>;
+
+pub type GenerationKey = (AppName, GenerationId);
+
+/// Returns the range of map keys (app name and generation id) that covers all config generations of an app.
+pub fn app_range(app: &AppName) -> RangeInclusive<GenerationKey> {
+    (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX))
+}
+
+/// Returns the increase in a config generation's cumulative traffic counters between two reports. If they decreased,
+/// the node has restarted and counts from 0.
+pub fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
+    if now.requests < earlier.requests {
+        return now.clone();
+    }
+    let mut latency = now.latency;
+    latency.iter_mut().zip(earlier.latency).for_each(|(now, earlier)| *now = now.saturating_sub(earlier));
+    GenerationStats {
+        requests: now.requests - earlier.requests,
+        errors: now.errors.saturating_sub(earlier.errors),
+        unreached: now.unreached.saturating_sub(earlier.unreached),
+        resets: now.resets.saturating_sub(earlier.resets),
+        rejected: now.rejected.saturating_sub(earlier.rejected),
+        latency,
+        cache_hits: now.cache_hits.saturating_sub(earlier.cache_hits),
+        ..GenerationStats::default()
+    }
+}
 
 /// The observed state of the cluster: the status reports that the leader has received from the nodes, and the last
 /// known state of the external load balancers.
@@ -295,6 +323,12 @@ pub struct TargetReport {
 }
 
 impl TargetReport {
+    /// Whether the target has no endpoint only because its first lookup or health check has not finished.
+    pub fn is_pending(&self) -> bool {
+        let is_unchecked = self.endpoints > 0 && self.detail.is_empty();
+        self.available == 0 && (self.resolution == Resolution::Pending || is_unchecked)
+    }
+
     /// Whether the target has endpoints, and all of them are shutting down.
     pub fn is_terminating(&self) -> bool {
         self.endpoints > 0 && self.terminating == self.endpoints

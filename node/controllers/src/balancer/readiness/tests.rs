@@ -53,7 +53,7 @@ fn a_node_is_outranked_only_by_one_that_stays_is_checked_and_does_better() {
         |it: &mut Scenario, node, name| drop(it.report(node).rotation.impaired.outdated.insert(app(name)));
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
     // The number of apps that are outranked, and whether the port is.
-    let cases: [(Setup<'_>, (usize, bool)); 8] = [
+    let cases: [(Setup<'_>, (usize, bool)); 9] = [
         (&|it| fail(it, &[ME], &["web"]), (1, false)),
         (&|it| fail(it, &[ME], &["web", "blog"]), (2, true)),
         (&|it| fail(it, &NODES, &["web", "blog"]), (0, false)),
@@ -84,6 +84,13 @@ fn a_node_is_outranked_only_by_one_that_stays_is_checked_and_does_better() {
             &|it| {
                 fail(it, &[ME], &["web", "blog"]);
                 it.report(ME).rotation.is_polled = true;
+            },
+            (0, false),
+        ),
+        (
+            &|it| {
+                outdate(it, ME, "web");
+                OTHERS.into_iter().for_each(|node| it.report(node).rotation.is_rising = true);
             },
             (0, false),
         ),

@@ -15,14 +15,13 @@ use tokio_util::sync::CancellationToken;
 use super::{APPS, Backends};
 use crate::{
     agent::{
-        GenerationKey, app_range,
         awaited::{AwaitedApps, Pending, needs_start},
         plan::{self, Action, CompiledDigests, ReplacedGeneration, ReportInputs},
         stand_in::{Loaded, StandIns},
         standing::Standing,
     },
     balancer::local::{LocalReadiness, Start},
-    cluster::observed::{Readiness, RunningState},
+    cluster::observed::{GenerationKey, Readiness, RunningState, app_range},
     testing::app,
     withdrawal::is_premature,
 };
