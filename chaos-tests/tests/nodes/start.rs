@@ -375,8 +375,8 @@ async fn manual_every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2(
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn a_node_is_not_ready_while_a_previously_served_port_is_closed() {
-    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+async fn a_node_is_not_ready_while_a_port_is_closed_that_another_node_serves() {
+    let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let echo = origin::Echo::start("echo");
     let app = |name, port| spec::app(name, port, &[echo.address()], "");
     fleet.apply(&(app("web", "9000") + &app("mail", "9001"))).await.assert_exit(0);
@@ -389,13 +389,13 @@ async fn a_node_is_not_ready_while_a_previously_served_port_is_closed() {
     assert!(fleet.node_mut(0).stop().await.success());
     let taken = TcpListener::bind(fleet.node(0).port(9000)).unwrap();
     fleet.node_mut(0).start().await;
-    eventually("the other app is ready under a leader", SOON, async || {
-        for path in ["/readyz", "/readyz?draining=ok", "/readyz?app=web"] {
-            assert_eq!(get(admin, path).await?.0, 503, "{path}");
+    eventually("only the other app is ready", SOON, async || {
+        assert_eq!(get(admin, "/readyz?app=web").await?.0, 503);
+        for (path, expected) in [("/readyz?app=mail", 200), ("/readyz", 503), ("/readyz?draining=ok", 503)] {
+            let (status, text) = get(admin, path).await?;
+            (status == expected).then_some(()).ok_or(text)?;
         }
-        let has_leader = fleet.node(0).status().await.is_ok_and(|status| status.leader != 0);
-        let (status, text) = get(admin, "/readyz?app=mail").await?;
-        if has_leader && status == 200 { Ok(()) } else { Err(text) }
+        Ok::<_, String>(())
     })
     .await;
     let (_, text) = get(admin, "/readyz").await.unwrap();

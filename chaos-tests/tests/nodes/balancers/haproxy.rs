@@ -178,7 +178,7 @@ async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() 
     for node in [(fleet.leader().await + 1) % 3, fleet.leader().await] {
         fleet.node_mut(node).stop().await;
         assert!(
-            fleet.node(node).log().contains("all balancers have stopped sending new sessions"),
+            fleet.node(node).log().contains("all managed balancers have stopped sending new sessions"),
             "node {node}"
         );
         fleet.node_mut(node).start().await;

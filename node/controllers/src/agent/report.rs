@@ -257,8 +257,11 @@ async fn send(
     report: Report,
 ) -> anyhow::Result<Option<ReportAck>> {
     let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
-    let record_reply =
-        |index, outranked| balancers.local.record_reply(index, outranked, replica.liveness.timeout);
+    // A node that cannot store what it has missed would wait for it in vain.
+    let index_max = if report.disk.is_unwritable { report.applied } else { u64::MAX };
+    let record_reply = |index: u64, outranked| {
+        balancers.local.record_reply(index.min(index_max), outranked, replica.liveness.timeout);
+    };
     if leader == replica.me() {
         let rotation = report.rotation.clone();
         let accepted = reports.insert(leader, report, Instant::now());

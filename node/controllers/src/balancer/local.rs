@@ -288,7 +288,9 @@ impl Snapshot {
             (Some(Health::Ready), ..) => String::new(),
             (Some(Health::Challenge), ..) => format!("{subject} is waiting for a certificate"),
             (Some(Health::Outdated), ..) => format!("{subject} serves an outdated version"),
-            (Some(Health::Down), ..) => format!("{subject} has no available target"),
+            (Some(Health::Down), ..) => {
+                self.unserved(subject).unwrap_or_else(|| format!("{subject} has no available target"))
+            }
             (Some(Health::Starting), ..) => {
                 let reason = self.running.awaited.unwrap_or("has not caught up with the leader yet");
                 format!("the node is starting and {reason}")
@@ -312,7 +314,7 @@ impl Snapshot {
             Some(format!("app `{app}` is not serving on this node: {}", self.running.unserved.get(app)?))
         };
         match subject {
-            Subject::Node => None,
+            Subject::Node => self.running.unserved.keys().find_map(describe),
             Subject::App(app) | Subject::AppOnPort(app, _) => describe(app),
             Subject::Port(port) => self
                 .served

@@ -154,8 +154,14 @@ impl<'a> NodeReadiness<'a> {
         let Some(status) = self.status else { return self.absence().unwrap_or(Health::Ready) };
         let ImpairedApps { down, outdated } = status.impaired;
         let responds = |report: &GenerationReport| report.percent > 0 && report.can_respond;
+        let cannot_start = |app| {
+            let has = |state| status.generations.range(app_range(app)).any(|(_, one)| one.readiness == state);
+            has(Readiness::Rejected) && !has(Readiness::Serving)
+        };
         match self.absence() {
             Some(health) => health,
+            // A check that names no port stands for those that are closed too.
+            None if down.iter().any(cannot_start) => Health::Down,
             None if !down.is_empty() && !status.generations.values().any(|one| responds(one)) => Health::Down,
             None if !outdated.is_empty() => Health::Outdated,
             None => Health::Ready,

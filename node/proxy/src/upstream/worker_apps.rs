@@ -67,8 +67,12 @@ struct LocalApp {
     metrics: Weak<AppMetrics>,
     memory: Option<Rc<Account>>,
     endpoints: LocalEndpoints,
-    /// The pool of each request whose body is being buffered.
-    buffering: Vec<Weak<Arc<Upstream>>>,
+    buffering: Vec<Weak<BufferingRequest>>,
+}
+
+/// A request whose body is being read, and that has no endpoint yet.
+pub(crate) struct BufferingRequest {
+    pool: Arc<Upstream>,
 }
 
 /// One worker thread's metrics and upstream connections for each app that it has served.
@@ -122,8 +126,8 @@ impl LocalApps {
 
     /// Counts a request as in flight at every endpoint that its pool may pick, until the result is dropped. The request
     /// keeps that pool even if a new config generation removes the targets.
-    pub(crate) fn begin_buffering(&self, app: &Arc<str>, pool: &Arc<Upstream>) -> Rc<Arc<Upstream>> {
-        let (guard, mut apps) = (Rc::new(Arc::clone(pool)), self.apps.borrow_mut());
+    pub(crate) fn begin_buffering(&self, app: &Arc<str>, pool: &Arc<Upstream>) -> Rc<BufferingRequest> {
+        let (guard, mut apps) = (Rc::new(BufferingRequest { pool: pool.clone() }), self.apps.borrow_mut());
         let buffering = &mut self.app(&mut apps, app).buffering;
         if buffering.len() == buffering.capacity() {
             buffering.retain(|request| request.strong_count() > 0);
@@ -138,8 +142,8 @@ impl LocalApps {
         let is_selected = |key: &DialKey| is_named(targets, &key.target, &key.address);
         let may_be_picked = |one: &Endpoint| one.weight > 0 && is_named(targets, &one.target, &one.address);
         self.apps.borrow().get(app).map_or(0, |app| {
-            let pools = app.buffering.iter().filter_map(Weak::upgrade);
-            let buffering = pools.filter(|pool| pool.set().load().endpoints.iter().any(may_be_picked));
+            let requests = app.buffering.iter().filter_map(Weak::upgrade);
+            let buffering = requests.filter(|one| one.pool.set().load().endpoints.iter().any(may_be_picked));
             app.endpoints.in_flight(is_selected) + buffering.count() as u64
         })
     }
