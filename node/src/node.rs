@@ -32,6 +32,7 @@ use crate::{
     api::context::{Components, ControlPlane, NodeContext},
     balancer::{
         self, addresses,
+        check_history::SharedChecks,
         local::{LocalReadiness, Start},
     },
     certificates::{self, RoutesTo},
@@ -224,6 +225,7 @@ impl Node {
             restrictions,
             applied_purges: watch::Sender::default(),
             audit_queue: Arc::default(),
+            checks: Arc::new(SharedChecks::new(config.balancer_delay)),
             config,
             ticket_keys: Arc::new(SharedTicketKeys::new(proxy.clone())),
             proxy,
@@ -429,7 +431,7 @@ impl Node {
             desired.subscribe(),
             running.clone(),
             self.shared.stopping.clone(),
-            config.balancer_delay,
+            self.shared.checks.clone(),
             start,
         ));
         self.spawn("balancer addresses", addresses::run(self.shared.proxy.clone(), readiness.clone()));

@@ -65,8 +65,11 @@ async fn assert_disk_failure_reported(fleet: &TestFleet) {
         (status.contains("node n3:") && status.contains("cannot apply changes")).then_some(()).ok_or(status)
     })
     .await;
-    let (status, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await.unwrap();
-    assert_eq!(status, 200, "{text}");
+    let text = eventually("the node has finished starting", SOON, async || {
+        let (status, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await?;
+        if status == 200 { Ok(text) } else { Err(text) }
+    })
+    .await;
     assert!(text.contains("disk: "), "{text}");
     let (_, metrics) = get(fleet.node(2).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("flotilla_store_writable 0"), "{metrics}");

@@ -172,13 +172,17 @@ pub(crate) async fn send(
     apps: Vec<AppChange>,
 ) -> Result<ApplyAppsReply, Failure> {
     let request = ApplyAppsRequest { request: Some(client.request_id()), apps };
-    let warn = |response: &tonic::Response<ApplyAppsReply>| {
-        for warning in response.metadata().get_all(WARNING_KEY).iter().filter_map(|text| text.to_str().ok()) {
-            globals.output.eprint(&format!("warning: {warning}"));
-        }
+    let call = async |channel| {
+        fleet(channel).apply_apps(request.clone()).await.inspect(|response| warn(globals, response))
     };
-    let call = async |channel| fleet(channel).apply_apps(request.clone()).await.inspect(warn);
     client.write(globals.request_timeout(), call).await
+}
+
+/// Prints the warnings that came with the response to a change.
+pub(super) fn warn<T>(globals: &GlobalArgs, response: &tonic::Response<T>) {
+    for warning in response.metadata().get_all(WARNING_KEY).iter().filter_map(|text| text.to_str().ok()) {
+        globals.output.eprint(&format!("warning: {warning}"));
+    }
 }
 
 pub(crate) async fn wait(

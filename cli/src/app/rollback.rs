@@ -96,7 +96,12 @@ async fn roll_back(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
         if_version: args.if_version,
     };
     let result = client
-        .write(globals.request_timeout(), async |channel| fleet(channel).rollback_app(request.clone()).await)
+        .write(globals.request_timeout(), async |channel| {
+            fleet(channel)
+                .rollback_app(request.clone())
+                .await
+                .inspect(|response| super::apply::warn(globals, response))
+        })
         .await;
     let changed = match result {
         Ok(changed) => changed,

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Move all traffic off a node without dropping any
 ///
 /// A drain has four phases. Lame duck: the node serves until another node of each of its apps is up in the load
-/// balancers. Quiet: it leaves them, and waits until no new sessions start. Draining: clients are gradually asked to
+/// balancers, even beyond the deadline. Quiet: it leaves them, and waits until no new sessions start. Draining: clients are gradually asked to
 /// reconnect elsewhere. Empty: no sessions are left, and the node releases its apps. Sessions that are still open at
 /// the deadline are force-closed. `flotilla node undrain` cancels the drain in any phase.
 #[derive(Debug, clap::Args)]
@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
   flotilla node drain n3 --deadline 30s     force-close sessions that last longer
   flotilla node drain n3 --no-wait
 
-Exits with 1 if connections were force-closed.")]
+Exits with 1 if connections were force-closed at the deadline.")]
 pub(crate) struct Args {
     /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
@@ -40,6 +40,9 @@ pub(crate) struct Args {
     /// Return as soon as the drain has started
     #[arg(long)]
     no_wait: bool,
+    /// Release the apps now, even if no other node can take them; open sessions are force-closed
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -70,7 +73,8 @@ impl DrainOptions {
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     let started = Instant::now();
-    let node = change_state::send(&client, globals, args.terms.request(args.node, Action::Drain)).await?;
+    let request = SetNodeRequest { force: args.force, ..args.terms.request(args.node, Action::Drain) };
+    let node = change_state::send(&client, globals, request).await?;
     let last_of = node.drain.as_ref().map(|drain| drain.last_of.clone()).unwrap_or_default();
     warn_if_last_node(globals, &node);
     if args.no_wait && !args.wait {
@@ -93,7 +97,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::new(Exit::Failed, format!("the drain of {} was cancelled", node.name)));
     };
     let took = clock_time(started.elapsed());
-    if drain.phase == "empty" {
+    if drain.phase == "empty" || args.force {
         let unserved = match last_of.is_empty() {
             true => String::new(),
             false => format!(", and no node serves {}", format_app_names(&last_of)),
@@ -166,9 +170,8 @@ pub(super) async fn follow(
         }
         if Instant::now() + POLL_INTERVAL > deadline {
             let message = format!("{} did not finish draining within --timeout", node.name);
-            return Err(
-                Failure::new(Exit::InProgress, message).help("the drain continues; see `flotilla node list`")
-            );
+            return Err(Failure::new(Exit::InProgress, message)
+                .help("the drain continues; see `flotilla node list`, or end it with --force"));
         }
         // Both are cancel-safe.
         tokio::select! {

@@ -35,6 +35,7 @@ use crate::{
 };
 
 pub mod addresses;
+pub mod check_history;
 pub mod checks;
 pub mod convert;
 pub mod desired;

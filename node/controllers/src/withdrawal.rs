@@ -50,10 +50,13 @@ impl<'a> Targets<'a> {
         self.reports.iter().any(is_pending) && pools_with_traffic(self.spec, self.spec).iter().any(awaits)
     }
 
+    /// Whether a pool has an endpoint whose requests do not all fail.
+    fn works(&self, pool: &PoolSettings<'_>) -> bool {
+        self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > target.failing + target.ejected)
+    }
+
     fn coverage(&self) -> Coverage {
-        let works = |pool: &PoolSettings<'_>| {
-            self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > target.failing)
-        };
+        let works = |pool: &PoolSettings<'_>| self.works(pool);
         let main = main_pools(self.spec);
         if main.is_empty() || main.iter().any(works) {
             Coverage::Main
@@ -97,6 +100,12 @@ pub(crate) fn coverage(fleet: &Fleet, key: &GenerationKey, report: &GenerationRe
         None if report.can_respond => Coverage::Main,
         None => Coverage::Nothing,
     }
+}
+
+/// Returns how much of an app's traffic a node can answer; `None` if it does not serve the app.
+pub(crate) fn served_coverage(fleet: &Fleet, reports: &Generations, app: &AppName) -> Option<Coverage> {
+    let serving = reports.range(app_range(app)).filter(|(_, report)| report.readiness == Readiness::Serving);
+    serving.map(|(key, report)| coverage(fleet, key, report)).max()
 }
 
 pub(crate) fn targets<'a>(
@@ -150,7 +159,9 @@ pub fn emptied_pools<'a>(fleet: &'a Fleet, observed: &ObservedState, after: &App
         let Some(generation) = fleet.generations.get(key).filter(|_| in_use(key.1, report)) else { continue };
         let Some(before) = targets(fleet, key, report) else { continue };
         let is_emptied = |pool: &PoolSettings<'_>| {
-            before.has_endpoint(pool) && !Targets { app: after, ..before }.has_endpoint(pool)
+            let after = Targets { app: after, ..before };
+            (before.has_endpoint(pool) && !after.has_endpoint(pool))
+                || (before.works(pool) && !after.works(pool))
         };
         emptied.extend(generation.spec.pools().filter(is_emptied).map(|pool| pool.name));
     }

@@ -11,7 +11,7 @@ use axum::{
 };
 use flotilla_spec::AppName;
 use serde::Deserialize;
-use tokio::{net::TcpListener, time::Instant};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -112,7 +112,7 @@ async fn readyz(
         text += &details(&shared, &serving);
     }
     let check = Check::http(&raw_query.unwrap_or_default());
-    serving.readiness.pollers.record(addresses.remote.ip(), subject, check, Instant::now());
+    serving.readiness.record_check(addresses.remote.ip(), subject, check);
     (status, text)
 }
 

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     agent::last_known_good::ServingState,
     api::{auth::AuditQueue, fleet_health::CertificateCache},
-    balancer::{Balancers, local::LocalReadiness},
+    balancer::{Balancers, check_history::SharedChecks, local::LocalReadiness},
     cluster::{
         duplicate_identity::DuplicateDetector, handle::MembershipHandle, reports::Reports,
         ticket_keys::SharedTicketKeys,
@@ -49,6 +49,7 @@ pub(crate) struct Components {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) secrets: Arc<DecryptedSecrets>,
     pub(crate) ticket_keys: Arc<SharedTicketKeys>,
+    pub(crate) checks: Arc<SharedChecks>,
     pub(crate) membership: MembershipHandle,
     pub(crate) limits: Arc<FleetLimits>,
     /// The node's control plane; `None` until the node belongs to a cluster.

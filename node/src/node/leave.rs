@@ -32,8 +32,7 @@ pub(super) async fn wait_for_replacements(shared: &NodeContext) {
     let is_alone = shared
         .fleet()
         .is_none_or(|fleet| fleet.members.values().filter(|one| one.wants_traffic()).count() < 2);
-    let is_checked = balancers.local.pollers.checked_since(Instant::now()).is_some();
-    let extra = match has_managed_balancer(shared) || is_checked {
+    let extra = match has_managed_balancer(shared) || shared.checks.is_checked() {
         _ if is_alone => return,
         true => half,
         false if shared.proxy.sessions_started() > 0 => half.min(REPLY_TIMEOUT),

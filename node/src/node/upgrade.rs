@@ -39,6 +39,7 @@ use self::{
 };
 use super::Node;
 use crate::{
+    balancer::check_history::SavedChecks,
     cluster::{observed::RunningState, ticket_keys::KeySet},
     host::sockets,
     restrictions::draining_activity,
@@ -254,7 +255,9 @@ impl Node {
         let result = match closed.and_then(|()| Ok(self.shared.proxy.hand_off_sockets()?)) {
             Ok(apps) => {
                 let (served, ticket_keys) = (served.clone(), self.shared.ticket_keys.export());
-                let handoff = move || new_process.hand_off(served.as_ref(), apps, theirs, ticket_keys);
+                let checks = self.shared.checks.save();
+                let handoff =
+                    move || new_process.hand_off(served.as_ref(), apps, theirs, ticket_keys, checks);
                 tokio::task::spawn_blocking(handoff).await.context("failed to wait for the new process")?
             }
             Err(err) => Err(new_process.abort(&format!("{err:#}"))),
@@ -411,6 +414,7 @@ impl NewProcess {
         apps: Vec<InheritedPort>,
         own: Vec<(std::net::SocketAddr, OwnedFd)>,
         ticket_keys: KeySet,
+        checks: SavedChecks,
     ) -> Result<Self, String> {
         let node = served.map_or(0, |served| served.identity.node.0);
         let encode = |served: &LastKnownGood| encode_fleet(&served.fleet.node_view(served.identity.node));
@@ -421,6 +425,7 @@ impl NewProcess {
             apps: apps.iter().map(|port| (port.address, port.port, port.sockets.len())).collect(),
             own: own.iter().map(|(address, _)| *address).collect(),
             ticket_keys,
+            checks: Some(checks),
         };
         let sockets: Vec<OwnedFd> = apps
             .into_iter()

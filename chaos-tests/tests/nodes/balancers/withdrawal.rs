@@ -1,10 +1,7 @@
 //! Tests with real nodes that what serves is withdrawn only for a successor, and what their checks say meanwhile. The
 //! simulation in the controllers' `balancer` module covers the orders of events.
 
-use std::{
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, time::Duration};
 
 use flotilla_chaos_tests::{
     client::{get, get_with_host},
@@ -18,7 +15,7 @@ use nix::sys::signal::Signal;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
-    time::interval,
+    time::{Instant, interval},
 };
 
 use crate::PROGRAM;
@@ -34,8 +31,8 @@ async fn start(nodes: usize, settings: NodeSettings) -> TestFleet {
     for node in 0..nodes {
         fleet.add(NodeSettings { region: format!("r{}", node + 1), ..settings.clone() }).await;
         match node {
-            0 => drop(fleet.init(0).await),
-            _ => drop(fleet.join(node, 0).await),
+            0 => fleet.init(0).await,
+            _ => fleet.join(node, 0).await,
         }
     }
     fleet.wait_until_settled().await;
@@ -232,4 +229,46 @@ async fn a_change_that_needs_a_new_export_says_so() {
             assert_eq!(text.contains("flotilla balancer export"), needs_export, "{text}");
         }
     }
+    fleet.apply(&app("solo", "")).await.assert_exit(0);
+    for command in [["app", "rollback", "solo"].as_slice(), &["app", "scale", "web", "1"]] {
+        fleet.cli(command.to_vec()).await.assert_exit(0).assert_contains("flotilla balancer export");
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn neither_its_deadline_nor_a_reload_drains_the_only_node_that_a_balancer_checks() {
+    let settings = NodeSettings { balancer_delay: Some(Duration::from_secs(3)), ..NodeSettings::default() };
+    let (fleet, target) = (start(3, settings).await, origin::Http::start("web"));
+    fleet.apply(&web(&[&target], "")).await.assert_exit(0);
+    let node = fleet.node(1);
+    let poll = async {
+        let mut ticks = interval(Duration::from_millis(200));
+        loop {
+            ticks.tick().await;
+            // Another balancer has the other nodes, for another port.
+            drop(get(fleet.node(2).admin_address(), "/readyz/9090").await);
+            drop(get(node.admin_address(), "/readyz/8080").await);
+        }
+    };
+    let reason = async || {
+        let nodes = fleet.cli(["node", "list", "-o", "json"]).await.assert_exit(0).json();
+        nodes["items"][1]["drain"].to_string()
+    };
+    let is_held = async || {
+        let reason = reason().await;
+        assert!(reason.contains("lame duck"), "{reason}");
+        reason.contains("no balancer checks another node").then_some(()).ok_or(reason)
+    };
+    let steps = async {
+        fleet.cli(["node", "drain", "n2", "--deadline", "1s", "--no-wait"]).await.assert_exit(0);
+        eventually("the drain is held", SOON, is_held).await;
+        let directory = node.data_dir().display().to_string();
+        fleet.cli_at(1, ["node", "upgrade", "--data-dir", &directory]).await.assert_exit(0);
+        fleet.wait_until_settled().await;
+        assert!(!reason().await.contains("only just started"));
+        eventually("the drain is still held", SOON, is_held).await;
+        fleet.cli(["node", "drain", "n2", "--force"]).await.assert_exit(0);
+    };
+    tokio::select! { () = poll => {}, () = steps => {} }
 }

@@ -197,7 +197,11 @@ async fn requests_held_by_a_drained_node_go_to_the_new_target() {
         wait_for_metric(&fleet, 1, "flotilla_requests_held{app=\"web\"} 1").await;
         run(&fleet, 0, "node drain n2 --no-wait").await.assert_exit(0);
         fleet.apply(&app(&new)).await.assert_exit(0);
-        fleet.node(1).wait_for_log("held requests will use the new generation").await;
+        eventually("the drained node has switched", SOON, async || {
+            let log = fleet.node(1).log();
+            (log.matches("serving generation").count() == 2).then_some(()).ok_or(log)
+        })
+        .await;
         run(&fleet, 0, "app resume web").await.assert_exit(0);
     };
     let response = tokio::join!(request_from(CLIENT, fleet.node(1).port(8080), "/"), operate).0;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::app_range;
 use crate::{
-    balancer::readiness::ports_of,
+    balancer::readiness::{fixed_ports, ports_of},
     cluster::{
         eligibility::may_run,
         observed::{Readiness, RunningState},
@@ -202,8 +202,7 @@ fn assigned_ports(fleet: &Fleet, me: NodeId, app: &AppName, generation: Generati
 pub(super) fn required_ports(fleet: &Fleet, me: NodeId, app: &AppName) -> Option<Vec<PortId>> {
     let spec = fleet.serving_spec(fleet.apps.get(app).filter(|app| !app.deleted)?)?;
     let is_required = fleet.replicas(spec) == Replicas::All && may_run(fleet, spec, me, false);
-    let fixed = spec.listen.iter().filter(|listen| listen.port != 0);
-    is_required.then(|| fixed.flat_map(|listen| ports_of(listen, listen.port)).collect())
+    is_required.then(|| fixed_ports(spec).collect())
 }
 
 #[cfg(test)]

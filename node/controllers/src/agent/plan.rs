@@ -367,11 +367,17 @@ fn describe_unhealthy_pools(
     replaced: ReplacedGeneration<'_>,
 ) -> String {
     let needed = new.spec.rollout.min_healthy_targets.min(1);
+    // A drained pool takes nothing away if only new ports lead to it.
+    let has_clients = |pool: &str| {
+        let mut spec = new.spec.clone();
+        spec.listen.retain(|listen| replaced.spec.listen.iter().any(|old| old.port == listen.port));
+        spec.listen.is_empty() || spec.pools_with_traffic().contains(pool)
+    };
     let evaluate = |of: Targets<'_>, targets: &[&TargetStatus], name: &str| {
         let in_pool: Vec<_> = targets.iter().copied().filter(|target| target.pool == name).collect();
         let (missing, _) = evaluate_targets(&in_pool, needed);
         let is_drained = of.spec.pools().any(|pool| pool.name == name && !of.has_endpoint(&pool));
-        match missing.is_empty() && needed > 0 && is_drained {
+        match missing.is_empty() && needed > 0 && is_drained && has_clients(name) {
             true => "its healthy targets are drained or have weight 0".to_owned(),
             false => missing,
         }
@@ -400,10 +406,11 @@ fn describe_closing_ports(status: &GenerationStatus) -> String {
 pub(super) fn target_reports(spec: &AppSpec, targets: &[TargetStatus]) -> Vec<TargetReport> {
     let failing_open: Vec<&str> = spec.pools().filter(fails_open).map(|pool| pool.name).collect();
     let report = |target: &TargetStatus| {
-        let may_be_picked = |endpoint: &&EndpointStatus| {
+        let works = |endpoint: &&EndpointStatus| {
             endpoint.available.is_some_and(|passes| passes || failing_open.contains(&target.pool.as_str()))
+                && !(endpoint.ejected || endpoint.is_failing())
         };
-        let addresses = target.endpoints.iter().filter(may_be_picked).map(|one| one.address.to_string());
+        let addresses = target.endpoints.iter().filter(works).map(|one| one.address.to_string());
         let addresses = addresses.filter(|address| **address != *target.target).take(ADDRESSES_MAX).collect();
         target_report(target, addresses)
     };

@@ -16,7 +16,6 @@ use tokio::{
     net::TcpStream,
     sync::Semaphore,
     task::{AbortHandle, JoinSet},
-    time::Instant,
 };
 use tracing::{info, warn};
 
@@ -139,7 +138,7 @@ async fn listen_while_healthy(
             // Cancel-safe: a pending connection is accepted in the next iteration, or reset when the port closes.
             tokio::select! {
                 accepted = listener.accept() => {
-                    state.local.pollers.record(accepted?.1.ip(), subject.clone(), Check::Tcp, Instant::now());
+                    state.local.record_check(accepted?.1.ip(), subject.clone(), Check::Tcp);
                 }
                 () = &mut closed => break,
             }
@@ -202,7 +201,7 @@ async fn handle_agent_check(
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
     if let Some(subject) = subject {
-        state.local.pollers.record(source, subject, Check::Agent, Instant::now());
+        state.local.record_check(source, subject, Check::Agent);
     }
     // Closing with unread data would reset the connection, and the response could be lost.
     let _ignored = tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;

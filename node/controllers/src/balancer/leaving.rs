@@ -10,9 +10,12 @@ use flotilla_spec::AppName;
 
 use super::{
     names,
-    readiness::{Health, NodeReadiness, has_risen, ports_of},
+    readiness::{Health, NodeReadiness, fixed_ports, has_risen, ports_of},
 };
-use crate::cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route};
+use crate::{
+    cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route},
+    withdrawal::served_coverage,
+};
 
 /// Maximum number of reasons to wait that are listed; the rest are only counted.
 const REASONS_SHOWN_MAX: usize = 3;
@@ -47,20 +50,54 @@ impl LeavingNode<'_> {
         app: &AppName,
         is_successor: impl Fn(NodeId) -> bool,
     ) -> Option<String> {
-        let own = self.observed.recent_report(self.node)?;
-        // A node that cannot answer has nothing to hand over.
-        let health = self.readiness(self.node).of_app(app).filter(|health| *health < Health::Down)?;
-        let ready: Vec<_> = self.others_with(app, health).filter(|(node, _)| is_successor(*node)).collect();
-        let known = || ready.iter().filter(|(_, other)| other.rotation.is_polled || !own.rotation.is_polled);
-        if ready.is_empty() {
-            Some(format!("no other node serves `{app}` yet"))
-        } else if known().next().is_none() {
-            Some(format!("no balancer checks another node of `{app}`"))
-        } else if !known().any(|(_, other)| has_risen(other, app)) {
-            Some(format!("no other node of `{app}` has been ready for `balancer_delay` yet"))
-        } else {
+        self.missing_successor(app, is_successor).or_else(|| {
+            self.serving_health(app)?;
             self.balancers_of(app).find_map(|balancer| self.backend_without_replacement(balancer, app))
+        })
+    }
+
+    /// The part of [`Self::handover_blocker`] that the reports of the nodes decide.
+    pub(crate) fn missing_successor(
+        &self,
+        app: &AppName,
+        is_successor: impl Fn(NodeId) -> bool,
+    ) -> Option<String> {
+        let (own, health) = (self.observed.recent_report(self.node)?, self.serving_health(app)?);
+        let (checks, spec) = (
+            own.rotation.checks.clone().unwrap_or_default(),
+            self.fleet.serving_spec(self.fleet.apps.get(app)?)?,
+        );
+        let to_match = served_coverage(self.fleet, &own.generations, app);
+        let ready = || {
+            let others = self.others_with(app, health).filter(|(node, _)| is_successor(*node));
+            others
+                .map(|(_, other)| other)
+                .filter(|other| served_coverage(self.fleet, &other.generations, app) >= to_match)
+        };
+        let is_known = |other: &&ObservedNode| {
+            let mut ports =
+                fixed_ports(spec).filter(|port| checks.is_incomplete || checks.recent_ports.contains(port));
+            (other.rotation.is_polled
+                || !(own.rotation.is_polled || checks.has_recent || checks.is_incomplete))
+                && ports.all(|port| other.rotation.is_checked_on(port))
+        };
+        if ready().filter(is_known).any(|other| has_risen(other, app)) {
+            None
+        } else if ready().next().is_none() {
+            Some(format!("no other node serves `{app}` yet"))
+        } else if ready().any(|other| is_known(&other)) {
+            Some(format!("no other node of `{app}` has been ready for `balancer_delay` yet"))
+        } else if checks.is_incomplete {
+            Some("it has only just started, and may not have seen every balancer".to_owned())
+        } else {
+            Some(format!("no balancer checks another node of `{app}`"))
         }
+    }
+
+    /// Returns `None` if the node cannot answer, and so has nothing to hand over.
+    fn serving_health(&self, app: &AppName) -> Option<Health> {
+        self.observed.recent_report(self.node)?;
+        self.readiness(self.node).of_app(app).filter(|health| *health < Health::Down)
     }
 
     /// Returns why the node may still get new sessions from a managed balancer.

@@ -3,6 +3,7 @@
 
 use std::{
     fmt,
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -13,8 +14,9 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    pollers::Pollers,
-    readiness::{Health, NodeReadiness, NodeStatus},
+    check_history::SharedChecks,
+    pollers::{Check, Pollers},
+    readiness::{Health, NodeReadiness, NodeStatus, fixed_ports},
 };
 use crate::cluster::observed::{Outranked, Rotation, RunningState};
 
@@ -32,6 +34,7 @@ pub struct LocalReadiness {
     pub wants_to_stop: CancellationToken,
     stopping: CancellationToken,
     pub pollers: Pollers,
+    checks: Arc<SharedChecks>,
     delay: Duration,
     history: Mutex<History>,
 }
@@ -129,9 +132,10 @@ impl LocalReadiness {
         served: watch::Receiver<LastKnownGood>,
         running: watch::Receiver<RunningState>,
         stopping: CancellationToken,
-        delay: Duration,
+        checks: Arc<SharedChecks>,
         start: Start,
     ) -> Self {
+        let delay = checks.lock().delay;
         let started_at = (start == Start::Cold).then(Instant::now);
         let history = History {
             started_at,
@@ -146,6 +150,7 @@ impl LocalReadiness {
             wants_to_stop: CancellationToken::new(),
             stopping,
             pollers: Pollers::new(delay),
+            checks,
             delay,
             history: Mutex::new(history),
         }
@@ -153,6 +158,19 @@ impl LocalReadiness {
 
     pub fn evaluate(&self, subject: &Subject) -> Verdict {
         self.snapshot().evaluate(subject)
+    }
+
+    pub fn record_check(&self, source: IpAddr, subject: Subject, check: Check) {
+        let (fleet, now) = (self.served.borrow().fleet.clone(), Instant::now());
+        let ports = match &subject {
+            Subject::Node => Vec::new(),
+            Subject::Port(port) | Subject::AppOnPort(_, port) => vec![*port],
+            Subject::App(app) => {
+                fleet.apps.get(app).into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app))).collect()
+            }
+        };
+        self.checks.lock().record(ports, now);
+        self.pollers.record(source, subject, check, now);
     }
 
     /// Waits until the health of `subject` satisfies `condition`.
@@ -193,7 +211,8 @@ impl LocalReadiness {
             (history.is_present, history.changed_at) = (is_present, Some(now));
         }
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < self.delay);
-        let checked_since = self.pollers.checked_since(now);
+        let mut checks = self.checks.lock();
+        let checked_since = checks.checked_since(now);
         Rotation {
             incomplete_ports: running.incomplete_ports.clone(),
             impaired: running.impaired.clone(),
@@ -202,6 +221,7 @@ impl LocalReadiness {
             is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
             is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),
             wants_to_stop: self.wants_to_stop.is_cancelled(),
+            checks: Some(Arc::new(checks.checks(now))),
         }
     }
 

@@ -1,7 +1,6 @@
 //! Records which load balancers check this node, and how often. Performs no I/O.
 //!
-//! This shows that a balancer knows the node. What it concludes from the responses, and when, is not inferred: the user
-//! declares that with `[traffic] balancer_delay`.
+//! This serves warnings, and lets the proxy recognize their addresses. `check_history` records what they check.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +13,6 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::local::Subject;
 
-/// How long checks must have continued before they count, so that a single request is no balancer.
-const SPAN_MIN: Duration = Duration::from_secs(2);
 /// How long a poller is remembered. It covers the slowest checks that a cloud load balancer has by default.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// Maximum number of pairs of a source address and a subject. Further checks are answered, but not recorded.
@@ -55,8 +52,6 @@ pub enum CheckFault {
 
 struct Poller {
     check: Check,
-    /// Since when it has checked without a gap that is longer than the delay.
-    since: Instant,
     last_at: Instant,
     /// The last two intervals, newest first.
     intervals: [Duration; 2],
@@ -78,31 +73,22 @@ impl Pollers {
         Self { delay, pollers: Mutex::default(), has_new_agent: Notify::new() }
     }
 
-    pub fn record(&self, source: IpAddr, subject: Subject, check: Check, now: Instant) {
+    pub(super) fn record(&self, source: IpAddr, subject: Subject, check: Check, now: Instant) {
         let mut pollers = self.lock();
         let (key, is_full) = ((source.to_canonical(), subject), pollers.len() >= POLLERS_MAX);
         match pollers.get_mut(&key) {
             Some(poller) => {
                 let interval = now - poller.last_at;
-                let since = if interval > self.gap_max() { now } else { poller.since };
-                *poller = Poller { check, since, last_at: now, intervals: [interval, poller.intervals[0]] };
+                *poller = Poller { check, last_at: now, intervals: [interval, poller.intervals[0]] };
             }
             None if is_full => {}
             None => {
                 if check == Check::Agent {
                     self.has_new_agent.notify_one();
                 }
-                pollers
-                    .insert(key, Poller { check, since: now, last_at: now, intervals: [Duration::ZERO; 2] });
+                pollers.insert(key, Poller { check, last_at: now, intervals: [Duration::ZERO; 2] });
             }
         }
-    }
-
-    /// Returns since when a balancer has been checking this node; `None` if none does.
-    pub fn checked_since(&self, now: Instant) -> Option<Instant> {
-        let is_active =
-            |one: &&Poller| now - one.last_at <= self.gap_max() && one.last_at - one.since >= SPAN_MIN;
-        self.current(now).values().filter(is_active).map(|poller| poller.since).min()
     }
 
     /// Returns at most one fault of each kind.
@@ -131,10 +117,6 @@ impl Pollers {
         self.has_new_agent.notified().await;
     }
 
-    fn gap_max(&self) -> Duration {
-        self.delay.max(SPAN_MIN)
-    }
-
     fn current(&self, now: Instant) -> MutexGuard<'_, BTreeMap<(IpAddr, Subject), Poller>> {
         let mut pollers = self.lock();
         pollers.retain(|_, poller| now - poller.last_at <= SILENCE_MAX.max(self.delay));
@@ -153,16 +135,13 @@ mod tests {
     const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
     #[test]
-    fn regular_checks_show_a_balancer_and_slow_ones_are_a_fault() {
+    fn regular_checks_that_are_too_slow_are_a_fault() {
         // Each character is a second, with a check at `+`.
-        for (seconds, is_checked, slow) in [
-            ("+", false, None),
-            ("+++", true, None),
-            ("+.+.+", true, None),
-            ("+++......", false, None),
-            ("+..+..+", true, Some(3)),
-            ("+.........+.........+", false, Some(10)),
-            ("+.....+...........+", false, None),
+        for (seconds, slow) in [
+            ("+.+.+", None),
+            ("+..+..+", Some(3)),
+            ("+.........+.........+", Some(10)),
+            ("+.....+...........+", None),
         ] {
             let (pollers, mut now) = (Pollers::new(Duration::from_secs(5)), Instant::now());
             for second in seconds.chars() {
@@ -173,8 +152,7 @@ mod tests {
             }
             let slow =
                 slow.map(|secs| CheckFault::Slow { source: SOURCE, interval: Duration::from_secs(secs) });
-            let found = (pollers.checked_since(now).is_some(), pollers.faults(now).pop());
-            assert_eq!(found, (is_checked, slow), "{seconds}");
+            assert_eq!(pollers.faults(now).pop(), slow, "{seconds}");
         }
     }
 

@@ -90,6 +90,11 @@ pub(crate) fn ports_of(listen: &Listen, number: u16) -> impl Iterator<Item = Por
     std::iter::once(PortId::of(listen, number)).chain(listen.has_http3().then(|| PortId::udp(number)))
 }
 
+/// Returns the ports of an app that have the same number on every node.
+pub(crate) fn fixed_ports(spec: &AppSpec) -> impl Iterator<Item = PortId> {
+    spec.listen.iter().filter(|listen| listen.port != 0).flat_map(|listen| ports_of(listen, listen.port))
+}
+
 /// Whether the leader gets no reports from a node that is meant to serve, and so places apps without it.
 pub(crate) fn is_given_up(fleet: &Fleet, node: NodeId) -> bool {
     fleet.absences.contains_key(&node)
@@ -120,8 +125,13 @@ pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
         may_be_better.then(|| (theirs, NodeReadiness { fleet, node: other, status: Some(theirs.into()) }))
     });
     let others: Vec<_> = others.collect();
+    let is_up = |theirs: &ObservedNode, app: &AppName| {
+        let mut ports = fleet.apps.get(app).into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app)));
+        let is_needed = |port| report.rotation.checks.is_some() && report.rotation.is_checked_on(port);
+        has_risen(theirs, app) && ports.all(|port| !is_needed(port) || theirs.rotation.is_checked_on(port))
+    };
     let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>, app: Option<&AppName>| {
-        let mut risen = others.iter().filter(|(theirs, _)| app.is_none_or(|app| has_risen(theirs, app)));
+        let mut risen = others.iter().filter(|(theirs, _)| app.is_none_or(|app| is_up(theirs, app)));
         health_of(&own)
             .filter(|own| own.is_relative())
             .is_some_and(|own| risen.any(|(_, other)| health_of(other).is_some_and(|theirs| theirs < own)))

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, Member, NodeId};
+use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, Member, NodeId, PortId};
 use flotilla_spec::{AppName, AppSpec, Replicas, Spread};
 use imbl::OrdMap;
 
@@ -23,7 +23,7 @@ mod rebalance;
 pub(crate) use rebalance::rebalance;
 
 pub use crate::cluster::eligibility::{is_eligible, may_run};
-use crate::cluster::observed::ObservedState;
+use crate::{balancer::readiness::fixed_ports, cluster::observed::ObservedState};
 
 /// The nodes that are live, and those that have been down long enough for their app replicas to be replaced (lost). A
 /// node in neither set is temporarily down.
@@ -45,6 +45,8 @@ pub struct BalancedNodes {
     /// Those that a balancer checks, or if there are none, those that clients have reached. A node without an app gets
     /// no clients, so this says nothing about where to add one.
     pub used: BTreeSet<NodeId>,
+    /// The nodes that are checked on each port. Different balancers may have different nodes.
+    pub by_port: BTreeMap<PortId, BTreeSet<NodeId>>,
 }
 
 impl BalancedNodes {
@@ -57,7 +59,22 @@ impl BalancedNodes {
             checked = nodes().map(|(node, _)| node).collect();
         }
         let with_clients = || nodes().filter(|(_, report)| report.rotation.has_clients).map(|(node, _)| node);
-        Self { used: if checked.is_empty() { with_clients().collect() } else { checked.clone() }, checked }
+        let mut by_port = BTreeMap::<_, BTreeSet<_>>::new();
+        for (node, checks) in
+            nodes().filter_map(|(node, report)| Some((node, report.rotation.checks.as_ref()?)))
+        {
+            checks.current_ports.iter().for_each(|port| by_port.entry(*port).or_default().extend([node]));
+        }
+        Self {
+            used: if checked.is_empty() { with_clients().collect() } else { checked.clone() },
+            checked,
+            by_port,
+        }
+    }
+
+    /// Whether a port of an app is checked on some nodes, but not on this one.
+    fn lacks_port(&self, node: NodeId, spec: &AppSpec) -> bool {
+        fixed_ports(spec).any(|port| self.by_port.get(&port).is_some_and(|nodes| !nodes.contains(&node)))
     }
 }
 
@@ -170,7 +187,7 @@ struct NodeRanker<'a> {
 /// Cost of placing an app on a node; lower is better. Its fields are compared in order: whether the node is down and
 /// whether no balancer is known to have it, the app's replicas in the node's failure domain, the node's load relative to
 /// its weight, and the node id.
-type Cost = ([bool; 2], usize, u64, NodeId);
+type Cost = ([bool; 3], usize, u64, NodeId);
 
 impl NodeRanker<'_> {
     /// Adds the lowest-cost nodes to an app's placement `chosen`, or removes the highest-cost ones, until it has
@@ -204,9 +221,9 @@ impl NodeRanker<'_> {
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
         let load = self.loads.relative(node, extra_ports, weight);
         let LivenessSets { live, balanced, .. } = self.nodes;
-        let balanced = if chosen.contains(&node) { &balanced.used } else { &balanced.checked };
+        let known = if chosen.contains(&node) { &balanced.used } else { &balanced.checked };
         (
-            [!live.contains(&node), !balanced.contains(&node)],
+            [!live.contains(&node), !known.contains(&node), balanced.lacks_port(node, self.spec)],
             self.replicas_in_domain(chosen, node),
             load,
             node,

@@ -20,7 +20,7 @@ pub(crate) fn targets(states: &str) -> Vec<TargetReport> {
         resolution: Resolution::Resolved,
         endpoints: 1,
         available: u32::from(!matches!(state, "down" | "unchecked")),
-        ejected: 0,
+        ejected: u32::from(state == "ejected"),
         failing: u32::from(state == "failing"),
         terminating: 0,
         addresses: Vec::from_iter((state == "drained-address").then(|| DRAINED.to_owned())),
@@ -78,6 +78,8 @@ fn a_drain_empties_a_pool_if_it_takes_the_last_usable_endpoint_of_any_node() {
     for (on_one_node, expected) in [
         ("default:drained default:up", false),
         ("default:drained default:down", true),
+        ("default:drained default:failing", true),
+        ("default:drained default:ejected", true),
         ("default:drained-address", true),
         ("default:drained-address default:up", false),
         ("default:down", false),

@@ -153,6 +153,28 @@ pub struct Rotation {
     pub is_rising: bool,
     /// Whether the node is about to shut down, and waits for the leader to let it leave the balancers.
     pub wants_to_stop: bool,
+    /// `None` if the node is older than version 0.5.
+    pub checks: Option<Arc<Checks>>,
+}
+
+/// What load balancers check on a node. Only current checks prove that a balancer has the node, but silence does not
+/// prove that none has: it may be restarting.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Checks {
+    /// Ports that have been checked for at least `balancer_delay`, and still are.
+    pub current_ports: BTreeSet<PortId>,
+    /// Ports that are checked, or were until recently.
+    pub recent_ports: BTreeSet<PortId>,
+    /// Whether anything is checked, or was until recently.
+    pub has_recent: bool,
+    /// Whether the node has not run for long enough to have seen every balancer.
+    pub is_incomplete: bool,
+}
+
+impl Rotation {
+    pub fn is_checked_on(&self, port: PortId) -> bool {
+        self.checks.as_ref().map_or(self.is_polled, |checks| checks.current_ports.contains(&port))
+    }
 }
 
 /// The apps that another node may serve better.
@@ -313,7 +335,7 @@ pub struct TargetReport {
     pub failing: u32,
     /// Number of endpoints that service discovery lists as shutting down, or has already replaced.
     pub terminating: u32,
-    /// Some or all addresses of the endpoints that the pool may pick if they have a weight. Empty if the target is an
+    /// Some or all addresses of the endpoints that work, with or without a weight. Empty if the target is an
     /// address itself, or the node is older than version 0.5.
     pub addresses: Vec<String>,
     /// When the node first observed the target's current failure, in milliseconds since the Unix epoch; 0 if the target

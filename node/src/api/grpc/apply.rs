@@ -108,8 +108,23 @@ pub(super) fn plan(
     }
 }
 
+/// Makes the response to a change of `apps` that has been committed.
+pub(super) fn with_warnings<T>(
+    caller: &CallerContext,
+    before: &Fleet,
+    apps: &[&AppName],
+    reply: T,
+) -> tonic::Response<T> {
+    let (warnings, mut response) =
+        (balancer_warnings(&caller.control, before, &caller.fleet(), apps), tonic::Response::new(reply));
+    for warning in warnings.iter().filter_map(|warning| warning.parse().ok()) {
+        response.metadata_mut().append(flotilla_api::WARNING_KEY, warning);
+    }
+    response
+}
+
 /// Says what a change of `apps` requires of the external load balancers.
-pub(super) fn balancer_warnings(
+fn balancer_warnings(
     control: &ControlPlane,
     before: &Fleet,
     after: &Fleet,

@@ -93,13 +93,7 @@ impl fleet_server::Fleet for Service {
         let before = caller.fleet();
         let apps = apply::commit(&self.shared, &caller, request).await?;
         let names = apps.iter().map(|changed| app_name(&changed.app)).collect::<Result<Vec<_>, _>>()?;
-        let warnings =
-            apply::balancer_warnings(&caller.control, &before, &caller.fleet(), &Vec::from_iter(&names));
-        let mut response = Response::new(v1::ApplyAppsReply { apps });
-        for warning in warnings.iter().filter_map(|warning| warning.parse().ok()) {
-            response.metadata_mut().append(flotilla_api::WARNING_KEY, warning);
-        }
-        Ok(response)
+        Ok(apply::with_warnings(&caller, &before, &Vec::from_iter(&names), v1::ApplyAppsReply { apps }))
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
@@ -164,7 +158,12 @@ impl fleet_server::Fleet for Service {
                         // A rejection means that the rollout has ended in the meantime.
                         drop(caller.propose(None, promotion).await?);
                     }
-                    Ok(Response::new(convert::app_changed_to_pb(changed)))
+                    Ok(apply::with_warnings(
+                        &caller,
+                        &fleet,
+                        &[&changed.app],
+                        convert::app_changed_to_pb(changed),
+                    ))
                 }
                 None => Err(Status::internal("unexpected state machine reply when rolling back an app")),
             },
@@ -484,10 +483,16 @@ impl fleet_server::Fleet for Service {
             0 => Replicas::All,
             count => Replicas::Count(count),
         });
-        let change = Change::ScaleApp { app, replicas, if_version: request.if_version };
+        let (before, change) =
+            (caller.fleet(), Change::ScaleApp { app, replicas, if_version: request.if_version });
         match caller.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
-                Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),
+                Some(changed) => Ok(apply::with_warnings(
+                    &caller,
+                    &before,
+                    &[&changed.app],
+                    convert::app_changed_to_pb(changed),
+                )),
                 None => Err(Status::internal("unexpected state machine reply when scaling an app")),
             },
             Ok(Reply::Done | Reply::Member { .. }) => {

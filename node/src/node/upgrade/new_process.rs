@@ -111,9 +111,12 @@ impl OldProcess {
         }
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.channel.send(&ChildMessage::Ready)?;
-        let Handoff { node, fleet_bytes, apps, own, ticket_keys } =
+        let Handoff { node, fleet_bytes, apps, own, ticket_keys, checks } =
             self.channel.receive().context("failed to receive the handoff")?;
         context.ticket_keys.import(ticket_keys);
+        if let Some(checks) = checks {
+            context.checks.restore(checks);
+        }
         let fleet =
             self.channel.receive_bytes(fleet_bytes).context("failed to receive the final fleet state")?;
         let count = apps.iter().map(|(_, _, sockets)| sockets).sum::<usize>() + own.len();

@@ -17,7 +17,7 @@ use std::{
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::cluster::ticket_keys::KeySet;
+use crate::{balancer::check_history::SavedChecks, cluster::ticket_keys::KeySet};
 
 /// Maximum number of file descriptors in one message; the kernel allows at most 253.
 const FDS_PER_MESSAGE: usize = 128;
@@ -87,6 +87,8 @@ pub(super) struct Handoff {
     /// The TLS session ticket keys, passed on in a binary upgrade so that the new process can resume the TLS sessions
     /// of the old one.
     pub(super) ticket_keys: KeySet,
+    /// Absent before version 0.5.
+    pub(super) checks: Option<SavedChecks>,
 }
 
 /// One end of the Unix socket between the old and the new process of a binary upgrade.

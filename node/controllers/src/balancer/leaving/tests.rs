@@ -3,7 +3,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_raft_store::{DrainPhase, PortId};
 
 use super::*;
-use crate::balancer::testing::Scenario;
+use crate::{balancer::testing::Scenario, cluster::observed::Checks};
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
@@ -27,12 +27,22 @@ fn manage(scenario: &mut Scenario, routes: Option<&[(NodeId, Route)]>) {
         Arc::new(vec![ObservedBalancer { name: "edge".to_owned(), routes, ..ObservedBalancer::default() }]);
 }
 
+fn check(scenario: &mut Scenario, node: NodeId, current: &[u16], recent: &[u16]) {
+    let [current_ports, recent_ports] =
+        [current, recent].map(|ports| ports.iter().copied().map(PortId::tcp).collect());
+    let rotation = &mut scenario.report(node).rotation;
+    rotation.is_polled = !current.is_empty();
+    rotation.checks =
+        Some(Arc::new(Checks { current_ports, recent_ports, has_recent: true, is_incomplete: false }));
+}
+
 #[test]
 fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
     let (absent, not_up) =
         ("no other node serves `web` yet", "no other node of `web` has been ready for `balancer_delay` yet");
+    let unchecked = "no balancer checks another node of `web`";
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
-    let cases: [(Setup<'_>, &str); 13] = [
+    let cases: [(Setup<'_>, &str); 18] = [
         (&|_| {}, ""),
         (&|it| it.report(N2).age = Duration::from_secs(5), absent),
         (&|it| it.report(N2).stopping = true, absent),
@@ -49,7 +59,28 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
             },
             not_up,
         ),
-        (&|it| it.report(N1).rotation.is_polled = true, "no balancer checks another node of `web`"),
+        (&|it| it.report(N1).rotation.is_polled = true, unchecked),
+        (&|it| check(it, N1, &[], &[80]), unchecked),
+        (
+            &|it| [(N1, 80), (N2, 81)].into_iter().for_each(|(node, port)| check(it, node, &[port], &[port])),
+            unchecked,
+        ),
+        (&|it| [N1, N2].into_iter().for_each(|node| check(it, node, &[80], &[80])), ""),
+        // Version 0.4 does not say which ports are checked.
+        (
+            &|it| {
+                check(it, N1, &[80], &[80]);
+                it.report(N2).rotation.is_polled = true;
+            },
+            "",
+        ),
+        (
+            &|it| {
+                it.report(N1).rotation.checks =
+                    Some(Arc::new(Checks { is_incomplete: true, ..Checks::default() }))
+            },
+            "it has only just started, and may not have seen every balancer",
+        ),
         (&|it| manage(it, None), "the state of balancer edge is unknown"),
         (
             &|it| manage(it, Some(&[(N1, Route::Up), (N2, Route::Possible)])),

@@ -115,7 +115,7 @@ impl Front {
             let passes = node.process.as_ref().is_some_and(|process| {
                 let subject = Subject::Port(flotilla_raft_store::PortId::tcp(port));
                 let verdict = process.local.evaluate(&subject);
-                process.local.pollers.record([10, 0, 0, 99].into(), subject, Check::http(""), now);
+                process.local.record_check([10, 0, 0, 99].into(), subject, Check::http(""));
                 verdict.is_ready() || accepts_draining && verdict.health == Some(Health::Drain)
             });
             state.streak = if passes == state.is_up { 0 } else { state.streak + 1 };

@@ -105,6 +105,7 @@ fn best_move(
         !current.contains(node)
             && nodes.live.contains(node)
             && nodes.balanced.used.contains(node)
+            && !nodes.balanced.lacks_port(*node, &app.spec)
             && fleet.assignments_of(*node, &app.spec.name).next().is_none()
     };
     let candidates = eligible.keys().copied().filter(free);

@@ -217,7 +217,11 @@ impl TestFleet {
     /// Rebalances apps across the test cluster's nodes until no move is left, and returns the number of moves.
     fn rebalance(&mut self) -> usize {
         let lost = BTreeSet::new();
-        let balanced = &BalancedNodes { checked: self.live.clone(), used: self.live.clone() };
+        let balanced = &BalancedNodes {
+            checked: self.live.clone(),
+            used: self.live.clone(),
+            ..BalancedNodes::default()
+        };
         let mut moves = 0;
         for _ in 0..1_000 {
             let transitions =

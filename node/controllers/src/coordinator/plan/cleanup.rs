@@ -7,7 +7,11 @@ use flotilla_raft_store::{Desired, GenerationId, NodeId, Timestamp, Transition};
 use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
-use crate::{cluster::observed::Readiness, coordinator::placement};
+use crate::{
+    cluster::observed::Readiness,
+    coordinator::placement::{self, LivenessSets},
+    withdrawal::served_coverage,
+};
 
 /// Removes old config generations from their nodes in three steps: drain the generation, remove it from the node, and
 /// delete the cluster state's record that assigns it to the node. Each step starts once the node reports that the
@@ -143,9 +147,17 @@ fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
 fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeId> {
     let Ok(record) = view.fleet.generation(view.name, generation) else { return BTreeSet::new() };
     let current = view.assigned.iter().filter(|entry| entry.generation == generation && is_desired(entry));
-    let current = current.map(|entry| entry.node).collect();
+    let current: BTreeSet<NodeId> = current.map(|entry| entry.node).collect();
     let inputs = view.placement_inputs();
-    let nodes = inputs.nodes();
+    // Of too many replicas, those that can answer less than another go first, like those that are down.
+    let is_reduced = matches!(view.fleet.replicas(&record.spec), Replicas::Count(count) if u32::try_from(current.len()).is_ok_and(|has| has > count));
+    let coverage = |node: &NodeId| {
+        let report = view.observed.recent_report(*node).filter(|_| is_reduced && current.contains(node))?;
+        served_coverage(view.fleet, &report.generations, view.name)
+    };
+    let best = current.iter().filter_map(coverage).max();
+    let live = inputs.live.iter().filter(|node| coverage(node).is_none_or(|own| Some(own) == best));
+    let nodes = LivenessSets { live: &live.copied().collect(), ..inputs.nodes() };
     let mut loads = inputs.loads.borrow_mut();
     let wanted = placement::place_among(view.fleet, &record.spec, &current, nodes, &loads);
     for node in wanted.iter().filter(|node| !current.contains(node)) {
@@ -244,4 +256,35 @@ fn is_desired(entry: &DesiredState<'_>) -> bool {
 fn assign(view: &AppView<'_>, entry: &DesiredState<'_>, desired: Desired) -> Transition {
     let (node, generation) = (entry.node, entry.generation);
     Transition::Assign { node, app: view.name.clone(), generation, desired }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use flotilla_raft_store::Change;
+
+    use super::*;
+    use crate::{
+        balancer::testing::Scenario, coordinator::plan::plan, testing::app, withdrawal::tests::targets,
+    };
+
+    #[test]
+    fn scaling_down_removes_the_replica_that_can_answer_less() {
+        let tables = r#","placement":{"replicas":2},"pool":{"static":{"targets":["10.0.0.2:80"]}},
+            "route":[{"match":{"path_prefix":"/static"},"pool":"static"}]"#;
+        let nodes = [NodeId(1), NodeId(2)];
+        for worse in nodes {
+            let mut scenario = Scenario::default();
+            let generation = scenario.apply("web", r#""http:80""#, tables, &nodes);
+            scenario.roll_out("web");
+            Arc::make_mut(&mut scenario.report(worse).generations[&(app("web"), generation)]).targets =
+                targets("default:down static:up");
+            let replicas = Some(Replicas::Count(1));
+            scenario.log.apply(Change::ScaleApp { app: app("web"), replicas, if_version: None }).unwrap();
+            let drain =
+                Transition::Assign { node: worse, app: app("web"), generation, desired: Desired::Drain };
+            assert_eq!(plan(&scenario.log.fleet, &scenario.observed, scenario.log.now).commands, [drain]);
+        }
+    }
 }

@@ -1,9 +1,8 @@
 //! Advances node drains from phase to phase, and reports what each drain is waiting for.
 //!
-//! The node first stays in the load balancers until another node of each of its apps is up in them, for at most a
-//! quarter of the drain timeout. Its traffic then counts as moved once no balancer is observed to send it any, and the
-//! node is idle. The second half of the timeout is for open sessions to finish. The node keeps serving until the drain
-//! has finished.
+//! The node first stays in the load balancers until another node can take each of its apps, however long that takes. Its
+//! traffic then counts as moved once no balancer is observed to send it any, and the node is idle. The second half of
+//! the timeout is for open sessions to finish. The node keeps serving until the drain has finished.
 
 use std::time::Duration;
 
@@ -48,7 +47,7 @@ pub(super) fn plan_drains(fleet: &Fleet, observed: &ObservedState, now: Timestam
 
 impl DrainingNode<'_> {
     fn next_action(&self) -> DrainAction {
-        if self.now >= self.drain.deadline {
+        if self.drain.phase != DrainPhase::LameDuck && self.now >= self.cut_at() {
             let left = match self.observed.live(self.node) {
                 Some(node_report) => describe_connections(node_report.connections),
                 None => "the node is not reporting".to_owned(),
@@ -64,6 +63,14 @@ impl DrainingNode<'_> {
 
     fn await_replacement(&self) -> DrainAction {
         let leaving = self.leaving();
+        let movable = leaving.apps().into_iter().filter(|app| is_placeable(&leaving, app));
+        let mut missing: Vec<_> =
+            movable.filter_map(|app| leaving.missing_successor(app, |_| true)).collect();
+        missing.dedup();
+        if !missing.is_empty() {
+            return DrainAction::Wait(truncate_reasons(missing));
+        }
+        // A managed balancer that does not respond must not hold the drain for ever.
         let blockers = leaving.drain_blockers(|app| is_placeable(&leaving, app));
         if !blockers.is_empty() {
             return self.wait_for_share(("a quarter", 4), DrainPhase::Quiet, blockers);
@@ -110,11 +117,21 @@ impl DrainingNode<'_> {
         if node_report.connections == 0 && node_report.age < since {
             return DrainAction::Advance(DrainPhase::Empty, String::new());
         }
-        let left = ceil_seconds(Duration::from_millis(self.drain.deadline.0.saturating_sub(self.now.0)));
+        let left = ceil_seconds(Duration::from_millis(self.cut_at().0.saturating_sub(self.now.0)));
         DrainAction::Wait(vec![format!(
             "{}; force-closing in {left} s",
             describe_connections(node_report.connections)
         )])
+    }
+
+    /// A drain that was held beyond its deadline still gives open sessions half of its timeout.
+    fn cut_at(&self) -> Timestamp {
+        let Drain { started, since, deadline, .. } = self.drain;
+        if since > deadline {
+            Timestamp(since.0.saturating_add(deadline.0.saturating_sub(started.0) / 2))
+        } else {
+            deadline
+        }
     }
 
     /// Waits until a share of the drain timeout has passed, which is given in words and as a divisor.

@@ -15,8 +15,8 @@ use super::member::port;
 use crate::{
     cluster::{
         observed::{
-            AppLoad, Baseline, GenerationReport, Generations, ImpairedApps, NodeLoad, Outranked, ProbeKind,
-            ProbeReport, ProbeState, Readiness, Resolution, Rotation, TargetReport,
+            AppLoad, Baseline, Checks, GenerationReport, Generations, ImpairedApps, NodeLoad, Outranked,
+            ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, Rotation, TargetReport,
         },
         reports::{GenerationReports, Report},
     },
@@ -196,7 +196,32 @@ fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
         is_polled,
         is_rising,
         wants_to_stop,
+        checks: rotation.checks.as_deref().map(checks_to_pb),
     }
+}
+
+fn checks_to_pb(
+    &Checks { ref current_ports, ref recent_ports, has_recent, is_incomplete }: &Checks,
+) -> v1::Checks {
+    let [current_tcp_ports, current_udp_ports] = ports_to_pb(current_ports);
+    let [recent_tcp_ports, recent_udp_ports] = ports_to_pb(recent_ports);
+    v1::Checks {
+        current_tcp_ports,
+        current_udp_ports,
+        recent_tcp_ports,
+        recent_udp_ports,
+        has_recent,
+        is_incomplete,
+    }
+}
+
+fn checks(checks: v1::Checks) -> Result<Checks, MalformedMessage> {
+    Ok(Checks {
+        current_ports: ports(checks.current_tcp_ports, checks.current_udp_ports)?,
+        recent_ports: ports(checks.recent_tcp_ports, checks.recent_udp_ports)?,
+        has_recent: checks.has_recent,
+        is_incomplete: checks.is_incomplete,
+    })
 }
 
 fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
@@ -209,6 +234,7 @@ fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
         is_polled,
         is_rising,
         wants_to_stop,
+        checks: rotation.checks.map(checks).transpose()?.map(Arc::new),
     })
 }
 
