@@ -18,6 +18,8 @@ pub(crate) enum Coverage {
     Nothing,
     /// Only requests that a route singles out.
     SomeRoutes,
+    /// The main traffic, but only through endpoints that fail their checks, because of `panic_threshold`.
+    MainInPanic,
     /// The main traffic. Nodes report no traffic per pool, so a finer scale would be a guess, and could keep a broken
     /// version in service.
     Main,
@@ -55,11 +57,24 @@ impl<'a> Targets<'a> {
         self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > target.failing + target.ejected)
     }
 
+    fn works_and_passes(&self, pool: &PoolSettings<'_>) -> bool {
+        let is_working =
+            |target: &TargetReport| self.usable_endpoints(pool, target) > target.failing + target.ejected;
+        self.of_pool(pool).any(|target| target.available > 0 && is_working(target))
+    }
+
+    /// Grades a pool, from worst to best.
+    fn grade(&self, pool: &PoolSettings<'_>) -> [bool; 3] {
+        [self.has_endpoint(pool), self.works(pool), self.works_and_passes(pool)]
+    }
+
     fn coverage(&self) -> Coverage {
         let works = |pool: &PoolSettings<'_>| self.works(pool);
         let main = main_pools(self.spec);
-        if main.is_empty() || main.iter().any(works) {
+        if main.is_empty() || main.iter().any(|pool| self.works_and_passes(pool)) {
             Coverage::Main
+        } else if main.iter().any(works) {
+            Coverage::MainInPanic
         } else if pools_with_traffic(self.spec, self.spec).iter().any(works) {
             Coverage::SomeRoutes
         } else {
@@ -143,10 +158,10 @@ pub(crate) fn is_premature(fleet: &Fleet, reports: &Generations, key: &Generatio
         false => coverage(fleet, current, serving),
     };
     // A newer version has yet to prove itself, so its targets alone are not enough.
-    (is_newer && to_match == Coverage::Main) || coverage(fleet, key, successor) < to_match
+    (is_newer && to_match >= Coverage::MainInPanic) || coverage(fleet, key, successor) < to_match
 }
 
-/// Returns the pools of an app that lose their last usable endpoint on some node if its drains and weights change to
+/// Returns the pools of an app that lose their last usable or healthy endpoint on some node if its drains and weights change to
 /// those of `after`.
 pub fn emptied_pools<'a>(fleet: &'a Fleet, observed: &ObservedState, after: &App) -> Vec<&'a str> {
     let name: &AppName = &after.spec.name;
@@ -158,11 +173,8 @@ pub fn emptied_pools<'a>(fleet: &'a Fleet, observed: &ObservedState, after: &App
     for (key, report) in nodes.flat_map(|node| node.generations.range(app_range(name))) {
         let Some(generation) = fleet.generations.get(key).filter(|_| in_use(key.1, report)) else { continue };
         let Some(before) = targets(fleet, key, report) else { continue };
-        let is_emptied = |pool: &PoolSettings<'_>| {
-            let after = Targets { app: after, ..before };
-            (before.has_endpoint(pool) && !after.has_endpoint(pool))
-                || (before.works(pool) && !after.works(pool))
-        };
+        let is_emptied =
+            |pool: &PoolSettings<'_>| Targets { app: after, ..before }.grade(pool) < before.grade(pool);
         emptied.extend(generation.spec.pools().filter(is_emptied).map(|pool| pool.name));
     }
     emptied.sort_unstable();

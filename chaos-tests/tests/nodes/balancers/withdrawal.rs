@@ -258,7 +258,7 @@ async fn neither_its_deadline_nor_a_reload_drains_the_only_node_that_a_balancer_
     let is_held = async || {
         let reason = reason().await;
         assert!(reason.contains("lame duck"), "{reason}");
-        reason.contains("no balancer checks another node").then_some(()).ok_or(reason)
+        reason.contains("no balancer checks or uses another node").then_some(()).ok_or(reason)
     };
     let steps = async {
         fleet.cli(["node", "drain", "n2", "--deadline", "1s", "--no-wait"]).await.assert_exit(0);

@@ -58,7 +58,8 @@ pub async fn report(
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
         let state = running.borrow_and_update().clone();
-        let rotation = balancers.local.rotation(&state, proxy.sessions_started() > 0);
+        let rotation =
+            balancers.local.rotation(&state, (proxy.sessions_started() > 0).then_some(load.quiet_for));
         let RunningState { applied, generations, .. } = state;
         let leader = metrics.borrow_and_update().current_leader;
         // The leader must not rely on a node that rejects its log entries.

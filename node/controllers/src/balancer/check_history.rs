@@ -20,6 +20,8 @@ const SPAN_MIN: Duration = Duration::from_secs(2);
 /// Checks that have stopped are remembered for as long as they had lasted, up to this time. So a balancer that restarts
 /// is not taken to be gone, and a script that has waited for the node is soon forgotten.
 const MEMORY_MAX: Duration = Duration::from_secs(600);
+/// How long a client is remembered, in multiples of the delay: a minute by default, and not at all without a balancer.
+const CLIENT_MEMORY_DELAYS: u32 = 12;
 /// Maximum number of ports. Further ones are not recorded.
 const PORTS_MAX: usize = 16_384;
 
@@ -31,6 +33,7 @@ pub(super) struct CheckHistory {
     /// The key `None` counts all checks.
     spans: BTreeMap<Option<PortId>, Span>,
     complete_at: Instant,
+    used_until: Instant,
 }
 
 /// A series of checks without a gap that is longer than the delay.
@@ -45,6 +48,7 @@ struct Span {
 pub struct SavedChecks {
     spans: Vec<SavedSpan>,
     complete_in: Duration,
+    used_for: Duration,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -81,7 +85,12 @@ impl SharedChecks {
 impl CheckHistory {
     fn new(delay: Duration, now: Instant) -> Self {
         // The time for a first check, and for those that make it a series.
-        Self { delay, spans: BTreeMap::new(), complete_at: now + delay * 2 + delay.min(SPAN_MIN) }
+        Self {
+            delay,
+            spans: BTreeMap::new(),
+            used_until: now,
+            complete_at: now + delay * 2 + delay.min(SPAN_MIN),
+        }
     }
 
     pub(super) fn record(&mut self, ports: impl IntoIterator<Item = PortId>, now: Instant) {
@@ -102,6 +111,13 @@ impl CheckHistory {
         }
     }
 
+    /// Records that the last client arrived `quiet_for` ago. It may have come through a balancer that has no checks, or
+    /// whose checks are reset before they are accepted, as HAProxy's TCP checks are.
+    pub(super) fn record_client(&mut self, quiet_for: Duration, now: Instant) {
+        let memory = (self.delay * CLIENT_MEMORY_DELAYS).min(MEMORY_MAX).saturating_sub(quiet_for);
+        self.used_until = self.used_until.max(now + memory);
+    }
+
     /// Returns since when a balancer has been checking this node; `None` if none does.
     pub(super) fn checked_since(&self, now: Instant) -> Option<Instant> {
         self.spans.get(&None).filter(|span| self.is_current(span, now)).map(|span| span.since)
@@ -116,7 +132,8 @@ impl CheckHistory {
         Checks {
             current_ports: ports(&|span| self.is_current(span, now) && now - span.since >= self.delay),
             recent_ports: ports(&|span| now < span.remembered_until),
-            has_recent: self.spans.get(&None).is_some_and(|span| now < span.remembered_until),
+            has_recent: now < self.used_until
+                || self.spans.get(&None).is_some_and(|span| now < span.remembered_until),
             is_incomplete: now < self.complete_at,
         }
     }
@@ -127,7 +144,11 @@ impl CheckHistory {
             age: if self.is_current(span, now) { now - span.since } else { Duration::ZERO },
             memory: span.remembered_until - now,
         };
-        SavedChecks { spans: self.spans.iter().map(save).collect(), complete_in: self.complete_at - now }
+        SavedChecks {
+            spans: self.spans.iter().map(save).collect(),
+            complete_in: self.complete_at - now,
+            used_for: self.used_until - now,
+        }
     }
 
     /// No check is answered while the ports are handed over, so that time is no gap.
@@ -137,7 +158,7 @@ impl CheckHistory {
             Some((port.map(|(number, is_udp)| PortId { number, is_udp }), span))
         };
         self.spans = saved.spans.into_iter().filter_map(restore).collect();
-        self.complete_at = now + saved.complete_in;
+        (self.complete_at, self.used_until) = (now + saved.complete_in, now + saved.used_for);
     }
 
     fn is_current(&self, span: &Span, now: Instant) -> bool {
@@ -156,7 +177,7 @@ mod tests {
     #[test]
     fn regular_checks_prove_a_balancer_and_are_remembered_for_as_long_as_they_lasted() {
         const DELAY: Duration = Duration::from_secs(3);
-        // Each character is a second, with a check at `+` and an upgrade at `u`. The result is whether the node is
+        // Each character is a second, with a check at `+`, a client at `c` and an upgrade at `u`. The result is whether the node is
         // checked, whether its port is current and recent, and whether the history is incomplete.
         for (seconds, expected) in [
             ("+", [false, false, false, true]),
@@ -167,6 +188,7 @@ mod tests {
             ("++++++++++....u+", [false, false, true, false]),
             ("++++++++++.........", [false, false, false, false]),
             ("+....+....+", [false, false, false, false]),
+            ("c.........u", [false, false, true, false]),
         ] {
             let (port, mut now) = (PortId::tcp(80), Instant::now());
             let mut history = CheckHistory::new(DELAY, now);
@@ -174,6 +196,7 @@ mod tests {
                 now += Duration::from_secs(1);
                 match second {
                     '+' => history.record([port], now),
+                    'c' => history.record_client(Duration::ZERO, now),
                     'u' => {
                         let old = std::mem::replace(&mut history, CheckHistory::new(DELAY, now));
                         history.restore(old.save(now), now);
@@ -188,7 +211,7 @@ mod tests {
                 expected,
                 "{seconds}"
             );
-            assert_eq!(recent_ports.contains(&port), has_recent, "{seconds}");
+            assert_eq!(recent_ports.contains(&port), has_recent && seconds.contains('+'), "{seconds}");
         }
     }
 }

@@ -10,7 +10,7 @@ use flotilla_spec::AppName;
 
 use super::{
     names,
-    readiness::{Health, NodeReadiness, fixed_ports, has_risen, ports_of},
+    readiness::{Health, NodeReadiness, fixed_ports, has_risen, is_restricted, ports_of},
 };
 use crate::{
     cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route},
@@ -51,7 +51,7 @@ impl LeavingNode<'_> {
         is_successor: impl Fn(NodeId) -> bool,
     ) -> Option<String> {
         self.missing_successor(app, is_successor).or_else(|| {
-            self.serving_health(app)?;
+            self.serving_health(app).filter(|health| *health < Health::Down)?;
             self.balancers_of(app).find_map(|balancer| self.backend_without_replacement(balancer, app))
         })
     }
@@ -74,12 +74,15 @@ impl LeavingNode<'_> {
                 .map(|(_, other)| other)
                 .filter(|other| served_coverage(self.fleet, &other.generations, app) >= to_match)
         };
+        // An app that runs on all nodes does not move, so clients alone ask for no proof.
+        let needs_proof = own.rotation.is_polled
+            || checks.is_incomplete
+            || (checks.has_recent && is_restricted(self.fleet, spec));
         let is_known = |other: &&ObservedNode| {
             let mut ports =
                 fixed_ports(spec).filter(|port| checks.is_incomplete || checks.recent_ports.contains(port));
-            (other.rotation.is_polled
-                || !(own.rotation.is_polled || checks.has_recent || checks.is_incomplete))
-                && ports.all(|port| other.rotation.is_checked_on(port))
+            let is_used = other.rotation.is_polled || (other.rotation.has_clients && !own.rotation.is_polled);
+            (is_used || !needs_proof) && ports.all(|port| other.rotation.is_checked_on(port))
         };
         if ready().filter(is_known).any(|other| has_risen(other, app)) {
             None
@@ -90,14 +93,17 @@ impl LeavingNode<'_> {
         } else if checks.is_incomplete {
             Some("it has only just started, and may not have seen every balancer".to_owned())
         } else {
-            Some(format!("no balancer checks another node of `{app}`"))
+            Some(format!("no balancer checks or uses another node of `{app}`"))
         }
     }
 
-    /// Returns `None` if the node cannot answer, and so has nothing to hand over.
+    /// Returns what a successor must match. A node without a target still has error pages, and recovers with it.
     fn serving_health(&self, app: &AppName) -> Option<Health> {
         self.observed.recent_report(self.node)?;
-        self.readiness(self.node).of_app(app).filter(|health| *health < Health::Down)
+        self.readiness(self.node)
+            .of_app(app)
+            .filter(|health| *health <= Health::Starting)
+            .map(|health| health.min(Health::Down))
     }
 
     /// Returns why the node may still get new sessions from a managed balancer.

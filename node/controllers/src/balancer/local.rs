@@ -201,7 +201,8 @@ impl LocalReadiness {
     }
 
     /// Returns what the leader needs to know beside `running`, of which the report must be the same state.
-    pub(crate) fn rotation(&self, running: &RunningState, has_clients: bool) -> Rotation {
+    /// `quiet_for` is the time since the last client arrived, if any has.
+    pub(crate) fn rotation(&self, running: &RunningState, quiet_for: Option<Duration>) -> Rotation {
         let (snapshot, now) = (self.snapshot_of(running.clone()), Instant::now());
         let is_present =
             snapshot.evaluate(&Subject::Node).health.is_some_and(|health| health < Health::Starting);
@@ -212,12 +213,13 @@ impl LocalReadiness {
         }
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < self.delay);
         let mut checks = self.checks.lock();
+        quiet_for.into_iter().for_each(|quiet_for| checks.record_client(quiet_for, now));
         let checked_since = checks.checked_since(now);
         Rotation {
             incomplete_ports: running.incomplete_ports.clone(),
             impaired: running.impaired.clone(),
             is_catching_up: snapshot.is_catching_up,
-            has_clients,
+            has_clients: quiet_for.is_some(),
             is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
             is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),
             wants_to_stop: self.wants_to_stop.is_cancelled(),

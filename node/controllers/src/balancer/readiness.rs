@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, PortId};
-use flotilla_spec::{AppName, AppSpec, Listen, RedirectHttps};
+use flotilla_spec::{AppName, AppSpec, Listen, RedirectHttps, Replicas};
 
 use crate::{
     certificates::challenge,
@@ -93,6 +93,13 @@ pub(crate) fn ports_of(listen: &Listen, number: u16) -> impl Iterator<Item = Por
 /// Returns the ports of an app that have the same number on every node.
 pub(crate) fn fixed_ports(spec: &AppSpec) -> impl Iterator<Item = PortId> {
     spec.listen.iter().filter(|listen| listen.port != 0).flat_map(|listen| ports_of(listen, listen.port))
+}
+
+/// Whether an app need not run on all nodes.
+pub(super) fn is_restricted(fleet: &Fleet, spec: &AppSpec) -> bool {
+    fleet.replicas(spec) != Replicas::All
+        || !spec.placement.regions.is_empty()
+        || !spec.placement.require.is_empty()
 }
 
 /// Whether the leader gets no reports from a node that is meant to serve, and so places apps without it.

@@ -366,7 +366,7 @@ impl Simulation {
                 load: Arc::new(NodeLoad { quiet_for: Duration::MAX / 2, ..NodeLoad::default() }),
                 stopping: process.stopping.is_cancelled(),
                 disk: Default::default(),
-                rotation: process.local.rotation(&running, process.has_clients),
+                rotation: process.local.rotation(&running, process.has_clients.then_some(Duration::ZERO)),
                 extensions: Arc::default(),
                 stats: BTreeMap::new(),
                 baselines: BTreeMap::new(),

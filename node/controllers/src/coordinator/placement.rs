@@ -161,7 +161,8 @@ pub fn place_among(
         Replicas::All => eligible.into_keys().collect(),
         Replicas::Count(count) => {
             let count = usize::try_from(count).unwrap_or(usize::MAX).min(eligible.len());
-            let ranker = NodeRanker { spec, eligible: &eligible, nodes, loads };
+            let is_move = current.iter().any(|node| !eligible.contains_key(node));
+            let ranker = NodeRanker { spec, eligible: &eligible, nodes, loads, is_move };
             let mut chosen: BTreeSet<NodeId> =
                 current.iter().filter(|node| eligible.contains_key(node)).copied().collect();
             ranker.resize(&mut chosen, count);
@@ -182,6 +183,8 @@ struct NodeRanker<'a> {
     eligible: &'a BTreeMap<NodeId, &'a Member>,
     nodes: LivenessSets<'a>,
     loads: &'a PortLoads,
+    /// Whether the app leaves a node, whose clients must be able to follow.
+    is_move: bool,
 }
 
 /// Cost of placing an app on a node; lower is better. Its fields are compared in order: whether the node is down and
@@ -221,7 +224,7 @@ impl NodeRanker<'_> {
         let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
         let load = self.loads.relative(node, extra_ports, weight);
         let LivenessSets { live, balanced, .. } = self.nodes;
-        let known = if chosen.contains(&node) { &balanced.used } else { &balanced.checked };
+        let known = if self.is_move || chosen.contains(&node) { &balanced.used } else { &balanced.checked };
         (
             [!live.contains(&node), !known.contains(&node), balanced.lacks_port(node, self.spec)],
             self.replicas_in_domain(chosen, node),

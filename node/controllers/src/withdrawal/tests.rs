@@ -75,7 +75,7 @@ fn a_generation_takes_over_only_if_it_can_answer_at_least_as_well() {
 
 #[test]
 fn a_drain_empties_a_pool_if_it_takes_the_last_usable_endpoint_of_any_node() {
-    for (on_one_node, expected) in [
+    let cases = [
         ("default:drained default:up", false),
         ("default:drained default:down", true),
         ("default:drained default:failing", true),
@@ -83,9 +83,13 @@ fn a_drain_empties_a_pool_if_it_takes_the_last_usable_endpoint_of_any_node() {
         ("default:drained-address", true),
         ("default:drained-address default:up", false),
         ("default:down", false),
-    ] {
+    ];
+    let settings = ["", r#","balance":{"panic_threshold":50}"#];
+    for (tables, (on_one_node, expected)) in
+        settings.into_iter().flat_map(|tables| cases.map(|case| (tables, case)))
+    {
         let mut scenario = Scenario::default();
-        let generation = scenario.apply("web", "80", "", &NODES);
+        let generation = scenario.apply("web", "80", tables, &NODES);
         scenario.roll_out("web");
         for node in NODES {
             let states = if node == ME { on_one_node } else { "default:drained default:up" };

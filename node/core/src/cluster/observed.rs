@@ -165,7 +165,7 @@ pub struct Checks {
     pub current_ports: BTreeSet<PortId>,
     /// Ports that are checked, or were until recently.
     pub recent_ports: BTreeSet<PortId>,
-    /// Whether anything is checked, or was until recently.
+    /// Whether any check or client has arrived recently.
     pub has_recent: bool,
     /// Whether the node has not run for long enough to have seen every balancer.
     pub is_incomplete: bool,

@@ -12,7 +12,10 @@ use flotilla_raft_store::{Fleet, GenerationId, PortId};
 use flotilla_spec::{AppSpec, Protocol};
 
 use super::routing::{self, Routing};
-use crate::balancer::desired::{self, Endpoint, EndpointState, Node, Service};
+use crate::balancer::{
+    desired::{self, Endpoint, EndpointState, Node, Service},
+    readiness,
+};
 
 pub(super) struct Layout<'a> {
     pub frontends: Vec<Frontend<'a>>,
@@ -178,7 +181,7 @@ pub(super) fn with_apps(services: &[Service]) -> Vec<&Service> {
 
 /// Whether the app of a service need not run on all nodes.
 pub(super) fn is_restricted(fleet: &Fleet, service: &Service) -> bool {
-    spec_of(fleet, service).is_some_and(|spec| routing::is_restricted(fleet, spec))
+    spec_of(fleet, service).is_some_and(|spec| readiness::is_restricted(fleet, spec))
 }
 
 fn spec_of<'a>(fleet: &'a Fleet, service: &Service) -> Option<&'a AppSpec> {

@@ -6,9 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_raft_store::{Fleet, PortId};
-use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, Replicas};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen};
 
-use crate::balancer::{names, readiness::ports_of};
+use crate::balancer::{
+    names,
+    readiness::{is_restricted, ports_of},
+};
 
 /// The backend of one app, or with `None` that of the whole port.
 type Destination<'a> = Option<&'a AppName>;
@@ -46,13 +49,6 @@ impl<'a> Routing<'a> {
         routes.sort_by_key(|(host, _)| host.starts_with("*.").then_some(std::cmp::Reverse(host.len())));
         Self { routes, default }
     }
-}
-
-/// Whether an app need not run on all nodes.
-pub(super) fn is_restricted(fleet: &Fleet, spec: &AppSpec) -> bool {
-    fleet.replicas(spec) != Replicas::All
-        || !spec.placement.regions.is_empty()
-        || !spec.placement.require.is_empty()
 }
 
 pub(super) fn listeners_on(spec: &AppSpec, port: PortId) -> impl Iterator<Item = &Listen> {

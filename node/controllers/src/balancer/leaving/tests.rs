@@ -40,9 +40,9 @@ fn check(scenario: &mut Scenario, node: NodeId, current: &[u16], recent: &[u16])
 fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
     let (absent, not_up) =
         ("no other node serves `web` yet", "no other node of `web` has been ready for `balancer_delay` yet");
-    let unchecked = "no balancer checks another node of `web`";
+    let unchecked = "no balancer checks or uses another node of `web`";
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
-    let cases: [(Setup<'_>, &str); 18] = [
+    let cases: [(Setup<'_>, &str); 21] = [
         (&|_| {}, ""),
         (&|it| it.report(N2).age = Duration::from_secs(5), absent),
         (&|it| it.report(N2).stopping = true, absent),
@@ -66,6 +66,22 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
             unchecked,
         ),
         (&|it| [N1, N2].into_iter().for_each(|node| check(it, node, &[80], &[80])), ""),
+        // Clients arrive, but no checks.
+        (&|it| check(it, N1, &[], &[]), unchecked),
+        (
+            &|it| {
+                check(it, N1, &[], &[]);
+                it.report(N2).rotation.has_clients = true;
+            },
+            "",
+        ),
+        (
+            &|it| {
+                check(it, N1, &[80], &[80]);
+                [N1, N2].into_iter().for_each(|node| it.fail_targets(node, "web"));
+            },
+            unchecked,
+        ),
         // Version 0.4 does not say which ports are checked.
         (
             &|it| {
@@ -87,7 +103,7 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
             "balancer edge has no other node of `tcp_80` up yet",
         ),
         (&|it| manage(it, Some(&[(N1, Route::Up), (N2, Route::Up)])), ""),
-        // A node that is not up has nothing to hand over.
+        // An outage that both share holds nothing.
         (&|it| [N1, N2].into_iter().for_each(|node| it.fail_targets(node, "web")), ""),
     ];
     for (number, (change, expected)) in cases.into_iter().enumerate() {

@@ -100,7 +100,7 @@ fn best_move(
     if !current.iter().all(|node| eligible.contains_key(node) && nodes.live.contains(node)) {
         return None;
     }
-    let ranker = NodeRanker { spec: &app.spec, eligible: &eligible, nodes, loads };
+    let ranker = NodeRanker { spec: &app.spec, eligible: &eligible, nodes, loads, is_move: true };
     let free = |node: &NodeId| {
         !current.contains(node)
             && nodes.live.contains(node)

@@ -384,3 +384,23 @@ fn fifty_thousand_port_assignments_of_a_node_are_planned() {
     assert_eq!(fleet.ports.len(), 50_000);
     eprintln!("placed in {placed:?}; allocated ports and applied to the fleet in {applied:?}");
 }
+
+#[test]
+fn an_app_moves_to_the_node_that_has_had_clients_or_is_checked_on_its_port() {
+    use crate::balancer::testing::{NODES, Scenario};
+    let mut scenario = Scenario::default();
+    scenario.apply("web", "80", r#","placement":{"replicas":1}"#, &NODES[..1]);
+    scenario.roll_out("web");
+    scenario.drain(NODES[0], flotilla_raft_store::DrainPhase::LameDuck);
+    let (fleet, live, lost) = (&scenario.log.fleet, &NODES.into(), &BTreeSet::new());
+    let spec = &fleet.apps[&crate::testing::app("web")].spec;
+    for known in [NODES[1], NODES[2]] {
+        let used = BalancedNodes { used: [known].into(), ..BalancedNodes::default() };
+        let by_port =
+            BalancedNodes { by_port: [(PortId::tcp(80), [known].into())].into(), ..BalancedNodes::default() };
+        for balanced in [&used, &by_port] {
+            let nodes = LivenessSets { live, lost, balanced };
+            assert_eq!(place_among(fleet, spec, &[NODES[0]].into(), nodes, &PortLoads::of(fleet)), [known]);
+        }
+    }
+}

@@ -6,14 +6,13 @@
 
 use std::time::Duration;
 
-use flotilla_raft_store::{Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
+use flotilla_raft_store::{Availability, Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
 use flotilla_spec::AppName;
 
 use super::{Plan, waiting::ceil_seconds};
 use crate::{
     balancer::leaving::{LeavingNode, truncate_reasons},
     cluster::observed::ObservedState,
-    coordinator::placement,
 };
 
 enum DrainAction {
@@ -165,14 +164,13 @@ pub fn stranded_apps(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> V
     apps.filter(|app| !leaving.is_served_elsewhere(app) && !is_placeable(&leaving, app)).cloned().collect()
 }
 
-/// Whether another live node has the app, or can be given it.
-fn is_placeable(&LeavingNode { fleet, observed, node }: &LeavingNode<'_>, app: &AppName) -> bool {
+/// Whether another member matches the app's placement. It may be down, draining or cordoned, none of which lasts.
+fn is_placeable(&LeavingNode { fleet, node, .. }: &LeavingNode<'_>, app: &AppName) -> bool {
     let Some(record) = fleet.apps.get(app).filter(|record| !record.deleted) else { return false };
-    fleet.members.keys().any(|other| {
-        let has_app = fleet.newest_serving_generation(*other, app).is_some();
+    fleet.members.iter().any(|(other, member)| {
         *other != node
-            && observed.live(*other).is_some()
-            && placement::may_run(fleet, fleet.current_spec(record), *other, has_app)
+            && member.availability != Availability::Left
+            && member.matches(&fleet.current_spec(record).placement)
     })
 }
 

@@ -139,7 +139,8 @@ mod tests {
             ((moved_by_prefix, main_down), ("", up), false),
             ((routed, other_down), ("", up), false),
             ((split, main_down), ("", up), false),
-            ((fails_open, main_down), ("", up), false),
+            ((fails_open, main_down), ("", up), true),
+            ((fails_open, main_down), (fails_open, main_down), false),
             (("", main_down), ("", "default:failing other:up"), false),
         ] {
             assert_eq!(is_held(stable, new), expected, "{stable:?} {new:?}");
