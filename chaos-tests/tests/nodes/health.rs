@@ -185,13 +185,13 @@ async fn a_node_that_reports_to_the_leader_but_blocks_its_cluster_port_is_a_prob
 #[ignore = "long scenario"]
 async fn an_app_is_down_while_the_circuit_of_its_only_target_is_open() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
-    let origin = Echo::start("origin");
+    // Another test could get the port of a server that has stopped.
+    let dead = format!("{}:1", fleet.spare_address(8));
     let settings = r#"
 check = "none"
 outlier.consecutive_failures = 0
 breaker = { error_percent = 50, min_requests = 5, open_for = "60s" }"#;
-    fleet.apply(&spec::app("web", r#""http:8080""#, &[origin.address()], settings)).await.assert_exit(0);
-    drop(origin);
+    fleet.apply(&spec::app("web", r#""http:8080""#, &[dead], settings)).await.assert_exit(0);
     for _ in 0..5 {
         assert!(get(fleet.node(0).port(8080), "/").await.unwrap().0.is_server_error());
     }

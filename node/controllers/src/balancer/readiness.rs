@@ -2,7 +2,7 @@
 //!
 //! A node evaluates this for its own checks, and the leader for the balancers that it manages, both from the fleet and
 //! the node's report. The result needs neither a leader nor a quorum. Only whether another node would do better does:
-//! the leader finds that with [`outranked`], and a node that does not know stays in the balancers.
+//! the leader finds that with `outranked`, and a node that does not know stays in the balancers.
 
 use std::collections::BTreeSet;
 
@@ -137,6 +137,9 @@ pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
         let is_needed = |port| report.rotation.checks.is_some() && report.rotation.is_checked_on(port);
         has_risen(theirs, app) && ports.all(|port| !is_needed(port) || theirs.rotation.is_checked_on(port))
     };
+    // An app that cannot start has no listener here.
+    let of_app =
+        |on: &NodeReadiness<'_>, app: &AppName| on.of_app(app).or((on.node == node).then_some(Health::Down));
     let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>, app: Option<&AppName>| {
         let mut risen = others.iter().filter(|(theirs, _)| app.is_none_or(|app| is_up(theirs, app)));
         health_of(&own)
@@ -146,7 +149,7 @@ pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
     let apps = down
         .iter()
         .chain(outdated)
-        .filter(|app| !others.is_empty() && is_outranked(&|on| on.of_app(app), Some(app)));
+        .filter(|app| !others.is_empty() && is_outranked(&|on| of_app(on, app), Some(app)));
     let apps: BTreeSet<AppName> = apps.cloned().collect();
     let listeners = apps.iter().flat_map(|app| own.listeners(app));
     let mut ports: BTreeSet<PortId> = listeners.flat_map(|one| ports_of(one.listen(), one.port)).collect();
