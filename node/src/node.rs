@@ -434,6 +434,7 @@ impl Node {
             self.shared.checks.clone(),
             start,
         ));
+        let agent = agent.with_readiness(readiness.clone());
         self.spawn("balancer addresses", addresses::run(self.shared.proxy.clone(), readiness.clone()));
         self.spawn(
             "ticket keys",

@@ -25,7 +25,7 @@ use crate::{
         state::{GenerationRecords, GenerationRejection},
         wasm_modules::ModuleCache,
     },
-    balancer::readiness::is_given_up,
+    balancer::{local::LocalReadiness, readiness::is_given_up},
     certificates,
     cluster::observed::{GenerationKey, RunningState, app_range},
     config::Config,
@@ -105,6 +105,7 @@ pub struct Agent {
     awaited: AwaitedApps,
     /// Whether this process has taken over from another, whose clients must not wait for first checks.
     is_upgrade: bool,
+    readiness: Option<Arc<LocalReadiness>>,
     stand_ins: StandIns,
     /// Generations that are assigned to serve, and may not take over yet.
     premature: BTreeSet<GenerationKey>,
@@ -168,6 +169,7 @@ impl Agent {
                 pending: BTreeSet::new(),
                 awaited: AwaitedApps::default(),
                 is_upgrade: !proxy.apps().is_empty(),
+                readiness: None,
                 stand_ins: StandIns::default(),
                 premature: BTreeSet::new(),
                 standing: Standing::new(config.balancer_delay),
@@ -195,6 +197,11 @@ impl Agent {
             },
             reports,
         )
+    }
+
+    /// Keeps a port closed while its targets are down and `readiness` shows that the node may have missed their successors.
+    pub fn with_readiness(self, readiness: Arc<LocalReadiness>) -> Self {
+        Self { readiness: Some(readiness), ..self }
     }
 
     /// Reconciles the proxy with the cluster state until the node starts to close its ports for shutdown. Reconciling

@@ -41,6 +41,11 @@ impl<'a> Targets<'a> {
         self.reports.is_empty() || pools.is_empty() || pools.iter().any(|pool| self.has_endpoint(pool))
     }
 
+    /// Whether a pool with traffic has no endpoint.
+    pub(crate) fn lacks_endpoint(&self) -> bool {
+        !pools_with_traffic(self.spec, self.spec).iter().all(|pool| self.has_endpoint(pool))
+    }
+
     pub(crate) fn has_endpoint(&self, pool: &PoolSettings<'_>) -> bool {
         self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > 0)
     }

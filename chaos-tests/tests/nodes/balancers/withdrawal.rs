@@ -87,6 +87,23 @@ async fn a_node_that_missed_a_rollout_keeps_its_version_until_the_new_one_is_rea
 }
 
 #[tokio::test]
+#[ignore = "long scenario"]
+async fn a_node_that_starts_with_replaced_targets_accepts_no_client_before_it_has_caught_up() {
+    let (mut fleet, [old, new]) =
+        (TestFleet::start(PROGRAM, 3).await, ["old", "new"].map(origin::Http::start));
+    fleet.apply(&web(&[&old], CHECK)).await.assert_exit(0);
+    let absent = (fleet.leader().await + 1) % 3;
+    fleet.node_mut(absent).stop().await;
+    fleet.apply(&web(&[&new], CHECK)).await.assert_exit(0);
+    old.fail_with(StatusCode::INTERNAL_SERVER_ERROR);
+
+    let port = fleet.node(absent).port(8080);
+    let first_response = eventually("the port opens", SOON, async || get(port, "/").await);
+    let ((), (status, body)) = tokio::join!(fleet.node_mut(absent).start(), first_response);
+    assert_eq!((status, body.trim()), (StatusCode::OK, "new"));
+}
+
+#[tokio::test]
 async fn a_node_that_an_app_has_left_serves_the_current_version_until_its_port_closes() {
     let (fleet, [old, new]) =
         (start(2, NodeSettings::default()).await, ["old", "new"].map(origin::Http::start));
@@ -242,9 +259,9 @@ async fn neither_its_deadline_nor_a_reload_drains_the_only_node_that_a_balancer_
     let (fleet, target) = (start(3, settings).await, origin::Http::start("web"));
     fleet.apply(&web(&[&target], "")).await.assert_exit(0);
     let node = fleet.node(1);
-    let poll = async {
+    let poll = async |rounds: u64| {
         let mut ticks = interval(Duration::from_millis(200));
-        loop {
+        for _ in 0..rounds {
             ticks.tick().await;
             // Another balancer has the other nodes, for another port.
             drop(get(fleet.node(2).admin_address(), "/readyz/9090").await);
@@ -270,5 +287,7 @@ async fn neither_its_deadline_nor_a_reload_drains_the_only_node_that_a_balancer_
         eventually("the drain is still held", SOON, is_held).await;
         fleet.cli(["node", "drain", "n2", "--force"]).await.assert_exit(0);
     };
-    tokio::select! { () = poll => {}, () = steps => {} }
+    // Enough checks to count as a balancer.
+    poll(20).await;
+    tokio::select! { () = poll(u64::MAX) => {}, () = steps => {} }
 }

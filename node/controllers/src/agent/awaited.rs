@@ -19,8 +19,9 @@ use crate::{
     balancer::readiness::{fixed_ports, ports_of},
     cluster::{
         eligibility::may_run,
-        observed::{Readiness, RunningState},
+        observed::{Readiness, Resolution, RunningState},
     },
+    withdrawal::Targets,
 };
 
 /// How long a shared port stays closed for an app that the leader has not assigned. There may be no leader, or no free
@@ -56,6 +57,21 @@ enum Stage {
 pub(crate) enum Pending {
     Lookup,
     Check,
+    /// Its targets are down, and a change that the node has missed may have replaced them.
+    CatchUp,
+}
+
+impl Pending {
+    pub(crate) fn of(generation: GenerationId, targets: Targets<'_>, is_catching_up: bool) -> Option<Self> {
+        if !targets.is_pending() {
+            let is_behind = is_catching_up || targets.app.serving > Some(generation);
+            (is_behind && targets.lacks_endpoint()).then_some(Self::CatchUp)
+        } else if targets.reports.iter().any(|target| target.resolution == Resolution::Pending) {
+            Some(Self::Lookup)
+        } else {
+            Some(Self::Check)
+        }
+    }
 }
 
 impl AwaitedApps {
@@ -76,7 +92,8 @@ impl AwaitedApps {
         // A rollout has checked the targets of its generation before it assigns it to serve.
         let is_placed = || fleet.apps.get(app).is_some_and(|record| record.serving == generation);
         let (stage, ports) = match (generation, required) {
-            (Some(_), _) if known.is_some_and(|known| known.stage == Stage::Warming) => return,
+            // Without an assignment it may still serve as a stand-in.
+            (Some(_), _) | (None, None) if known.is_some_and(|known| known.stage == Stage::Warming) => return,
             (Some(generation), _) if is_expected || is_placed() => {
                 (Stage::Loading, assigned_ports(fleet, me, app, generation))
             }
@@ -112,7 +129,7 @@ impl AwaitedApps {
         }
         let limit = match pending {
             Some(Pending::Lookup) => FIRST_LOOKUP_WAIT,
-            Some(Pending::Check) => FIRST_CHECK_WAIT,
+            Some(Pending::Check | Pending::CatchUp) => FIRST_CHECK_WAIT,
             None => Duration::ZERO,
         };
         if now - awaited.since >= limit {

@@ -202,6 +202,8 @@ pub(crate) struct CompiledDigests {
     pub proxy: [u8; 32],
 }
 
+const DRAINED: &str = "its healthy targets are drained or have weight 0";
+
 /// Builds the status that this node reports to the leader for one version (generation) of an app's configuration.
 ///
 /// If the proxy runs exactly the configuration compiled from the app's spec, the status contains the spec's digest.
@@ -247,11 +249,15 @@ pub fn report(
     let (missing, warnings) = evaluate_targets(&wanted, generation.spec.rollout.min_healthy_targets);
     let targets = target_reports(&generation.spec, &status.targets);
     let usable = app.map(|app| Targets { app, spec: &generation.spec, reports: &targets });
+    let can_respond = usable.is_some_and(|usable| usable.can_respond());
+    // Without a predecessor on this node, it takes the clients of one on other nodes.
+    let is_successor = app.and_then(|app| app.serving).is_some_and(|serving| serving.0 < status.generation);
+    let needs_target = is_successor && generation.spec.rollout.min_healthy_targets > 0;
     let missing = match usable.zip(replaced) {
         Some((usable, replaced)) if missing.is_empty() => describe_unhealthy_pools(usable, &wanted, replaced),
+        None if missing.is_empty() && needs_target && !can_respond => DRAINED.to_owned(),
         Some(_) | None => missing,
     };
-    let can_respond = usable.is_some_and(|usable| usable.can_respond());
     let unready = if missing.is_empty() { describe_blocking_probes(&probes, status.phase) } else { missing };
     let (readiness, detail) = match status.phase {
         Phase::Prepared if unready.is_empty() => (Readiness::Ready, unready),
@@ -378,7 +384,7 @@ fn describe_unhealthy_pools(
         let (missing, _) = evaluate_targets(&in_pool, needed);
         let is_drained = of.spec.pools().any(|pool| pool.name == name && !of.has_endpoint(&pool));
         match missing.is_empty() && needed > 0 && is_drained && has_clients(name) {
-            true => "its healthy targets are drained or have weight 0".to_owned(),
+            true => DRAINED.to_owned(),
             false => missing,
         }
     };
@@ -403,7 +409,7 @@ fn describe_closing_ports(status: &GenerationStatus) -> String {
     ports.collect::<Vec<_>>().join("; ")
 }
 
-pub(super) fn target_reports(spec: &AppSpec, targets: &[TargetStatus]) -> Vec<TargetReport> {
+pub(crate) fn target_reports(spec: &AppSpec, targets: &[TargetStatus]) -> Vec<TargetReport> {
     let failing_open: Vec<&str> = spec.pools().filter(fails_open).map(|pool| pool.name).collect();
     let report = |target: &TargetStatus| {
         let works = |endpoint: &&EndpointStatus| {

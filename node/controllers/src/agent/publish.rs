@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     certificates,
-    cluster::observed::{GenerationReport, Readiness, Resolution, RunningState},
+    cluster::observed::{GenerationReport, Readiness, RunningState},
     host::clock,
     withdrawal::Targets,
 };
@@ -30,6 +30,7 @@ impl Agent {
     /// Records which of the awaited apps are now loaded, and have an endpoint.
     pub(super) fn observe_awaited(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         let waits_for_targets = !self.is_upgrade || self.running.borrow().applied > 0;
+        let is_catching_up = self.readiness.as_ref().is_some_and(|readiness| readiness.is_catching_up());
         for app in apps {
             if !self.awaited.contains(app) {
                 continue;
@@ -37,11 +38,10 @@ impl Agent {
             let mut serving = self.proxy.status_of([app.as_str()]);
             serving.retain(|status| status.phase == Phase::Serving);
             let pending = |status: &GenerationStatus| {
-                let spec = &fleet.generation(app, GenerationId(status.generation)).ok()?.spec;
+                let id = GenerationId(status.generation);
+                let spec = &fleet.generation(app, id).ok()?.spec;
                 let reports = &plan::target_reports(spec, &status.targets);
-                let has_lookup = reports.iter().any(|target| target.resolution == Resolution::Pending);
-                let is_pending = Targets { app: fleet.apps.get(app)?, spec, reports }.is_pending();
-                is_pending.then_some(if has_lookup { Pending::Lookup } else { Pending::Check })
+                Pending::of(id, Targets { app: fleet.apps.get(app)?, spec, reports }, is_catching_up)
             };
             let pending = serving.iter().find_map(pending).filter(|_| waits_for_targets);
             self.awaited.observe(app, !serving.is_empty(), pending, Instant::now());

@@ -74,13 +74,12 @@ impl LeavingNode<'_> {
                 .map(|(_, other)| other)
                 .filter(|other| served_coverage(self.fleet, &other.generations, app) >= to_match)
         };
-        // An app that runs on all nodes does not move, so clients alone ask for no proof.
-        let needs_proof = own.rotation.is_polled
-            || checks.is_incomplete
-            || (checks.has_recent && is_restricted(self.fleet, spec));
+        // An app that runs on all nodes does not move, so only checks that have been seen ask for proof.
+        let may_move = is_restricted(self.fleet, spec);
+        let is_unsure = may_move && checks.is_incomplete;
+        let needs_proof = own.rotation.is_polled || is_unsure || (may_move && checks.has_recent);
         let is_known = |other: &&ObservedNode| {
-            let mut ports =
-                fixed_ports(spec).filter(|port| checks.is_incomplete || checks.recent_ports.contains(port));
+            let mut ports = fixed_ports(spec).filter(|port| is_unsure || checks.recent_ports.contains(port));
             let is_used = other.rotation.is_polled || (other.rotation.has_clients && !own.rotation.is_polled);
             (is_used || !needs_proof) && ports.all(|port| other.rotation.is_checked_on(port))
         };

@@ -160,6 +160,10 @@ impl LocalReadiness {
         self.snapshot().evaluate(subject)
     }
 
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.snapshot().is_catching_up
+    }
+
     pub fn record_check(&self, source: IpAddr, subject: Subject, check: Check) {
         let (fleet, now) = (self.served.borrow().fleet.clone(), Instant::now());
         let ports = match &subject {

@@ -13,7 +13,9 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{ApplyApp, Availability, Change, NodeId, Reply, RolloutAction, TargetOverride};
+use flotilla_raft_store::{
+    ApplyApp, Availability, Change, Command, NodeId, Reply, RolloutAction, TargetOverride,
+};
 use flotilla_spec::{AppName, AppSpec, Replicas};
 use tokio::time::Instant;
 
@@ -35,12 +37,15 @@ use crate::{
     },
     raft::liveness::Liveness,
     testing::{TestLog, app},
+    withdrawal::emptied_pools,
 };
 
 mod front;
 mod node;
 
 const SEEDS: u64 = 16;
+/// Seeds that once found a fault.
+const REGRESSIONS: [u64; 1] = [31];
 const STEP: Duration = Duration::from_millis(250);
 const OPERATIONS: u32 = 30;
 /// The bound beyond `balancer_delay` within which a failure is overcome: a lost report, a start and a first check.
@@ -135,15 +140,13 @@ impl Simulation {
         let mut versions = self.log.fleet.generations_of(&solo).map(|(_, one)| &one.spec.placement.regions);
         let is_spare = is_spare && !versions.any(|regions| regions.contains(&format!("r{id}")));
         drop(versions);
-        match self.random.below(12) {
+        match self.random.below(15) {
             0..3 => self.deploy(&name),
             3 => {
                 let placed = self.place(&self.log.fleet.apps[&name].spec.clone());
                 self.apply(Change::Rollback { app: name, to: None, if_version: None, placed });
             }
-            4 if rollback_obstacle(&self.log.fleet, &self.observed(), &name).is_none() => {
-                self.apply(Change::Steer { app: name, if_version: None, steer: RolloutAction::Abort });
-            }
+            4 => self.abort(&name),
             5 => {
                 let replicas = Some(Replicas::Count(self.random.pick(&[1, 2, 3])));
                 self.apply(Change::ScaleApp { app: solo, replicas, if_version: None });
@@ -158,8 +161,45 @@ impl Simulation {
             }
             8 => self.apply(Change::SetAvailability { node: id, availability: Availability::Active }),
             9 | 10 => self.restart(id).await,
+            11 => {
+                for id in Vec::from_iter(self.nodes.keys().copied()) {
+                    self.restart(id).await;
+                }
+            }
+            12 | 13 => self.override_target(&name).await,
             _ => self.retire_old_targets(&name).await,
         }
+    }
+
+    fn abort(&mut self, name: &AppName) {
+        if rollback_obstacle(&self.log.fleet, &self.observed(), name).is_none() {
+            self.apply(Change::Steer { app: name.clone(), if_version: None, steer: RolloutAction::Abort });
+        }
+    }
+
+    /// Drains the newest target or takes its weight for a while, often during its rollout, unless the guard refuses.
+    async fn override_target(&mut self, name: &AppName) {
+        if self.random.chance(70) {
+            self.deploy(name);
+            let pause = STEP * self.random.pick(&[0, 1, 2, 8]);
+            self.pass(pause).await;
+        }
+        let target = self.log.fleet.apps[name].spec.targets[0].address.clone();
+        let set = |order| Change::SetTarget { app: name.clone(), target: target.clone(), order };
+        let (order, undo) = self.random.pick(&[
+            (TargetOverride::Drain, TargetOverride::Undrain),
+            (TargetOverride::Weigh(Some(0)), TargetOverride::Weigh(None)),
+        ]);
+        let (fleet, mut after) = (&self.log.fleet, self.log.fleet.clone());
+        drop(after.apply(fleet.index + 1, &Command { request: None, time: fleet.time, change: set(order) }));
+        if !emptied_pools(fleet, &self.observed(), &after.apps[name]).is_empty() {
+            self.reached.insert("the last target is kept");
+            return;
+        }
+        self.reached.insert("a new target is drained");
+        self.apply(set(order));
+        self.pass(Duration::from_secs(8)).await;
+        self.apply(set(undo));
     }
 
     /// Lets something fail, goes on deploying, and repairs it.
@@ -183,7 +223,8 @@ impl Simulation {
             self.deploy(&name);
             // The node that misses this rollout cannot reach the new target.
             let target = self.log.fleet.apps[&name].spec.targets[0].address.clone();
-            if kind == 3 && self.nodes[&id].routes(&name).iter().any(|(_, old)| *old != Some(&target)) {
+            let works = |old: &str| old != target && self.backends.is_up(id, old);
+            if kind == 3 && self.nodes[&id].routes(&name).iter().any(|(_, old)| old.is_some_and(works)) {
                 self.backends.0.insert((Some(id), target));
                 self.left_behind = Some((id, name));
             }
@@ -213,7 +254,9 @@ impl Simulation {
                 .any(|(node, _)| this.front.has(*node) && !this.nodes[node].routes(&app(name)).is_empty())
         };
         // No stop can spare the clients of an app's only replica, and one that is being scaled down may become that.
-        let is_alone = self.log.fleet.replicas(&self.log.fleet.apps[&app("solo")].spec) == Replicas::Count(1)
+        let solo = &self.log.fleet.apps[&app("solo")].spec;
+        let is_alone = (self.log.fleet.replicas(solo) == Replicas::Count(1)
+            || !solo.placement.regions.is_empty())
             && !self.nodes[&id].routes(&app("solo")).is_empty();
         if is_alone || !APPS.iter().all(|(name, _)| has_replica(self, name)) {
             return;
@@ -237,6 +280,7 @@ impl Simulation {
         if self.random.chance(40) {
             self.deploy(&app("web"));
             self.pass(Duration::from_secs(10)).await;
+            self.retire_old_targets(&app("web")).await;
         }
         self.trace(|| format!("node {id} starts"));
         self.nodes.get_mut(&id).unwrap().start(id, delay);
@@ -407,7 +451,9 @@ impl Simulation {
             self.nodes.get_mut(id).unwrap().process.iter_mut().for_each(|process| process.has_clients = true);
         }
         let works = |id: NodeId, (_, target): &(_, Option<&str>)| {
-            target.is_some_and(|one| self.backends.is_up(id, one))
+            let overrides = &self.nodes[&id].fleet.apps[name].targets;
+            let has_weight = |one: &str| overrides.get(one).and_then(|set| set.weight_override()) != Some(0);
+            target.is_some_and(|one| self.backends.is_up(id, one) && has_weight(one))
         };
         let responds = |id: &NodeId| self.nodes[id].accepts(port) && !self.nodes[id].routes(name).is_empty();
         let answers =
@@ -532,11 +578,12 @@ fn no_operation_costs_a_request_behind_any_balancer() {
         return drop(run(seed, true));
     }
     let outcomes = (0..number("SEEDS").unwrap_or(SEEDS))
+        .chain(REGRESSIONS)
         .map(|seed| (seed, std::panic::catch_unwind(|| run(seed, false))));
     let (mut reached, mut failed) = (BTreeSet::new(), Vec::new());
     for (seed, outcome) in outcomes {
         outcome.map_or_else(|_| failed.push(seed), |paths| reached.extend(paths));
     }
     assert!(failed.is_empty(), "run again with SEED set to one of {failed:?}");
-    assert_eq!(reached.len(), 4, "the runs reached only {reached:?}");
+    assert_eq!(reached.len(), 6, "the runs reached only {reached:?}");
 }

@@ -26,7 +26,7 @@ use crate::{
     },
     cluster::observed::{GenerationKey, Readiness, RunningState, app_range},
     testing::app,
-    withdrawal::is_premature,
+    withdrawal::{Targets, is_premature},
 };
 
 /// How long a port that no app needs keeps accepting, unless `balancer_delay` is longer.
@@ -154,7 +154,15 @@ impl Process {
         for name in &apps {
             let serving =
                 || self.generations.range(app_range(name)).filter(|(_, one)| one.phase == Phase::Serving);
-            let pending = serving().any(|(_, one)| one.checked_at > now).then_some(Pending::Check);
+            let pending = serving().find_map(|(key, one)| {
+                let spec = &fleet.generations.get(key)?.spec;
+                let reports = &plan::target_reports(spec, &one.status(key, me, backends).targets);
+                Pending::of(
+                    key.1,
+                    Targets { app: fleet.apps.get(name)?, spec, reports },
+                    self.local.is_catching_up(),
+                )
+            });
             self.awaited.observe(name, serving().next().is_some(), pending, now);
         }
         let deferred = self.awaited.deferred_ports(fleet, me, now);
@@ -224,7 +232,9 @@ impl Process {
         for (name, (_, until)) in &mut self.routes {
             let mut generations = self.generations.range(app_range(name));
             let is_held = generations.any(|(_, one)| matches!(one.phase, Phase::Prepared | Phase::Serving));
-            *until = until.or(Some(now + self.horizon)).filter(|_| !is_held);
+            let is_open =
+                APPS.iter().any(|(one, port)| *one == name.as_str() && self.listening.contains(port));
+            *until = until.or(Some(if is_open { now + self.horizon } else { now })).filter(|_| !is_held);
         }
         for &(name, port) in &APPS {
             let on_port = APPS

@@ -107,10 +107,10 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
             None
         } else if !surplus {
             continue;
-        } else if !wanted.iter().all(|node| view.is_serving_healthy(*node)) {
+        } else if wanted.is_empty() || !wanted.iter().all(|node| view.is_serving_healthy(*node)) {
             Some(WaitReason::AwaitingReplacement)
         } else {
-            view.handover_wait(entry.node, |node| wanted.contains(&node)).filter(|_| !wanted.is_empty())
+            view.handover_wait(entry.node, |node| wanted.contains(&node))
         };
         match wait {
             Some(reason) => plan.waiting.push(view.wait_status(entry.generation, entry.node, reason)),
@@ -190,7 +190,7 @@ pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) ->
 }
 
 /// Plans the removal of an app's config generation from a node that should no longer run it. If the generation is
-/// serving traffic, it stays until another node serves the app, unless no other node is eligible to run the app.
+/// serving traffic, it stays until another node serves the app, unless its node has drained and no other is eligible.
 fn withdraw(view: &AppView<'_>, entry: &DesiredState<'_>, wanted: &BTreeSet<NodeId>, plan: &mut Plan) {
     match entry.assignment.desired {
         Desired::Prepare => plan.commands.push(assign(view, entry, Desired::Remove)),

@@ -72,7 +72,7 @@ impl DrainingNode<'_> {
         // A managed balancer that does not respond must not hold the drain for ever.
         let blockers = leaving.drain_blockers(|app| is_placeable(&leaving, app));
         if !blockers.is_empty() {
-            return self.wait_for_share(("a quarter", 4), DrainPhase::Quiet, blockers);
+            return self.wait_for_share(("a quarter", 1), DrainPhase::Quiet, blockers);
         }
         let stranded = stranded_apps(self.fleet, self.observed, self.node);
         let stranded: Vec<_> =
@@ -123,26 +123,34 @@ impl DrainingNode<'_> {
         )])
     }
 
-    /// A drain that was held beyond its deadline still gives open sessions half of its timeout.
     fn cut_at(&self) -> Timestamp {
-        let Drain { started, since, deadline, .. } = self.drain;
-        if since > deadline {
-            Timestamp(since.0.saturating_add(deadline.0.saturating_sub(started.0) / 2))
-        } else {
-            deadline
-        }
+        self.after_quarters(4)
     }
 
-    /// Waits until a share of the drain timeout has passed, which is given in words and as a divisor.
+    /// Returns when so many quarters of the timeout have passed. A phase that was held beyond its share does not shorten
+    /// the later ones.
+    fn after_quarters(&self, quarters: u64) -> Timestamp {
+        let Drain { started, since, deadline, phase, .. } = self.drain;
+        let before_phase = match phase {
+            DrainPhase::LameDuck => 0,
+            DrainPhase::Quiet => 1,
+            DrainPhase::Draining | DrainPhase::Empty | DrainPhase::Cut => 2,
+        };
+        let after = |from: Timestamp, quarters: u64| {
+            from.0.saturating_add(deadline.0.saturating_sub(started.0).saturating_mul(quarters) / 4)
+        };
+        Timestamp(after(started, quarters).max(after(since, quarters.saturating_sub(before_phase))))
+    }
+
+    /// Waits until a share of the drain timeout has passed, which is given in words and in quarters.
     fn wait_for_share(
         &self,
-        (share, divisor): (&str, u32),
+        (share, quarters): (&str, u64),
         next: DrainPhase,
         blockers: Vec<String>,
     ) -> DrainAction {
-        let total = self.drain.deadline.since(self.drain.started);
         let blockers = truncate_reasons(blockers);
-        if self.now.since(self.drain.started) < total / divisor {
+        if self.now < self.after_quarters(quarters) {
             return DrainAction::Wait(blockers);
         }
         DrainAction::Advance(

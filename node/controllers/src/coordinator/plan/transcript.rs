@@ -18,6 +18,7 @@
 //! down N.. | up N..         stops reporting; reports again
 //! node N AVAILABILITY
 //! version N VERSION         the node now runs this version
+//! rack N NAME               the node now has this label, which an app requires with rack=NAME
 //! drain N deadline=T quiet=T [leaves]   begins a drain of the node
 //! load N connections=N quiet=T          load of the node; quiet grows with time
 //! leader N                  elects a new leader, which has received no reports yet
@@ -145,6 +146,11 @@ impl Scenario {
                 let member = Member { binary_version: (*version).to_owned(), ..member(name) };
                 self.change(Change::UpdateMember { node: self.node(name), member }, out);
             }
+            ["rack", name, rack] => {
+                let member =
+                    Member { labels: [("rack".to_owned(), (*rack).to_owned())].into(), ..member(name) };
+                self.change(Change::UpdateMember { node: self.node(name), member }, out);
+            }
             ["drain", name, terms @ ..] => {
                 let node = self.node(name);
                 let time = |key: &str| {
@@ -233,6 +239,7 @@ impl Scenario {
                     listen = format!(r#"{{"port":{listen},"protocol":"http","hosts":{hosts:?}}}"#);
                 }
                 "replicas" => placement.push(format!("{key:?}:{quoted}")),
+                "rack" => placement.push(format!(r#""require":{{"rack":{quoted}}}"#)),
                 _ => rollout.push(format!("{key:?}:{quoted}")),
             }
         }
