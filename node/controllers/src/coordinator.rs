@@ -162,6 +162,7 @@ struct Coordinator {
     clock_corrected_at: Instant,
     /// When the leader last started checking whether apps should be moved between nodes to balance the load.
     rebalanced_at: Instant,
+    tried_moves: placement::TriedMoves,
     /// The running check of whether apps should be moved between nodes to balance the load. It is slow with 10,000
     /// apps, so it runs on tokio's blocking thread pool, and the rollout coordinator's planning rounds do not wait for
     /// it.
@@ -215,6 +216,7 @@ impl Coordinator {
             since,
             clock_corrected_at: now,
             rebalanced_at: now,
+            tried_moves: placement::TriedMoves::default(),
             rebalance_task: None,
             last_balanced: None,
             sampled_at: now,
@@ -258,7 +260,8 @@ impl Coordinator {
         }
         let is_idle = plan.commands.is_empty() && observed.grace_period_elapsed();
         if is_idle && context.rebalances {
-            plan.commands = self.rebalance(&fleet, &observed).await;
+            let moves = self.rebalance(&fleet, &observed).await;
+            plan.commands = self.tried_moves.admit(moves, &observed, now);
         } else {
             self.rebalance_task = None;
         }

@@ -338,7 +338,10 @@ impl Member {
             load: Arc::default(),
             stopping: false,
             disk: DiskStatus::default(),
-            rotation: Rotation { has_clients: true, ..Rotation::default() },
+            rotation: Rotation {
+                is_polled: self.fleet().members.get(&self.replica.me()).is_some_and(|me| me.wants_traffic()),
+                ..Rotation::default()
+            },
             extensions: Arc::default(),
             stats: Default::default(),
             baselines: Default::default(),

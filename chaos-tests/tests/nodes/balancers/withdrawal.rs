@@ -149,6 +149,27 @@ async fn the_last_endpoint_is_drained_neither_by_two_commands_at_once_nor_by_its
 }
 
 #[tokio::test]
+async fn a_restore_does_not_drain_the_last_target() {
+    let (fleet, targets) = (TestFleet::start(PROGRAM, 1).await, ["a", "b"].map(origin::Http::start));
+    let [a, b] = targets.each_ref().map(|target| target.address().to_string());
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("backup").display().to_string();
+    let run = async |verb, target: &str| fleet.cli(["target", verb, "web", target]).await.assert_exit(0);
+    fleet.apply(&web(&targets.each_ref(), "")).await.assert_exit(0);
+    run("drain", &a).await;
+    fleet.cli(["cluster", "backup", &backup]).await.assert_exit(0);
+    run("undrain", &a).await;
+    run("drain", &b).await;
+
+    let restore = async || fleet.cli(["cluster", "restore", &backup, "--yes"]).await;
+    restore().await.assert_exit(1).assert_contains("the last usable target");
+    assert_eq!(get(fleet.node(0).port(8080), "/").await.unwrap().1.trim(), "a");
+    run("undrain", &b).await;
+    restore().await.assert_exit(0);
+    wait_for(fleet.node(0).port(8080), "/", "200 b").await;
+}
+
+#[tokio::test]
 async fn a_rollback_to_drained_targets_does_not_take_the_traffic() {
     let (fleet, [old, new]) = (TestFleet::start(PROGRAM, 1).await, ["old", "new"].map(origin::Http::start));
     let apply = async |targets: &[&origin::Http]| {

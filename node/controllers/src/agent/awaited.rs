@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_proxy::Phase;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, Replicas};
 use tokio::time::Instant;
@@ -59,13 +60,15 @@ pub(crate) enum Pending {
     Check,
     /// Its targets are down, and a change that the node has missed may have replaced them.
     CatchUp,
+    /// Its targets are down.
+    Target,
 }
 
 impl Pending {
     pub(crate) fn of(generation: GenerationId, targets: Targets<'_>, is_catching_up: bool) -> Option<Self> {
         if !targets.is_pending() {
             let is_behind = is_catching_up || targets.app.serving > Some(generation);
-            (is_behind && targets.lacks_endpoint()).then_some(Self::CatchUp)
+            targets.lacks_endpoint().then_some(if is_behind { Self::CatchUp } else { Self::Target })
         } else if targets.reports.iter().any(|target| target.resolution == Resolution::Pending) {
             Some(Self::Lookup)
         } else {
@@ -130,7 +133,9 @@ impl AwaitedApps {
         let limit = match pending {
             Some(Pending::Lookup) => FIRST_LOOKUP_WAIT,
             Some(Pending::Check | Pending::CatchUp) => FIRST_CHECK_WAIT,
-            None => Duration::ZERO,
+            // An app that is moving here may work where it comes from, and the leader then tries another node.
+            Some(Pending::Target) if !awaited.is_expected => FIRST_CHECK_WAIT,
+            Some(Pending::Target) | None => Duration::ZERO,
         };
         if now - awaited.since >= limit {
             self.0.remove(app);
@@ -181,6 +186,15 @@ impl AwaitedApps {
         self.0
             .iter()
             .filter(move |(_, one)| one.stage != Stage::Unassigned || now - one.since < ASSIGNMENT_WAIT)
+    }
+}
+
+/// Whether a generation would get the clients of a port that opens now. While none serves, one that is leaving does.
+pub(crate) fn gets_clients(phase: Phase, does_any_serve: bool) -> bool {
+    match phase {
+        Phase::Prepared => false,
+        Phase::Serving => true,
+        Phase::Draining | Phase::Removing => !does_any_serve,
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{
     Agent, GenerationKey, app_range,
-    awaited::Pending,
+    awaited::{Pending, gets_clients},
     path_prefixes,
     plan::{self, Assignments},
     state::RuntimeInfo,
@@ -35,16 +35,17 @@ impl Agent {
             if !self.awaited.contains(app) {
                 continue;
             }
-            let mut serving = self.proxy.status_of([app.as_str()]);
-            serving.retain(|status| status.phase == Phase::Serving);
+            let loaded = self.proxy.status_of([app.as_str()]);
+            let is_serving = loaded.iter().any(|status| status.phase == Phase::Serving);
             let pending = |status: &GenerationStatus| {
                 let id = GenerationId(status.generation);
                 let spec = &fleet.generation(app, id).ok()?.spec;
                 let reports = &plan::target_reports(spec, &status.targets);
                 Pending::of(id, Targets { app: fleet.apps.get(app)?, spec, reports }, is_catching_up)
             };
-            let pending = serving.iter().find_map(pending).filter(|_| waits_for_targets);
-            self.awaited.observe(app, !serving.is_empty(), pending, Instant::now());
+            let mut routed = loaded.iter().filter(|status| gets_clients(status.phase, is_serving));
+            let pending = routed.find_map(pending).filter(|_| waits_for_targets);
+            self.awaited.observe(app, is_serving, pending, Instant::now());
         }
     }
 

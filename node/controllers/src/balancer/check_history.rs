@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -15,15 +16,15 @@ use tokio::time::Instant;
 
 use crate::cluster::observed::Checks;
 
-/// How long checks must have continued before they count, so that a single request is no balancer.
+/// How long checks or clients must have continued before they count, so that a single request is no balancer.
 const SPAN_MIN: Duration = Duration::from_secs(2);
 /// Checks that have stopped are remembered for as long as they had lasted, up to this time. So a balancer that restarts
 /// is not taken to be gone, and a script that has waited for the node is soon forgotten.
 const MEMORY_MAX: Duration = Duration::from_secs(600);
 /// How long a client is remembered, in multiples of the delay: a minute by default, and not at all without a balancer.
 const CLIENT_MEMORY_DELAYS: u32 = 12;
-/// Maximum number of ports. Further ones are not recorded.
-const PORTS_MAX: usize = 16_384;
+/// Maximum number of series of checks. Further ones are not recorded.
+const SPANS_MAX: usize = 65_536;
 
 /// The history of a process. It outlives the tasks, which a failed upgrade restarts.
 pub struct SharedChecks(Mutex<CheckHistory>);
@@ -32,8 +33,12 @@ pub(super) struct CheckHistory {
     pub(super) delay: Duration,
     /// The key `None` counts all checks.
     spans: BTreeMap<Option<PortId>, Span>,
+    /// The same for each address. Here `None` counts only the checks that name no port.
+    by_source: BTreeMap<(Option<PortId>, IpAddr), Span>,
     complete_at: Instant,
-    used_until: Instant,
+    first_client_at: Option<Instant>,
+    /// `None` until clients have kept arriving.
+    used_until: Option<Instant>,
 }
 
 /// A series of checks without a gap that is longer than the delay.
@@ -48,13 +53,14 @@ struct Span {
 pub struct SavedChecks {
     spans: Vec<SavedSpan>,
     complete_in: Duration,
-    used_for: Duration,
+    used_for: Option<Duration>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedSpan {
     /// The number, and whether it is UDP.
     port: Option<(u16, bool)>,
+    source: Option<IpAddr>,
     age: Duration,
     memory: Duration,
 }
@@ -88,26 +94,20 @@ impl CheckHistory {
         Self {
             delay,
             spans: BTreeMap::new(),
-            used_until: now,
+            by_source: BTreeMap::new(),
+            first_client_at: None,
+            used_until: None,
             complete_at: now + delay * 2 + delay.min(SPAN_MIN),
         }
     }
 
-    pub(super) fn record(&mut self, ports: impl IntoIterator<Item = PortId>, now: Instant) {
-        let gap_max = self.gap_max();
-        for key in std::iter::once(None).chain(ports.into_iter().map(Some)) {
-            if self.spans.len() >= PORTS_MAX && !self.spans.contains_key(&key) {
-                continue;
-            }
-            let span =
-                self.spans.entry(key).or_insert(Span { since: now, last_at: now, remembered_until: now });
-            if now - std::mem::replace(&mut span.last_at, now) > gap_max {
-                span.since = now;
-            }
-            if now - span.since >= SPAN_MIN {
-                let memory = (now - span.since).min(MEMORY_MAX).max(gap_max);
-                span.remembered_until = span.remembered_until.max(now + memory);
-            }
+    pub(super) fn record(&mut self, source: IpAddr, ports: &[PortId], now: Instant) {
+        let (gap_max, ports) = (self.gap_max(), ports.iter().copied().map(Some));
+        for key in std::iter::once(None).chain(ports.clone()) {
+            extend(&mut self.spans, key, gap_max, now);
+        }
+        for port in ports.clone().chain((ports.len() == 0).then_some(None)) {
+            extend(&mut self.by_source, (port, source), gap_max, now);
         }
     }
 
@@ -115,7 +115,14 @@ impl CheckHistory {
     /// whose checks are reset before they are accepted, as HAProxy's TCP checks are.
     pub(super) fn record_client(&mut self, quiet_for: Duration, now: Instant) {
         let memory = (self.delay * CLIENT_MEMORY_DELAYS).min(MEMORY_MAX).saturating_sub(quiet_for);
-        self.used_until = self.used_until.max(now + memory);
+        let arrived_at = now.checked_sub(quiet_for).unwrap_or(now);
+        if arrived_at - *self.first_client_at.get_or_insert(arrived_at) >= SPAN_MIN {
+            self.used_until = self.used_until.max(Some(now + memory));
+        }
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        self.used_until.is_some()
     }
 
     /// Returns since when a balancer has been checking this node; `None` if none does.
@@ -126,39 +133,54 @@ impl CheckHistory {
     pub(super) fn checks(&mut self, now: Instant) -> Checks {
         let gap_max = self.gap_max();
         self.spans.retain(|_, span| now <= span.remembered_until.max(span.last_at + gap_max));
+        self.by_source.retain(|_, span| now <= span.last_at + gap_max);
+        let is_proven = |span: &Span| self.is_current(span, now) && now - span.since >= self.delay;
+        let mut sources = BTreeMap::new();
+        for ((port, _), _) in self.by_source.iter().filter(|(_, span)| is_proven(span)) {
+            *sources.entry(*port).or_default() += 1;
+        }
+        sources.retain(|_, count| *count > 1);
         let ports = |test: &dyn Fn(&Span) -> bool| {
             self.spans.iter().filter(|(_, span)| test(span)).filter_map(|(port, _)| *port).collect()
         };
         Checks {
-            current_ports: ports(&|span| self.is_current(span, now) && now - span.since >= self.delay),
+            current_ports: ports(&is_proven),
             recent_ports: ports(&|span| now < span.remembered_until),
-            has_recent: now < self.used_until
+            has_recent: Some(now) < self.used_until
                 || self.spans.get(&None).is_some_and(|span| now < span.remembered_until),
             is_incomplete: now < self.complete_at,
+            sources,
         }
     }
 
     fn save(&self, now: Instant) -> SavedChecks {
-        let save = |(port, span): (&Option<PortId>, &Span)| SavedSpan {
+        let save = |port: Option<PortId>, source, span: &Span| SavedSpan {
+            source,
             port: port.map(|port| (port.number, port.is_udp)),
             age: if self.is_current(span, now) { now - span.since } else { Duration::ZERO },
             memory: span.remembered_until - now,
         };
+        let by_source = self.by_source.iter().map(|(&(port, source), span)| save(port, Some(source), span));
         SavedChecks {
-            spans: self.spans.iter().map(save).collect(),
+            spans: self.spans.iter().map(|(port, span)| save(*port, None, span)).chain(by_source).collect(),
             complete_in: self.complete_at - now,
-            used_for: self.used_until - now,
+            used_for: self.used_until.map(|until| until - now),
         }
     }
 
     /// No check is answered while the ports are handed over, so that time is no gap.
     fn restore(&mut self, saved: SavedChecks, now: Instant) {
-        let restore = |SavedSpan { port, age, memory }| {
-            let span = Span { since: now.checked_sub(age)?, last_at: now, remembered_until: now + memory };
-            Some((port.map(|(number, is_udp)| PortId { number, is_udp }), span))
-        };
-        self.spans = saved.spans.into_iter().filter_map(restore).collect();
-        (self.complete_at, self.used_until) = (now + saved.complete_in, now + saved.used_for);
+        for SavedSpan { port, source, age, memory } in saved.spans {
+            let Some(since) = now.checked_sub(age) else { continue };
+            let span = Span { since, last_at: now, remembered_until: now + memory };
+            let port = port.map(|(number, is_udp)| PortId { number, is_udp });
+            match source {
+                Some(source) => self.by_source.insert((port, source), span),
+                None => self.spans.insert(port, span),
+            };
+        }
+        (self.complete_at, self.used_until) =
+            (now + saved.complete_in, saved.used_for.map(|left| now + left));
     }
 
     fn is_current(&self, span: &Span, now: Instant) -> bool {
@@ -167,6 +189,21 @@ impl CheckHistory {
 
     fn gap_max(&self) -> Duration {
         self.delay.max(SPAN_MIN)
+    }
+}
+
+/// Adds a check to the series of `key`.
+fn extend<K: Ord>(spans: &mut BTreeMap<K, Span>, key: K, gap_max: Duration, now: Instant) {
+    if spans.len() >= SPANS_MAX && !spans.contains_key(&key) {
+        return;
+    }
+    let span = spans.entry(key).or_insert(Span { since: now, last_at: now, remembered_until: now });
+    if now - std::mem::replace(&mut span.last_at, now) > gap_max {
+        span.since = now;
+    }
+    if now - span.since >= SPAN_MIN {
+        let memory = (now - span.since).min(MEMORY_MAX).max(gap_max);
+        span.remembered_until = span.remembered_until.max(now + memory);
     }
 }
 
@@ -188,14 +225,15 @@ mod tests {
             ("++++++++++....u+", [false, false, true, false]),
             ("++++++++++.........", [false, false, false, false]),
             ("+....+....+", [false, false, false, false]),
-            ("c.........u", [false, false, true, false]),
+            ("c.c.......u", [false, false, true, false]),
+            ("cc........", [false, false, false, false]),
         ] {
             let (port, mut now) = (PortId::tcp(80), Instant::now());
             let mut history = CheckHistory::new(DELAY, now);
             for second in seconds.chars() {
                 now += Duration::from_secs(1);
                 match second {
-                    '+' => history.record([port], now),
+                    '+' => history.record([10, 0, 0, 9].into(), &[port], now),
                     'c' => history.record_client(Duration::ZERO, now),
                     'u' => {
                         let old = std::mem::replace(&mut history, CheckHistory::new(DELAY, now));
@@ -204,7 +242,7 @@ mod tests {
                     _ => {}
                 }
             }
-            let Checks { current_ports, recent_ports, has_recent, is_incomplete } = history.checks(now);
+            let Checks { current_ports, recent_ports, has_recent, is_incomplete, .. } = history.checks(now);
             let is_checked = history.checked_since(now).is_some();
             assert_eq!(
                 [is_checked, current_ports.contains(&port), has_recent, is_incomplete],
@@ -212,6 +250,26 @@ mod tests {
                 "{seconds}"
             );
             assert_eq!(recent_ports.contains(&port), has_recent && seconds.contains('+'), "{seconds}");
+            assert_eq!(history.has_clients(), seconds.starts_with("c.c"), "{seconds}");
         }
+    }
+
+    #[test]
+    fn each_address_counts_once_its_checks_have_lasted_and_across_an_upgrade() {
+        let (delay, port, mut now) = (Duration::from_secs(3), PortId::tcp(80), Instant::now());
+        let mut history = CheckHistory::new(delay, now);
+        for second in 0..10 {
+            now += Duration::from_secs(1);
+            history.record([10, 0, 0, 1].into(), &[port], now);
+            history.record([10, 0, 0, 2].into(), &[], now);
+            history.record([10, 0, 1, second].into(), &[port], now);
+            if second >= 4 {
+                history.record([10, 0, 0, 3].into(), &[port], now);
+            }
+            assert_eq!(history.checks(now).sources_on(Some(port)), if second < 7 { 1 } else { 2 });
+        }
+        let mut upgraded = CheckHistory::new(delay, now);
+        upgraded.restore(history.save(now), now);
+        assert_eq!(upgraded.checks(now).sources, [(Some(port), 2)].into());
     }
 }

@@ -83,10 +83,17 @@ impl LeavingNode<'_> {
             let is_used = other.rotation.is_polled || (other.rotation.has_clients && !own.rotation.is_polled);
             (is_used || !needs_proof) && ports.all(|port| other.rotation.is_checked_on(port))
         };
-        if ready().filter(is_known).any(|other| has_risen(other, app)) {
+        let has_all_balancers = |other: &&ObservedNode| {
+            let mut ports = fixed_ports(spec).map(Some).chain([None]);
+            let theirs = other.rotation.checks.as_ref();
+            theirs.is_none_or(|theirs| ports.all(|port| theirs.sources_on(port) >= checks.sources_on(port)))
+        };
+        if ready().filter(is_known).filter(has_all_balancers).any(|other| has_risen(other, app)) {
             None
         } else if ready().next().is_none() {
             Some(format!("no other node serves `{app}` yet"))
+        } else if ready().filter(is_known).any(|other| has_risen(other, app)) {
+            Some(format!("fewer balancers check the other nodes of `{app}` than this one"))
         } else if ready().any(|other| is_known(&other)) {
             Some(format!("no other node of `{app}` has been ready for `balancer_delay` yet"))
         } else if checks.is_incomplete {

@@ -173,7 +173,7 @@ impl LocalReadiness {
                 fleet.apps.get(app).into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app))).collect()
             }
         };
-        self.checks.lock().record(ports, now);
+        self.checks.lock().record(source.to_canonical(), &ports, now);
         self.pollers.record(source, subject, check, now);
     }
 
@@ -223,7 +223,7 @@ impl LocalReadiness {
             incomplete_ports: running.incomplete_ports.clone(),
             impaired: running.impaired.clone(),
             is_catching_up: snapshot.is_catching_up,
-            has_clients: quiet_for.is_some(),
+            has_clients: checks.has_clients(),
             is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
             is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),
             wants_to_stop: self.wants_to_stop.is_cancelled(),

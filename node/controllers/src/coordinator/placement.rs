@@ -20,7 +20,7 @@ use imbl::OrdMap;
 
 mod rebalance;
 
-pub(crate) use rebalance::rebalance;
+pub(crate) use rebalance::{TriedMoves, rebalance};
 
 pub use crate::cluster::eligibility::{is_eligible, may_run};
 use crate::{balancer::readiness::fixed_ports, cluster::observed::ObservedState};
@@ -45,7 +45,7 @@ pub struct BalancedNodes {
     /// Those that a balancer checks, or if there are none, those that clients have reached. A node without an app gets
     /// no clients, so this says nothing about where to add one.
     pub used: BTreeSet<NodeId>,
-    /// The nodes that are checked on each port. Different balancers may have different nodes.
+    /// The nodes that are checked on each port, by as many balancers as most are. Different balancers may have different nodes.
     pub by_port: BTreeMap<PortId, BTreeSet<NodeId>>,
 }
 
@@ -59,12 +59,22 @@ impl BalancedNodes {
             checked = nodes().map(|(node, _)| node).collect();
         }
         let with_clients = || nodes().filter(|(_, report)| report.rotation.has_clients).map(|(node, _)| node);
-        let mut by_port = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut sources = BTreeMap::<_, Vec<_>>::new();
         for (node, checks) in
             nodes().filter_map(|(node, report)| Some((node, report.rotation.checks.as_ref()?)))
         {
-            checks.current_ports.iter().for_each(|port| by_port.entry(*port).or_default().extend([node]));
+            for &port in &checks.current_ports {
+                let count = checks.sources_on(Some(port)).max(checks.sources_on(None));
+                sources.entry(port).or_default().push((count, node));
+            }
         }
+        // With the maximum, one more monitor on a node would draw all apps to it.
+        let with_median = |(port, mut nodes): (PortId, Vec<(u32, NodeId)>)| {
+            nodes.sort_unstable();
+            let median = nodes[nodes.len() / 2].0;
+            (port, nodes.into_iter().filter(|(count, _)| *count >= median).map(|(_, node)| node).collect())
+        };
+        let by_port = sources.into_iter().map(with_median).collect();
         Self {
             used: if checked.is_empty() { with_clients().collect() } else { checked.clone() },
             checked,

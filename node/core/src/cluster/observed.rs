@@ -145,7 +145,7 @@ pub struct Rotation {
     pub impaired: ImpairedApps,
     /// Whether the node has started, and may have missed changes that it has not applied yet.
     pub is_catching_up: bool,
-    /// Whether a client has reached the node since its start.
+    /// Whether clients have reached the node since its start, and not only at one moment.
     pub has_clients: bool,
     /// Whether a balancer checks the node regularly, and may have it up.
     pub is_polled: bool,
@@ -169,6 +169,16 @@ pub struct Checks {
     pub has_recent: bool,
     /// Whether the node has not run for long enough to have seen every balancer.
     pub is_incomplete: bool,
+    /// The number of addresses with current checks, where it is above one. The key `None` is for checks without a port.
+    /// The addresses themselves are not compared, because a cloud probes each node from other ones.
+    pub sources: BTreeMap<Option<PortId>, u32>,
+}
+
+impl Checks {
+    /// How many load balancers have the node for a port, provided that any has.
+    pub fn sources_on(&self, port: Option<PortId>) -> u32 {
+        self.sources.get(&port).copied().unwrap_or(1)
+    }
 }
 
 impl Rotation {

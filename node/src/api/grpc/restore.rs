@@ -240,7 +240,15 @@ fn build_plan(control: &ControlPlane, saved: &Fleet, keyring: &Keyring, dry_run:
     let place = |spec: &_, preferred| {
         placer.place_preferring(spec, preferred).map_err(|status| status.message().to_owned())
     };
-    plan::plan(&fleet, saved, keyring, Clocks { fleet: replica.now(), wall: clock::now() }, place)
+    let observed = control.reports.observed_if_leader();
+    plan::plan(
+        &fleet,
+        observed.as_ref(),
+        saved,
+        keyring,
+        Clocks { fleet: replica.now(), wall: clock::now() },
+        place,
+    )
 }
 
 /// Proposes the planned changes of a backup restore to Raft in order, and records their results in the restore plan.

@@ -33,7 +33,13 @@ fn check(scenario: &mut Scenario, node: NodeId, current: &[u16], recent: &[u16])
     let rotation = &mut scenario.report(node).rotation;
     rotation.is_polled = !current.is_empty();
     rotation.checks =
-        Some(Arc::new(Checks { current_ports, recent_ports, has_recent: true, is_incomplete: false }));
+        Some(Arc::new(Checks { current_ports, recent_ports, has_recent: true, ..Checks::default() }));
+}
+
+fn check_twice(scenario: &mut Scenario, node: NodeId) {
+    check(scenario, node, &[80], &[80]);
+    let checks = scenario.report(node).rotation.checks.as_mut().unwrap();
+    Arc::make_mut(checks).sources.insert(Some(PortId::tcp(80)), 2);
 }
 
 #[test]
@@ -42,7 +48,7 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
         ("no other node serves `web` yet", "no other node of `web` has been ready for `balancer_delay` yet");
     let unchecked = "no balancer checks or uses another node of `web`";
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
-    let cases: [(Setup<'_>, &str); 21] = [
+    let cases: [(Setup<'_>, &str); 23] = [
         (&|_| {}, ""),
         (&|it| it.report(N2).age = Duration::from_secs(5), absent),
         (&|it| it.report(N2).stopping = true, absent),
@@ -66,6 +72,15 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
             unchecked,
         ),
         (&|it| [N1, N2].into_iter().for_each(|node| check(it, node, &[80], &[80])), ""),
+        // Only the standby of a pair has the other node.
+        (
+            &|it| {
+                check_twice(it, N1);
+                check(it, N2, &[80], &[80]);
+            },
+            "fewer balancers check the other nodes of `web` than this one",
+        ),
+        (&|it| [N1, N2].into_iter().for_each(|node| check_twice(it, node)), ""),
         // Clients arrive, but no checks.
         (&|it| check(it, N1, &[], &[]), unchecked),
         (

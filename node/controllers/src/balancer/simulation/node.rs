@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{APPS, Backends};
 use crate::{
     agent::{
-        awaited::{AwaitedApps, Pending, needs_start},
+        awaited::{AwaitedApps, Pending, gets_clients, needs_start},
         plan::{self, Action, CompiledDigests, ReplacedGeneration, ReportInputs},
         stand_in::{Loaded, StandIns},
         standing::Standing,
@@ -152,18 +152,19 @@ impl Process {
         }
         self.close_ports(now);
         for name in &apps {
-            let serving =
-                || self.generations.range(app_range(name)).filter(|(_, one)| one.phase == Phase::Serving);
-            let pending = serving().find_map(|(key, one)| {
-                let spec = &fleet.generations.get(key)?.spec;
-                let reports = &plan::target_reports(spec, &one.status(key, me, backends).targets);
-                Pending::of(
-                    key.1,
-                    Targets { app: fleet.apps.get(name)?, spec, reports },
-                    self.local.is_catching_up(),
-                )
-            });
-            self.awaited.observe(name, serving().next().is_some(), pending, now);
+            let loaded = || self.generations.range(app_range(name));
+            let is_serving = loaded().any(|(_, one)| one.phase == Phase::Serving);
+            let pending =
+                loaded().filter(|(_, one)| gets_clients(one.phase, is_serving)).find_map(|(key, one)| {
+                    let spec = &fleet.generations.get(key)?.spec;
+                    let reports = &plan::target_reports(spec, &one.status(key, me, backends).targets);
+                    Pending::of(
+                        key.1,
+                        Targets { app: fleet.apps.get(name)?, spec, reports },
+                        self.local.is_catching_up(),
+                    )
+                });
+            self.awaited.observe(name, is_serving, pending, now);
         }
         let deferred = self.awaited.deferred_ports(fleet, me, now);
         let routed =

@@ -2,22 +2,54 @@
 //!
 //! A move only names the node that an app is added to. [`super::place_among`] then picks the node that the app leaves,
 //! which happens only after the added node is serving. Each move strictly improves the balance, so rebalancing
-//! terminates and no node gets more than its share. An app moves only to a node that a balancer is known to have.
+//! terminates and no node gets more than its share. An app moves only to a node that a balancer checks: clients
+//! prove nothing, because they may have come directly.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
-use flotilla_raft_store::{App, Desired, Fleet, GenerationId, Member, NodeId, RolloutState, Transition};
+use flotilla_raft_store::{
+    App, Desired, Fleet, GenerationId, Member, NodeId, RolloutState, Timestamp, Transition,
+};
 use flotilla_spec::{AppName, Replicas};
 use imbl::OrdMap;
 
 use super::{LivenessSets, NodeRanker, PortLoads, is_eligible};
+use crate::cluster::observed::{GenerationKey, ObservedState};
 
 /// Maximum number of apps that rebalancing moves between nodes at the same time, so that a large part of the cluster
 /// does not drain at once.
 const MOVES_MAX: usize = 16;
+/// How long a move is not repeated after the node could not answer for the app.
+const RETRY_AFTER: Duration = Duration::from_secs(600);
+
+/// The moves that have not been seen to succeed, with their times. A new leader tries each once more.
+#[derive(Default)]
+pub(crate) struct TriedMoves(BTreeMap<(GenerationKey, NodeId), Timestamp>);
+
+impl TriedMoves {
+    /// Returns those of `moves` that have not failed recently, and records them.
+    pub(crate) fn admit(
+        &mut self,
+        mut moves: Vec<Transition>,
+        observed: &ObservedState,
+        now: Timestamp,
+    ) -> Vec<Transition> {
+        self.0.retain(|(key, node), tried_at| {
+            let report = observed.recent_report(*node).and_then(|report| report.generations.get(key));
+            now.since(*tried_at) < RETRY_AFTER && !report.is_some_and(|report| report.can_respond)
+        });
+        moves.retain(|transition| {
+            let Transition::Place { app, generation, node } = transition else { return true };
+            let key = ((app.clone(), *generation), *node);
+            !self.0.contains_key(&key) && self.0.insert(key, now).is_none()
+        });
+        moves
+    }
+}
 
 /// Returns the moves of apps between nodes that rebalance the cluster; none while an earlier move is in progress. Moves
 /// that improve the balance most are chosen first, which avoids unnecessary moves.
@@ -104,7 +136,7 @@ fn best_move(
     let free = |node: &NodeId| {
         !current.contains(node)
             && nodes.live.contains(node)
-            && nodes.balanced.used.contains(node)
+            && nodes.balanced.checked.contains(node)
             && !nodes.balanced.lacks_port(*node, &app.spec)
             && fleet.assignments_of(*node, &app.spec.name).next().is_none()
     };

@@ -404,3 +404,33 @@ fn an_app_moves_to_the_node_that_has_had_clients_or_is_checked_on_its_port() {
         }
     }
 }
+
+#[test]
+fn the_rebalancer_needs_checks_and_does_not_repeat_a_move_that_failed() {
+    use crate::balancer::testing::{NODES, Scenario};
+    let mut scenario = Scenario::default();
+    for (name, port) in [("a", "80"), ("b", "81")] {
+        scenario.apply(name, port, r#","placement":{"replicas":1}"#, &NODES[..1]);
+        scenario.roll_out(name);
+    }
+    let moves = |scenario: &Scenario| {
+        let (live, lost, balanced) =
+            (&NODES.into(), &BTreeSet::new(), &BalancedNodes::of(&scenario.observed));
+        rebalance(&scenario.log.fleet, LivenessSets { live, lost, balanced })
+    };
+    NODES.into_iter().for_each(|node| scenario.report(node).rotation.has_clients = true);
+    assert_eq!(moves(&scenario), []);
+    NODES[..2].iter().for_each(|node| scenario.report(*node).rotation.is_polled = true);
+    let (planned, mut tried) = (moves(&scenario), TriedMoves::default());
+    let mut admitted = |scenario: &Scenario, seconds: u64| {
+        tried.admit(planned.clone(), &scenario.observed, Timestamp(seconds * 1_000)).len()
+    };
+    assert_eq!(admitted(&scenario, 0), 1);
+
+    scenario.coordinate(planned[0].clone());
+    scenario.report_assignments();
+    scenario.fail_targets(NODES[1], "a");
+    assert_eq!([5, 599, 600].map(|seconds| admitted(&scenario, seconds)), [0, 0, 1]);
+    scenario.report_assignments();
+    assert_eq!(admitted(&scenario, 605), 1, "a move that has succeeded is forgotten");
+}

@@ -8,10 +8,14 @@ use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
 use crate::{
-    cluster::observed::Readiness,
+    cluster::observed::{GenerationReport, Readiness, TargetReport},
     coordinator::placement::{self, LivenessSets},
-    withdrawal::served_coverage,
+    withdrawal::{Coverage, served_coverage},
 };
+
+/// How many more nodes get an app whose replacement cannot answer. The bound keeps an outage of its targets from
+/// spreading it over the fleet.
+const SPARE_REPLACEMENTS_MAX: usize = 2;
 
 /// Removes old config generations from their nodes in three steps: drain the generation, remove it from the node, and
 /// delete the cluster state's record that assigns it to the node. Each step starts once the node reports that the
@@ -89,7 +93,8 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
     }
     let leaving = view.assigned.iter().any(|entry| is_desired(entry) && view.is_leaving(entry.node));
     let serving = view.app.serving.filter(|_| finished);
-    if !leaving && serving.is_none_or(|serving| is_settled(view, serving)) {
+    let is_done = |serving| is_settled(view, serving) && failed_replacements(view, serving).is_empty();
+    if !leaving && serving.is_none_or(is_done) {
         return;
     }
     let mut wanted = desired_nodes(view, serving.unwrap_or(view.app.wanted));
@@ -156,14 +161,48 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
         served_coverage(view.fleet, &report.generations, view.name)
     };
     let best = current.iter().filter_map(coverage).max();
-    let live = inputs.live.iter().filter(|node| coverage(node).is_none_or(|own| Some(own) == best));
-    let nodes = LivenessSets { live: &live.copied().collect(), ..inputs.nodes() };
+    let is_worse = |node: &NodeId| match coverage(node) {
+        Some(own) => Some(own) < best,
+        None => best > Some(Coverage::Nothing) && view.report(*node, generation).is_some_and(has_failed),
+    };
+    let live = inputs.live.iter().filter(|node| !is_worse(node)).copied().collect();
+    let failed = failed_replacements(view, generation);
+    let nodes = LivenessSets { live: &live, lost: &(&inputs.lost | &failed), ..inputs.nodes() };
     let mut loads = inputs.loads.borrow_mut();
     let wanted = placement::place_among(view.fleet, &record.spec, &current, nodes, &loads);
     for node in wanted.iter().filter(|node| !current.contains(node)) {
         loads.add(*node, &record.spec);
     }
-    wanted.into_iter().collect()
+    wanted.into_iter().chain(failed).collect()
+}
+
+/// Returns the nodes that were to replace another and cannot answer, as long as no replica can. They keep the app, so
+/// that they are not chosen again, but do not count as replicas.
+fn failed_replacements(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeId> {
+    let Ok(record) = view.fleet.generation(view.name, generation) else { return BTreeSet::new() };
+    let placed = || view.with_desired(Desired::Serve).filter(|entry| entry.generation == generation);
+    let stays = |entry: &&DesiredState<'_>| {
+        !view.is_excluded(entry.node) && placement::may_run(view.fleet, &record.spec, entry.node, true)
+    };
+    let reports = || {
+        placed().filter(stays).filter_map(|entry| Some((entry.node, view.report(entry.node, generation)?)))
+    };
+    if reports().any(|(_, report)| report.can_respond) || placed().all(|entry| stays(&entry)) {
+        return BTreeSet::new();
+    }
+    let failed = reports().filter(|(_, report)| has_failed(report));
+    failed.map(|(node, _)| node).take(SPARE_REPLACEMENTS_MAX).collect()
+}
+
+/// Whether a node has finished trying to start a generation, and cannot answer for it.
+fn has_failed(report: &GenerationReport) -> bool {
+    let is_checked = !report.targets.iter().any(TargetReport::is_pending);
+    match report.readiness {
+        Readiness::Rejected => true,
+        Readiness::Serving => !report.can_respond && is_checked,
+        Readiness::Preparing => !report.can_respond && is_checked && !report.targets.is_empty(),
+        Readiness::Ready | Readiness::Draining | Readiness::Removed => false,
+    }
 }
 
 /// Plans replacement listening ports for an app on each node where a port that the cluster allocated to it is already

@@ -8,7 +8,7 @@
 //!                           APP .. & APP .. are one change
 //! rollback APP | delete APP
 //! obey [N..]                these nodes, or all that are up, apply their assignments and report
-//! report N APP/new READINESS [pins=N] [digest=other] [: detail]
+//! report N APP/new READINESS [pins=N] [digest=other] [targets=down] [: detail]
 //!                           a report on the wanted generation; APP/old: on the one before it
 //! traffic N APP/new requests=N [errors=N] [unreached=N] [resets=N] [rejected=N] [slow=N]
 //!                           adds to that generation's counters on the node
@@ -308,6 +308,7 @@ impl Scenario {
         for setting in settings {
             match setting.split_once('=') {
                 Some(("pins", pins)) => report.in_use = pins.parse().unwrap(),
+                Some(("targets", "down")) => report.can_respond = false,
                 Some(("digest", _)) => report.digest = [0; 32],
                 _ => panic!("unknown setting `{setting}`"),
             }

@@ -201,10 +201,15 @@ fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
 }
 
 fn checks_to_pb(
-    &Checks { ref current_ports, ref recent_ports, has_recent, is_incomplete }: &Checks,
+    &Checks { ref current_ports, ref recent_ports, has_recent, is_incomplete, ref sources }: &Checks,
 ) -> v1::Checks {
     let [current_tcp_ports, current_udp_ports] = ports_to_pb(current_ports);
     let [recent_tcp_ports, recent_udp_ports] = ports_to_pb(recent_ports);
+    let sources = sources.iter().map(|(port, &count)| v1::CheckSources {
+        port: port.map_or(0, |port| port.number.into()),
+        is_udp: port.is_some_and(|port| port.is_udp),
+        count,
+    });
     v1::Checks {
         current_tcp_ports,
         current_udp_ports,
@@ -212,11 +217,17 @@ fn checks_to_pb(
         recent_udp_ports,
         has_recent,
         is_incomplete,
+        sources: sources.collect(),
     }
 }
 
 fn checks(checks: v1::Checks) -> Result<Checks, MalformedMessage> {
+    let sources = checks.sources.iter().map(|&v1::CheckSources { port: number, is_udp, count }| {
+        let number = (number != 0).then(|| port(number)).transpose()?;
+        Ok((number.map(|number| PortId { number, is_udp }), count))
+    });
     Ok(Checks {
+        sources: sources.collect::<Result<_, MalformedMessage>>()?,
         current_ports: ports(checks.current_tcp_ports, checks.current_udp_ports)?,
         recent_ports: ports(checks.recent_tcp_ports, checks.recent_udp_ports)?,
         has_recent: checks.has_recent,

@@ -16,7 +16,10 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
-use crate::{coordinator::pace, security::recovery::Keyring};
+use crate::{
+    api::grpc::targets::overrides::pools_emptied_by, cluster::observed::ObservedState, coordinator::pace,
+    security::recovery::Keyring,
+};
 
 mod balancers;
 mod keys;
@@ -97,14 +100,22 @@ pub(super) struct Clocks {
 /// returns the nodes that will run the app, or the reason why no node is suitable.
 pub(super) fn plan(
     fleet: &Fleet,
+    observed: Option<&ObservedState>,
     backup: &Fleet,
     keyring: &Keyring,
     now: Clocks,
     place: impl FnMut(&AppSpec, BTreeSet<NodeId>) -> Result<Vec<NodeId>, String>,
 ) -> Plan {
     let with_history = supports_history(fleet);
-    let mut planner =
-        RestorePlanner { fleet: fleet.clone(), backup, keyring, now, with_history, plan: Plan::default() };
+    let mut planner = RestorePlanner {
+        fleet: fleet.clone(),
+        observed,
+        backup,
+        keyring,
+        now,
+        with_history,
+        plan: Plan::default(),
+    };
     planner.plan.kept = live_apps(fleet).filter(|app| is_absent(backup, &app.spec.name)).map(name).collect();
     planner.restore_teams();
     planner.restore_keys();
@@ -132,6 +143,7 @@ pub(super) fn is_same_cluster(fleet: &Fleet, backup: &Fleet) -> bool {
 struct RestorePlanner<'a> {
     /// A working copy of the cluster state, with the restore changes planned so far applied.
     fleet: Fleet,
+    observed: Option<&'a ObservedState>,
     backup: &'a Fleet,
     keyring: &'a Keyring,
     now: Clocks,
@@ -264,7 +276,14 @@ impl RestorePlanner<'_> {
             let weigh = setting.weight.map(|weight| ("weight", TargetOverride::Weigh(Some(weight))));
             for (item, order) in drain.into_iter().chain(weigh) {
                 let change = Change::SetTarget { app: app.clone(), target: target.clone(), order };
-                self.restore_override(format!("{item} of target {target} of app {app}"), change);
+                let item = format!("{item} of target {target} of app {app}");
+                if pools_emptied_by(&self.fleet, self.observed, app, &change).is_empty() {
+                    self.restore_override(item, change);
+                } else {
+                    let reason = "it is the last usable target of its pool; undrain or repair another one";
+                    self.add_missing(&item, reason.to_owned());
+                    break;
+                }
             }
         }
     }

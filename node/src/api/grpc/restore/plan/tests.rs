@@ -46,7 +46,7 @@ impl TestCluster {
     }
 
     fn plan(&self, backup: &Fleet) -> Plan {
-        plan(&self.0.fleet, backup, &Keyring::default(), self.now(), |_, _| Ok(vec![LOCAL_NODE]))
+        plan(&self.0.fleet, None, backup, &Keyring::default(), self.now(), |_, _| Ok(vec![LOCAL_NODE]))
     }
 
     fn now(&self) -> Clocks {
@@ -198,7 +198,7 @@ fn objects_that_need_a_node_that_has_not_joined_are_reported() {
 
     let mut new = TestCluster::new();
     let no_node = |_: &AppSpec, _| Err("no active node matches its regions and labels".to_owned());
-    let plan = plan(&new.0.fleet, &old.0.fleet, &Keyring::default(), new.now(), no_node);
+    let plan = plan(&new.0.fleet, None, &old.0.fleet, &Keyring::default(), new.now(), no_node);
     let missing: Vec<_> = plan.missing.iter().map(|missing| missing.item.as_str()).collect();
     assert_eq!(missing, ["app web"]);
     assert_eq!(warnings(&new.restore(&old.0.fleet)), ["balancer edge: it becomes active when node n2 joins"]);
