@@ -90,7 +90,7 @@ impl Machine {
     /// binary.
     pub(super) async fn install(&mut self, release: &'static str) {
         self.release = release;
-        if release.starts_with("0.") {
+        if matches!(release, "0.2" | "previous") {
             let settings = "/^.traffic.$/,/^$/d; /^rebalance/d";
             sh(&format!("sed -Ei '{settings}' {}/etc/node.toml", self.root())).await;
         }
