@@ -5,6 +5,7 @@ use std::{
     io,
     pin::Pin,
     rc::Rc,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -403,9 +404,14 @@ impl<C: Downstream> Connection<C> {
     fn select_app_by_host(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
         let binding = self.listener.port.for_request(request).map_err(FixedResponse::for_path)?;
         let Some(binding) = binding else {
+            // The connection has outlived its app on this node. On a new one, the client may find it on another.
+            let has_left = self.listener.binding.shared.is_removed.load(Relaxed);
+            if has_left && !C::IS_FRAMED && self.requests > 0 {
+                return Err(CloseAction::Linger);
+            }
             self.worker.limit_metrics.unclaimed_host.inc();
             // RFC 9110 §15.5.20: with TLS, another connection with a different server name may reach that host.
-            let is_misdirected = self.client_info.is_secure
+            let is_misdirected = (self.client_info.is_secure || has_left && C::IS_FRAMED)
                 && self.listener.port.for_host(Some(headers::host_of(request))).is_none();
             let response =
                 if is_misdirected { FixedResponse::MISDIRECTED } else { FixedResponse::UNKNOWN_HOST };

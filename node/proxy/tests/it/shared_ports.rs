@@ -356,6 +356,21 @@ async fn a_removed_app_serves_its_hosts_with_connection_close_until_the_close_ho
 }
 
 #[tokio::test]
+async fn a_connection_that_has_outlived_its_app_is_closed_instead_of_getting_a_404() {
+    let (origin, proxy, listen) = (Origin::http("a").await, proxy(), free_addr());
+    for (name, host) in [("a", "a.test"), ("b", "b.test")] {
+        serve(&proxy, &app_for_hosts(name, Http, listen, &[host], origin.address)).await;
+    }
+    let mut client = connect(listen).await;
+    assert_eq!(get_host(&mut client, "b.test").await.0, 200);
+    proxy.remove("b", 1, None).unwrap();
+    eventually("the app is removed", || !has_app(&proxy, "b")).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: b.test\r\n\r\n").await;
+    assert_eq!(client.read(&mut [0; 64]).await.unwrap(), 0);
+    assert_eq!(get_host_once(listen, "b.test").await.0, 404);
+}
+
+#[tokio::test]
 async fn removing_the_last_app_closes_the_port() {
     let (a, b) = (Origin::http("a").await, Origin::http("b").await);
     let (proxy, listen) = (proxy(), free_addr());
